@@ -1,8 +1,8 @@
-"""The web console: pages rendered by the server, kept current by server-sent events and htmx.
+"""The web console: server-rendered pages that are updated through server-sent events and htmx.
 
 This package contains the process (`main`) and the screens for operators and auditors (`staff`). The pages for
 payers and customers are in `orchestrator.portal`.
 
-The console has no power of its own. Its certificate reads the nodes' status. Every other call carries the token of
-the person who is logged in, and the gateway authorizes it by that person's role.
+The console has almost no privileges of its own: its certificate allows it to read the status of the nodes. Every
+other call carries the token of the logged-in user, and the gateway authorizes the call by that user's role.
 """

@@ -1,4 +1,4 @@
-"""``python -m orchestrator.console``."""
+"""The entry point for ``python -m orchestrator.console``."""
 
 from nodes.common.startup import quick_imports
 

@@ -1,6 +1,6 @@
-"""The Accounts screen: every account with its balance and status, and the changes that an operator orders.
+"""The Accounts screen, which lists all accounts and lets an operator change their balance or status.
 
-As on a customer's screen, the form contains the id of its transaction, so sending it again changes nothing more.
+As on a customer's screen, each form contains the payment ID of its transaction, so it is safe to submit it again.
 """
 
 import shlex
@@ -75,7 +75,7 @@ async def list_accounts(
 
 
 class _Change(BaseModel):
-    """A change of an account. ``verb`` is that of `cluster account`."""
+    """A change to an account. ``verb`` is the equivalent subcommand of `cluster account`."""
 
     verb: Literal["", "deposit", "withdraw", "freeze", "unfreeze", "close"] = ""
     amount: str = ""
@@ -101,7 +101,7 @@ async def show_account(
     account: str,
     change: Annotated[_Change, Query()],
 ) -> Response:
-    """Show an account and, with a change, what that will do and the form that orders it."""
+    """Show an account. If the query selects a change, also explain its effect and show the form to confirm it."""
     user, _, bank = account.partition("@")
     query = pb.ListAccountsRequest(user=user, bank=bank, page_size=1)
     listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, query)
@@ -121,7 +121,7 @@ async def show_account(
 
 
 class _Order(_Change):
-    """The fields of the form. It has no actor, because the gateway takes that from the token."""
+    """The fields of the confirmation form. The gateway identifies the operator from the session token."""
 
     payment_id: str
     reason: str = ""
@@ -135,7 +135,10 @@ async def change_account(
     account: str,
     order: Annotated[_Order, Form()],
 ) -> Response:
-    """Make one attempt. A receipt replaces the form; any other answer replaces only its message and its id."""
+    """Submit a change to an account once.
+
+    On success, a receipt replaces the form. Otherwise only the form's message and payment ID are replaced.
+    """
     kind = {"": "unspecified", "withdraw": "withdrawal"}.get(order.verb, order.verb)
     try:
         change = pb.ChangeAccountRequest(

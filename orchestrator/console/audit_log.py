@@ -1,4 +1,7 @@
-"""The Audit log screen. Each replica of the gateway has a log of its own, so a page merges one page of each."""
+"""The Audit log screen.
+
+Each replica of the gateway keeps its own log, so the screen merges one page from each replica.
+"""
 
 import asyncio
 import heapq
@@ -24,7 +27,7 @@ router = APIRouter(prefix="/audit-log")
 
 
 class _Search(BaseModel):
-    """The query of the screen. ``before`` has ``replica:token`` for each replica that has older records."""
+    """The query of the screen. ``before`` contains ``replica:token`` for each replica that has older records."""
 
     user: Annotated[str, BeforeValidator(str.strip)] = ""
     action: Annotated[str, BeforeValidator(lambda text: text.strip().lower())] = ""
@@ -32,7 +35,7 @@ class _Search(BaseModel):
 
 
 class _Item(NamedTuple):
-    """A record, or without ``fields`` the point at which a replica's page has ended."""
+    """An audit record or, if ``fields`` is None, a marker for the end of a replica's page."""
 
     at: str
     replica: str
@@ -48,7 +51,7 @@ async def show_log(
     tokens = dict(each.partition(":")[::2] for each in search.before) or dict.fromkeys(console.replicas, "")
     if not tokens.keys() <= console.replicas.keys():
         raise InvalidArgument(
-            "this link names a replica that the gateway does not have; start from the first page"
+            "this link refers to a replica that the gateway does not have; start from the first page"
         )
 
     async def fetch(name: str) -> pb.SearchAuditLogResponse | None:
@@ -84,9 +87,10 @@ async def show_log(
 
 
 def merge_pages(pages: Mapping[str, pb.SearchAuditLogResponse], size: int) -> tuple[list[_Item], dict[str, str]]:
-    """Return the newest records, and the token with which each replica that has more continues.
+    """Merge the replicas' pages, and return up to ``size`` of the newest records and the next page tokens.
 
-    They end where the first replica's page does, because its next record may precede those of the others.
+    There is a token for each replica that has more records. The result stops as soon as any replica's page is
+    exhausted, because that replica's next record may be newer than the remaining records of the others.
     """
     streams = []
     for name, response in pages.items():

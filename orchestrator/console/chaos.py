@@ -1,7 +1,8 @@
 """The Chaos screen and its actions, for operators of a cluster with ``demo: true``.
 
-Pauses and cuts are leases of the supervisor, so they end by themselves, and with the console. An operator who has
-paused the gateway, and so cannot log in again, is not locked out for long.
+Pauses and network cuts are leases from the supervisor, so they end automatically after a timeout or when the
+console exits. An operator who has paused the gateway, and therefore cannot log in again, is not locked out for
+long.
 """
 
 import asyncio
@@ -34,21 +35,21 @@ from orchestrator.supervisor.control import (
 
 _LEASE_S = 60
 _AIM_S = 1.3
-"""Every route of the demo load has a payment waiting within this time."""
+"""Within this time after a node is paused, every route of the demo load has a payment waiting for it."""
 
 router = APIRouter()
 
 
 @router.get("/chaos")
 async def chaos(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
-    """Show the diagram with all controls, or how to enable them."""
+    """Show the cluster diagram with all fault controls, or explain how to enable them."""
     await _authorize(console, session)
     return show_cluster(request, console, "chaos")
 
 
 @router.get("/chaos/live")
 async def chaos_stream(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
-    """Keep it current."""
+    """Stream updates to the Chaos screen."""
     await _authorize(console, session)
     return await stream_cluster(request, console, "chaos")
 
@@ -73,7 +74,7 @@ async def act(
 
 
 async def _authorize(console: StaffConsole, session: Session, action: str = "") -> None:
-    """Have the gateway authorize and record an action. Only what harms nothing is allowed without the gateway."""
+    """Ask the gateway to authorize and record an action. Only harmless actions are allowed while it is down."""
     is_harmless = action in ("", "load off") or action.startswith(("resume ", "heal "))
     request, roles = AuthorizeChaosRequest(action=action), ("operator",) if is_harmless else ()
     await session.authorize(console, lambda gateway: gateway.operator.AuthorizeChaos, request, in_outage=roles)
@@ -85,7 +86,9 @@ async def _perform(console: StaffConsole, action: str, user: str) -> tuple[str, 
     match action.split():
         case ["load", "on" | "off" as position]:
             if console.config.console and len(console.config.console.replicas) > 1:
-                raise CommandError("the demo load needs a console without replicas: no other could switch it off")
+                raise CommandError(
+                    "the demo load needs a console without replicas: other replicas could not stop it"
+                )
             if position == "on" and not await console.load.choose_routes():
                 raise CommandError("the demo load needs two accounts of customers who have their demo password")
             console.load.switch(is_on=position == "on")
@@ -111,7 +114,11 @@ async def _perform(console: StaffConsole, action: str, user: str) -> tuple[str, 
 
 
 async def _kill(console: StaffConsole, process: Node) -> None:
-    """Under the demo load, first pause the process until a payment waits: a commit is too brief to hit by luck."""
+    """Kill a process.
+
+    Under the demo load, first pause the process until a payment is waiting for it. A commit is too brief for the
+    kill to interrupt one by chance.
+    """
     is_follower = process["replica"] and not process["replica"]["is_leader"]
     if console.load.is_on and not is_follower:
         await _send(console, {"do": "pause", "node": process["name"]})

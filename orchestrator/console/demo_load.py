@@ -1,7 +1,7 @@
-"""A steady load of small payments among the demo users.
+"""Generates a steady load of small payments among the demo users.
 
-Each worker sends one amount back and forth between two accounts, once a second. So no account is drained, and the
-workers that do not need a failed bank go on. Times are Unix times in seconds.
+Each worker sends a fixed amount back and forth between two accounts, once a second. No account is therefore
+drained, and when a bank fails, the workers that do not use it continue. Times are Unix times in seconds.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ _PAYMENTS_PER_S = 30
 _RETRY_INTERVAL_S = 0.25
 _DELAYED_AFTER_S = 0.25
 _DELAYED_MAX = 100 * _PAYMENTS_PER_S
-"""Lasts 100 s on a machine so busy that every payment is delayed."""
+"""Enough for 100 s of history, even on a machine so busy that every payment is delayed."""
 
 
 @dataclass(eq=False, slots=True)
@@ -46,21 +46,24 @@ class DemoPayment:
 
     @property
     def banks(self) -> set[str]:
-        """The payer's bank and the payee's."""
+        """The names of the payer's bank and the payee's bank."""
         return {account.partition("@")[2] for account in (self.request.payer_account, self.request.payee_account)}
 
     @property
     def duration_s(self) -> float:
-        """From the first attempt to the outcome, or until now."""
+        """The seconds from the first attempt until the outcome, or until now if there is no outcome yet."""
         return (self.ended_at or time.time()) - self.started_at
 
 
 class DemoLoad:
-    """Pays as ``users``, with their demo passwords. Call `choose_routes` before starting it."""
+    """Makes payments as ``users``, logging in with their demo passwords.
+
+    Call `choose_routes` before switching the load on.
+    """
 
     def __init__(self, config: ClusterConfig, gateway: Gateway, users: Collection[DeclaredUser]) -> None:
         self.error = ""
-        """Why the load has switched itself off."""
+        """The reason why the load switched itself off, or "" if it did not."""
         self.delayed: deque[DemoPayment] = deque(maxlen=_DELAYED_MAX)
         """The latest payments that were slow to get their outcome."""
         self._currency, self._gateway = config.currency, gateway
@@ -83,7 +86,10 @@ class DemoLoad:
         return [payment for payment in self._open if payment.duration_s > _DELAYED_AFTER_S]
 
     async def choose_routes(self) -> bool:
-        """Pair the accounts of those who can pay now; return whether there are two. Raises `ClientError`."""
+        """Choose the pairs of accounts to pay between, among the demo customers who can currently log in.
+
+        Returns whether there is at least one pair. Raises `ClientError`.
+        """
         users = await working_demo_users(self._gateway, self._users)
         accounts = [(user.name, bank) for user in users if user.role == ROLE_CUSTOMER for bank in user.banks]
         pairs = list(permutations(accounts, 2))
@@ -94,7 +100,7 @@ class DemoLoad:
         return bool(routes)
 
     def switch(self, *, is_on: bool, error: str = "") -> None:
-        """Start or stop. Payments that have begun are still retried until they have an outcome."""
+        """Switch the load on or off. Payments that have already started are retried until they have an outcome."""
         self.error = error
         (self._on.set if is_on else self._on.clear)()
 

@@ -1,7 +1,9 @@
-"""The In doubt screen: what banks have prepared without knowing the decision, and an operator's remedies.
+"""The In doubt screen, where an operator retries or resolves transactions that are waiting for a decision.
 
-Sending a form again changes nothing more: the gateway accepts a repeat of the heuristic decision that it has
-recorded, and an inquiry only fetches decisions that exist.
+A transaction is in doubt at a bank that has prepared it but has not learned the gateway's decision.
+
+It is safe to submit a form again. The gateway accepts a repeat of a heuristic decision that it has already
+recorded, and a retry only fetches decisions that already exist.
 """
 
 import shlex
@@ -42,7 +44,7 @@ class _Row(NamedTuple):
 
     @property
     def title(self) -> str:
-        """What it is, and between whom."""
+        """A heading that states the kind of transaction and its two parties."""
         if self.kind in ("mandate", "termination"):
             subject = "Mandate" if self.kind == "mandate" else "Termination of the mandate"
             return f"{subject} of {self.debit} for {self.credit}"
@@ -50,7 +52,7 @@ class _Row(NamedTuple):
 
     @property
     def url(self) -> str:
-        """Its page."""
+        """The path of the attempt's page in the console."""
         key = self.listed.hold.key
         return f"/in-doubt/{self.listed.bank}/{self.payment_id}?{urlencode({'of': key.payer, 'epoch': key.epoch})}"
 
@@ -86,7 +88,7 @@ async def list_in_doubt(request: Request, console: CurrentConsole, session: Curr
 
 
 class _Action(BaseModel):
-    """An attempt, by its initiator and its epoch, and what to do about it."""
+    """An action on an in-doubt attempt, which is identified by its initiator ``of`` and its epoch."""
 
     of: str = ""
     epoch: Annotated[int, Field(ge=0, lt=2**63)] = 0
@@ -102,7 +104,10 @@ async def show_in_doubt(
     payment_id: str,
     action: Annotated[_Action, Query()],
 ) -> Response:
-    """Show a transaction and, with a verb, what that will do and the form that orders it."""
+    """Show an in-doubt transaction.
+
+    If the query selects an action, also explain its effect and show the form to confirm it.
+    """
     collected = await _collect(console, session, payment_id)
     if bank in collected.unavailable_banks:
         raise Unavailable(f"{bank} is unavailable, so this transaction cannot be shown")
@@ -112,7 +117,7 @@ async def show_in_doubt(
         if (each.hold.key.payer, each.hold.key.epoch) == (action.of, action.epoch)
     }
     if bank not in rows:
-        raise NotFound(f"this transaction is not in doubt at {bank}; Payments has its outcome, if it has ended")
+        raise NotFound(f"this transaction is not in doubt at {bank}; look for its outcome on the Payments screen")
     # A bank is believed only about its own customer, and only if this bank names it as the other side.
     row = rows[bank]
     if row.debit != bank and (other := rows.get(row.debit)) and other.debit.endswith(f"@{row.debit}"):
@@ -123,7 +128,7 @@ async def show_in_doubt(
 
 
 class _Order(_Action):
-    """The fields of the form. It has no actor, because the gateway takes that from the token."""
+    """The fields of the confirmation form. The gateway identifies the operator from the session token."""
 
     verb: Literal["retry", "commit", "abort"] = "retry"
     reason: str = ""
@@ -138,7 +143,10 @@ async def act(
     payment_id: str,
     order: Annotated[_Order, Form()],
 ) -> Response:
-    """Make one attempt. A receipt replaces the form; any other answer replaces only its message."""
+    """Submit a retry, commit or abort once.
+
+    On success, a receipt replaces the form. Otherwise only the form's message is replaced.
+    """
     inquiry = None
     try:
         if order.verb == "retry":

@@ -1,4 +1,4 @@
-"""The process of the console."""
+"""The command line and main loop of the console process."""
 
 import asyncio
 import sys
@@ -24,7 +24,7 @@ _Serve = Callable[[ClusterConfig, WebServer, Gateway, float, asyncio.Event], Awa
 
 @dataclass(frozen=True, kw_only=True)
 class ConsoleOptions(WebOptions):
-    """The values of the command line."""
+    """The values of the console's command-line options."""
 
     file: Path
     tls: bool

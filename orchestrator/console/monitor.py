@@ -1,7 +1,8 @@
 """The recent history of the cluster, collected once for all viewers.
 
-The source is the supervisor, which reports at every change and once a second. Where there is none, as in an
-exported deployment, the monitor runs the supervisor's health check itself. Times are Unix times in seconds.
+The data comes from the supervisor, which sends a report at every change and once a second. If there is no
+supervisor, as in an exported deployment, the monitor runs the supervisor's health check itself. Times are Unix
+times in seconds.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ _STALE_AFTER_S = 30
 
 
 class Sample(NamedTuple):
-    """The time since the previous sample. The latencies are None if nothing was decided."""
+    """The throughput and latency since the previous sample. The latencies are None if nothing was decided."""
 
     at: float
     committed_per_s: float
@@ -46,7 +47,7 @@ class Sample(NamedTuple):
 
 
 class Event(NamedTuple):
-    """See `orchestrator.supervisor.events`."""
+    """An event in the life of a node. See `orchestrator.supervisor.events`."""
 
     at: datetime
     node: str
@@ -64,7 +65,10 @@ class BalanceCheck(NamedTuple):
 
 @dataclass(slots=True)
 class Fault:
-    """A process that is down or paused, or a network fault, whoever caused it. It hits ``nodes``."""
+    """A process that is down or paused, or a network fault, whatever its cause.
+
+    ``nodes`` are the affected nodes.
+    """
 
     label: str
     nodes: set[str]
@@ -73,7 +77,7 @@ class Fault:
 
 
 class History:
-    """What follows from a series of status reports. It reads no clock."""
+    """The samples, faults and ledger check derived from a series of status reports. It never reads a clock."""
 
     def __init__(self) -> None:
         self.nodes: Nodes = []
@@ -87,7 +91,7 @@ class History:
         self._sampled: Node | None = None
 
     def observe(self, nodes: Nodes, now: float) -> None:
-        """Add a report."""
+        """Update the history with a status report that was received at the time ``now``."""
         self.nodes = nodes
         self._track_faults(now)
         leader = next(node for node in leaders(nodes) if node["node"] == GATEWAY)
@@ -105,7 +109,10 @@ class History:
         self._sampled = leader
 
     def judge_ledgers(self, now: float) -> str:
-        """Return ``unchecked``, ``failed``, ``stale``, ``before-fault`` or ``balanced``."""
+        """Return the state of the latest ledger check.
+
+        The result is ``unchecked``, ``failed``, ``stale``, ``before-fault`` or ``balanced``.
+        """
         check = self.balance_check
         if check is None or check.has_failed:
             return "failed" if check else "unchecked"
@@ -156,7 +163,7 @@ def _quantile_ms(counts: Sequence[int], quantile: float) -> float | None:
 
 
 class Monitor(History):
-    """Keeps the history current. ``get_tls`` returns the console's certificate."""
+    """A `History` that collects its own status reports. ``get_tls`` returns the console's certificate."""
 
     def __init__(self, config: ClusterConfig, get_tls: Callable[[], Tls]) -> None:
         super().__init__()
@@ -167,7 +174,7 @@ class Monitor(History):
         self._probes: dict[str, HealthProbe] = {}
 
     async def run(self) -> None:
-        """Observe until cancelled."""
+        """Collect status reports until cancelled."""
         while True:
             with suppress(SupervisorNotRunning, SupervisorTimeout, OSError):
                 await self._follow_supervisor()

@@ -1,4 +1,4 @@
-"""The Overview screen, and the live view of the cluster that Chaos shares."""
+"""The Overview screen, and the live view of the cluster that it shares with the Chaos screen."""
 
 import time
 from datetime import UTC, datetime
@@ -15,7 +15,7 @@ from orchestrator.portal.pages import live, page, render
 from orchestrator.portal.sessions import CurrentSession
 
 _REFRESH_INTERVAL_S = 0.3
-"""A killed node is back within a second, and the outage must be seen."""
+"""A killed node restarts within a second, so the page must refresh faster than that to show the outage."""
 _CHART_MIN_S = 30
 _AFFECTED_MAX = 6
 
@@ -36,17 +36,17 @@ async def overview(request: Request, console: CurrentStaffConsole) -> Response:
 
 @router.get("/overview/live")
 async def overview_stream(request: Request, console: CurrentStaffConsole) -> Response:
-    """Keep it current."""
+    """Stream updates to the Overview screen."""
     return await stream_cluster(request, console, "overview")
 
 
 def show_cluster(request: Request, console: StaffConsole, screen: str) -> Response:
-    """Respond with the page of ``screen``, which is overview or chaos."""
+    """Respond with the cluster page for ``screen``, which is ``overview`` or ``chaos``."""
     return page(request, "overview.html.j2", screen=screen, **_describe(console))
 
 
 async def stream_cluster(request: Request, console: StaffConsole, screen: str) -> Response:
-    """Respond with the stream of that page. It only reads the monitor."""
+    """Stream updates to the cluster page for ``screen``. The data comes from the monitor, not from the nodes."""
 
     async def fragment() -> str:
         return render(request, "cluster.html.j2", screen=screen, **_describe(console))
@@ -85,7 +85,10 @@ def _describe(console: StaffConsole) -> dict[str, Any]:
 
 
 def _list_affected(console: StaffConsole, now: float) -> list[tuple[DemoPayment, Fault]]:
-    """Pair each delayed payment with the first fault in its way. The latest fault's first victims come first."""
+    """Pair each delayed payment with the first fault that affected it.
+
+    The result is ordered by fault, newest first, and then by payment, oldest first.
+    """
     # A busy machine misses many health checks, which would displace a kill. A node that hangs is soon down.
     faults = [each for each in console.monitor.faults if not each.label.endswith("unresponsive")][-_AFFECTED_MAX:]
     affected = []

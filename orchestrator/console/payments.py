@@ -1,4 +1,4 @@
-"""The Payments screen: a search of all payments, and its export."""
+"""The Payments screen, on which operators and auditors search all payments and export the results."""
 
 import asyncio
 import csv
@@ -47,7 +47,7 @@ router = APIRouter(prefix="/payments")
 
 
 class Search(BaseModel):
-    """The query of the screen. ``q`` is an id, an idempotency key, a user, an account or a bank.
+    """The query of the screen. ``q`` is an ID, an idempotency key, a user, an account or a bank.
 
     The days ``first`` and ``last`` are inclusive, and in the cluster's time zone.
     """
@@ -72,7 +72,11 @@ class Search(BaseModel):
 async def list_payments(
     request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[Search, Query()]
 ) -> Response:
-    """Show a page of decisions. An id leads to its own page, which also finds a payment that is in flight."""
+    """Show a page of the decided transactions that match a search.
+
+    A search for an ID redirects to that transaction's page, which also works for a payment that is still in
+    flight.
+    """
     if parse_transaction_id(search.q):
         return redirect(f"/payments/{search.q}")
     if is_payment_id(search.q.lower()):
@@ -87,7 +91,7 @@ async def list_payments(
 async def watch_payments(
     request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[Search, Query()]
 ) -> Response:
-    """Keep the first page current."""
+    """Stream updates to the first page of search results."""
 
     async def fragment() -> str:
         return render(request, "payments_table.html.j2", **await _search(console, session, search))
@@ -99,7 +103,7 @@ async def watch_payments(
 async def export_payments(
     console: CurrentConsole, session: CurrentSession, search: Annotated[Search, Query()]
 ) -> Response:
-    """Download the result as CSV. If the search was cut short, the file's name and its last row say so."""
+    """Download the search results as CSV. If they are truncated, the file's name and its last row say so."""
     rows: list[operator_pb2.FoundPayment] = []
     for _ in range(_EXPORT_PAGES_MAX):
         found = await _search(console, session, search, _EXPORT_PAGE_SIZE)
@@ -165,7 +169,10 @@ def _filters(console: Console, search: Search) -> dict[str, Any]:
 async def _search(
     console: Console, session: Session, search: Search, page_size: int = _PAGE_SIZE
 ) -> dict[str, Any]:
-    """Return the context of the table. A text that is both a name and a key finds the payments of both."""
+    """Return the template context for the table of results.
+
+    If the search text could be either a user name or an idempotency key, the results include the matches for both.
+    """
     filters: dict[str, Any] = _filters(console, search) | {"page_size": page_size}
     user, bank = split_account(search.q) or (fold_user(search.q), "")
     if fold_bank(search.q) in console.config.banks:

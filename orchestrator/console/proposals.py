@@ -1,7 +1,7 @@
-"""The Proposals screen, on which an operator accepts or rejects the changes of other operators.
+"""The Proposals screen, on which an operator accepts or rejects the changes that other operators propose.
 
-The link to a proposal includes the transaction that the proposal creates, if there is one. When a restart has
-dropped the proposal, its page can therefore still say whether the money has moved.
+If a proposal creates a transaction, the link to the proposal includes the transaction ID. The page can therefore
+still show whether the money has moved after a restart of the gateway has dropped the proposal.
 """
 
 from collections.abc import Awaitable
@@ -33,7 +33,7 @@ def _link(proposal_id: str, transaction_id: str, action: str = "") -> str:
 
 
 async def respond_with_proposal(request: Request, proposed: Exception) -> Response:
-    """Replace any operator's form whose change is now waiting."""
+    """Replace an operator's form with a notice that its change is waiting for a second operator."""
     assert isinstance(proposed, Proposed)
     form = await request.form()
     return receipt(request, "proposals_waiting.html.j2", proposal=proposed.proposal, form=form, link=_link)
@@ -50,7 +50,7 @@ async def _list(console: Console, session: Session) -> tuple[pb.ListProposalsRes
 
 @router.get("")
 async def list_proposals(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Show the waiting proposals, and those that have ended within the last hour."""
+    """Show the waiting proposals, and the proposals that have ended within the last hour."""
     listed, waiting = await _list(console, session)
     return page(request, "proposals.html.j2", listed=listed, waiting_proposals=waiting, link=_link)
 
@@ -63,7 +63,7 @@ async def show_proposal(
     proposal_id: _Id,
     transaction: _Transaction = "",
 ) -> Response:
-    """Show all that a proposal does and what has become of it, or what is known about one that was dropped."""
+    """Show the details and the result of a proposal, or whatever is still known if the proposal was dropped."""
     listed, waiting = await _list(console, session)
     proposal = next((found for found in listed.proposals if found.id == proposal_id), None)
     transaction, payment = proposal.transaction_id if proposal else transaction, None
@@ -86,7 +86,7 @@ async def accept(
     proposal_id: _Id,
     transaction: _Transaction = "",
 ) -> Response:
-    """Run a proposal's request. It is safe to repeat."""
+    """Accept a proposal, which executes the proposed change. It is safe to repeat."""
     order, timeout_s = pb.AcceptProposalRequest(id=proposal_id), deadlines.settlement_s
     call = session.call(console, lambda gateway: gateway.proposals.AcceptProposal, order, timeout_s)
     return await _show_result(request, call, _link(proposal_id, transaction))
@@ -100,7 +100,7 @@ async def reject(
     proposal_id: _Id,
     transaction: _Transaction = "",
 ) -> Response:
-    """Reject a proposal, or withdraw one's own. It is safe to repeat."""
+    """Reject a proposal, or withdraw it if the operator proposed it. It is safe to repeat."""
     order = pb.RejectProposalRequest(id=proposal_id)
     call = session.call(console, lambda gateway: gateway.proposals.RejectProposal, order)
     return await _show_result(request, call, _link(proposal_id, transaction))

@@ -26,7 +26,10 @@ router = APIRouter(prefix="/settlement")
 async def settlement(
     request: Request, console: CurrentStaffConsole, session: CurrentSession, before: Before = 0
 ) -> Response:
-    """Show the caps and the windows below the number ``before``. The positions need every bank, and follow."""
+    """Show the net debit caps, and the settlement windows with numbers below ``before``.
+
+    The positions require a response from every bank, so they are sent later through the live stream.
+    """
     return page(request, "settlement.html.j2", **await _read_summary(console, session, before))
 
 
@@ -34,7 +37,7 @@ async def settlement(
 async def settlement_live(
     request: Request, console: CurrentStaffConsole, session: CurrentSession, before: Before = 0
 ) -> Response:
-    """Keep the screen current."""
+    """Stream updates to the Settlement screen, including the banks' positions."""
 
     async def fragment() -> str:
         context = await _read_positions(console, session) | await _read_summary(console, session, before)
@@ -79,7 +82,10 @@ async def window(
 
 @router.post("/{number}/close")
 async def close(console: CurrentStaffConsole, session: CurrentSession, number: Number) -> Response:
-    """Close a window. The form names it, so that a repeat does not close the next one."""
+    """Close a settlement window.
+
+    The URL includes its number, so a repeated request cannot close the next window.
+    """
     order = pb.CloseWindowRequest(number=number)
     await session.call(console, lambda gateway: gateway.settlement.CloseWindow, order)
     return load_page(f"/settlement/{number}")

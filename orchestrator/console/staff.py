@@ -34,7 +34,8 @@ _STAFF_SCREENS = Screens(
     [(Proposed, proposals.respond_with_proposal)],
 )
 ALL_SCREENS = (_STAFF_SCREENS, CUSTOMER_SCREENS)
-"""In this order, because the customers' route /payments/{name} would also match /payments/export."""
+"""The staff screens come first, because the customers' route /payments/{name} would also
+match /payments/export."""
 
 
 async def serve_everyone(

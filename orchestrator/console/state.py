@@ -1,4 +1,4 @@
-"""What the screens of operators and auditors need in addition to `orchestrator.portal.state`."""
+"""The state that the screens for operators and auditors need in addition to `orchestrator.portal.state`."""
 
 from dataclasses import dataclass
 from typing import Annotated
@@ -16,13 +16,14 @@ class StaffConsole(Console):
     """The state of a process that also serves operators and auditors."""
 
     replicas: dict[str, Gateway]
-    """Each process of the gateway by name, for what only that one has."""
+    """A connection to each gateway replica, by name, for data that only that replica has, such as its
+    audit log."""
     monitor: Monitor
     load: DemoLoad
 
     @property
     def waiting_proposals(self) -> int | None:
-        """The number as of the latest health check; None unless the gateway requires a second approver."""
+        """The number of waiting proposals at the last health check, or None without a second approver."""
         counters = self.monitor.gateway
         return counters["waiting_proposals"] if counters.get("second_approver") else None
 

@@ -1,8 +1,8 @@
-"""The Users screen: the users in the gateway's registry, and the changes that an operator orders.
+"""The Users screen, which lists the users in the gateway's registry and lets an operator change them.
 
-A change takes two requests. The first shows what it will do, in a form with an idempotency key. The second
-orders it, and is the only one with a password. That includes the operator's own, which the gateway requires for
-every change that is not protective.
+A change takes two requests. The first explains its effect and returns a confirmation form with an idempotency key.
+The second submits the change, and is the only request that contains passwords. These include the operator's own
+password, which the gateway requires for every change except protective ones, such as disabling a user.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ async def _find_user(console: Console, session: Session, name: str) -> pb.User |
 
 
 class _Change(BaseModel):
-    """A change of a user. An empty limit is none, and ``bank`` and ``opening`` are parallel lists."""
+    """A change to a user. An empty limit means no limit, and ``bank`` and ``opening`` are parallel lists."""
 
     verb: Literal[
         "",
@@ -81,7 +81,7 @@ class _Change(BaseModel):
     opening: list[str] = []
     merchant_name: str = ""
     origins: str = ""
-    """Separated by white space."""
+    """The merchant's origins, separated by white space."""
 
     @property
     def openings(self) -> dict[str, str]:
@@ -92,7 +92,7 @@ class _Change(BaseModel):
         """Return `openings` in minor units. Raises `InvalidArgument`."""
         texts = self.openings
         if self.verb == "open" and not texts:
-            raise InvalidArgument("give a bank and an opening balance, which may be 0")
+            raise InvalidArgument("choose a bank and enter an opening balance, which may be 0")
         return {bank: _parse_amount(f"opening balance at {bank}", text, currency) for bank, text in texts.items()}
 
     def limits(self, currency: str) -> dict[str, int | None]:
@@ -142,7 +142,7 @@ async def new_user(
     try:
         name = _parse_name(change.name) if change.verb else ""
         if await _find_user(console, session, name):
-            raise InvalidArgument(f"there is already a user {name}, and a name is never given to somebody else")
+            raise InvalidArgument(f"there is already a user {name}, and user names are never reused")
         preview = _preview(console, change)
     except InvalidArgument as error:
         return page(request, "users_new.html.j2", 400, change=change, error=error.message)
@@ -169,7 +169,7 @@ async def show_user(
     name: _Name,
     change: Annotated[_Shown, Query()],
 ) -> Response:
-    """Show a user and, with a change, what that will do and the form that orders it."""
+    """Show a user. If the query selects a change, also explain its effect and show the form to confirm it."""
     if (user := await _find_user(console, session, name)) is None:
         raise NotFound("there is no such user")
     query = api_key_pb2.ListUserApiKeysRequest(user=name)
@@ -185,7 +185,7 @@ async def show_user(
 
 
 class _Order(_Change):
-    """The fields of the form. It has no actor, because the gateway takes that from the token."""
+    """The fields of the confirmation form. The gateway identifies the operator from the session token."""
 
     idempotency_key: str = Field("", max_length=64)
     reason: str = ""
@@ -196,10 +196,11 @@ class _Order(_Change):
     remove_passkeys: bool = False
 
     def key(self, session: Session) -> str:
-        """Return the request's idempotency key, which differs if the form is sent again with another password.
+        """Return the request's idempotency key, which changes if the form is resubmitted with another password.
 
-        The gateway would take that for a repeat, and confirm a password that it has not set. It records the key,
-        which therefore depends on a secret that it does not have.
+        With an unchanged key, the gateway would treat the request as a repeat, and report success without setting
+        the new password. The gateway stores the key, so the key is an HMAC under a secret that the gateway does
+        not know.
         """
         values = repr((self.model_dump(exclude={"reason"}), self.password.get_secret_value()))
         return hmac.digest(session.csrf_token.encode(), values.encode(), "sha256").hex()
@@ -213,7 +214,10 @@ async def change_user(
     name: _Name,
     order: Annotated[_Order, Form()],
 ) -> Response:
-    """Make one attempt. A receipt replaces the form; any other answer replaces only its message."""
+    """Submit a change to a user once.
+
+    On success, a receipt replaces the form. Otherwise only the form's message is replaced.
+    """
     try:
         fields, arguments = await _translate(console, session, name, order)
         fields |= {"name": name, "reason": order.reason, "idempotency_key": order.key(session)}
@@ -291,7 +295,7 @@ async def _translate(
 
 def _hash_new_password(session: Session, order: _Order, context_words: list[str]) -> str:
     if order.password != order.repeated:
-        raise InvalidArgument("the two passwords differ; type it again in both fields")
+        raise InvalidArgument("the two passwords differ; type the password again in both fields")
     try:
         validate_new_password(order.password.get_secret_value(), context_words)
     except ValueError as error:

@@ -1,7 +1,8 @@
-"""What the institution behind ``ledger: example`` does: it creates its tables, and links and funds accounts.
+"""Acts as the institution behind ``ledger: example``: creates its tables, and links and funds its accounts.
 
-``python -m orchestrator.example.institution`` reads ``{"dsn": "...", "balances_minor": {"alice": 500}}`` from its
-standard input. An account that is already linked is left as it is.
+``python -m orchestrator.example.institution`` reads a JSON object such as
+``{"dsn": "...", "balances_minor": {"alice": 500}}`` from its standard input. An account that is already linked is
+left unchanged.
 """
 
 import json

@@ -1,7 +1,7 @@
-"""What the example shop needs from the demo merchant: an API key and a webhook endpoint.
+"""Creates the API key and the webhook endpoint that the example shop needs, as the demo merchant.
 
-No secret is stored. Each start replaces the last one's key, and rotates the secret of its endpoint, which keeps
-the events that the shop has missed.
+No secret is stored. Each start of the shop replaces the previous API key and rotates the secret of the existing
+webhook endpoint. Reusing the endpoint preserves the events that the shop missed while it was stopped.
 """
 
 import shlex
@@ -33,7 +33,10 @@ class _Refused(CommandError):
 
 
 def check_cluster(config: ClusterConfig, origin: str) -> str:
-    """Return the shop's account, if it can run at ``origin``. Raises `CommandError` and `ClientError`."""
+    """Check that the shop can run at ``origin``, and return the account that it is paid into.
+
+    Raises `CommandError` or `ClientError`.
+    """
     if not (config.api and config.console):
         raise CommandError(
             f"the shop needs the HTTP API and the console: add `api` and `console` to {config.folder.config}"
@@ -43,12 +46,12 @@ def check_cluster(config: ClusterConfig, origin: str) -> str:
     if not is_running(config):
         raise CommandError("the cluster is not up: run `cluster up` first")
     if error := bind_error(origin.removeprefix("http://")):
-        raise CommandError(f"{error.cause}: stop that, or choose another --port")
+        raise CommandError(f"{error.cause}: free the port, or choose another --port")
     user = next((each for each in list_users(config, MERCHANT) if each.name == MERCHANT), None)
     if user is None:
         raise CommandError(
             f"there is no user {MERCHANT}: run `cluster user add {MERCHANT} --account {next(iter(config.banks))}`,"
-            " and give its password in CLUSTER_PASSWORD"
+            " and set CLUSTER_PASSWORD to its password"
         )
     if user.is_disabled:
         raise CommandError(f"the user {MERCHANT} is disabled: run `cluster user enable {MERCHANT}`")
@@ -65,9 +68,10 @@ def check_cluster(config: ClusterConfig, origin: str) -> str:
 
 
 async def create_secrets(config: ClusterConfig, origin: str, password: str) -> tuple[str, str | None]:
-    """Return a new API key and the webhook secret, which is None if webhooks may not go to ``origin``.
+    """Return a new API key and the webhook secret.
 
-    If ``password`` is itself an API key, that key is returned. Raises `CommandError` and `ClientError`.
+    The secret is None if webhooks may not be sent to ``origin``. If ``password`` is itself an API key, that key is
+    returned instead of a new one. Raises `CommandError` or `ClientError`.
     """
     folder, headers = config.folder, dict[str, str]()
     files = TlsFiles(folder.ca_certificate, folder.certificate("shell"), folder.key("shell"), folder.revoked)
@@ -91,7 +95,7 @@ async def create_secrets(config: ClusterConfig, origin: str, password: str) -> t
     try:
         session = await call("POST", "sessions", user=MERCHANT, password=password)
     except _Refused as error:
-        error.add_note(f"if {MERCHANT} does not have its demo password, set CLUSTER_PASSWORD to its present one")
+        error.add_note(f"if {MERCHANT} does not have its demo password, set CLUSTER_PASSWORD to its current one")
         raise
     headers["Authorization"] = f"Bearer {session['token']}"
     try:

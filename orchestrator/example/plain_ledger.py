@@ -1,4 +1,7 @@
-"""A connector (`interbank.connector`) for a ledger that is one PostgreSQL table (docs/how-to/own-ledger.md)."""
+"""An example connector (`interbank.connector`) for a bank whose ledger is one PostgreSQL table.
+
+See docs/how-to/own-ledger.md.
+"""
 
 import threading
 from collections.abc import Sequence
@@ -43,13 +46,16 @@ _BALANCE_MAX = 2**63 - 1
 
 
 class PlainLedger:
-    """The ledger in the database at the libpq connection string ``dsn``, all of which is in ``currency``."""
+    """A connector for the ledger in a PostgreSQL database.
+
+    ``dsn`` is the libpq connection string, and ``currency`` is the currency of all accounts.
+    """
 
     def __init__(self, dsn: str, currency: str) -> None:
         self._dsn, self._currency, self._thread = dsn, currency, threading.local()
 
     def transfer(self, transfers: Sequence[Transfer]) -> list[Answer]:
-        """Answer all transfers in one database transaction."""
+        """Apply or reject each transfer in a single database transaction, and return an answer for each."""
         if any(each.amount_minor < 1 or each.debit == each.credit for each in transfers):
             raise ValueError("a transfer needs a positive amount and two different accounts")
         names = {name for each in transfers for name in (each.debit, each.credit)}
@@ -97,13 +103,13 @@ class PlainLedger:
         return [Account(name, self._currency, status, balance, balance) for name, status, balance in rows]
 
     def transfers(self, after: int, limit: int) -> list[Posting]:
-        """Return a page of the applied transfers."""
+        """Return up to ``limit`` applied transfers whose position is greater than ``after``, in order."""
         query = f"SELECT position, {_FIELDS} FROM transfers WHERE position > %s AND refusal IS NULL"
         rows = self._connect().execute(f"{query} ORDER BY position LIMIT %s", [after, limit])
         return [Posting(row[0], Transfer(*row[1:])) for row in rows]
 
     def _connect(self) -> psycopg.Connection[Any]:
-        """Return this thread's connection. A call fails if that has been lost, and the next one gets another."""
+        """Return this thread's connection. If it is lost, the current call fails and the next call reconnects."""
         connection: psycopg.Connection[Any] | None = getattr(self._thread, "connection", None)
         if connection is None or connection.closed:
             connection = self._thread.connection = psycopg.connect(self._dsn, autocommit=True, connect_timeout=5)

@@ -5,19 +5,19 @@
 
 It reads these environment variables:
 
-    API_URL, API_CA   the HTTP API, such as https://localhost:5443, and the file with its CA's certificate
+    API_URL, API_CA   the URL of the HTTP API, such as https://localhost:5443, and the path of its CA certificate
     API_KEY           a key with the scopes requests, refunds and charge
     WEBHOOK_SECRET    the secret of a webhook endpoint for SHOP_URL/webhooks
     SHOP_URL          one of the merchant's registered origins, such as http://127.0.0.1:8000
     SHOP_ACCOUNT      the account that is paid, such as shop@HDFC
-    STAFF_TOKEN       a long random text; the staff's page is SHOP_URL/staff/STAFF_TOKEN
+    STAFF_TOKEN       a long random string; the staff page is at SHOP_URL/staff/STAFF_TOKEN
     SHOP_DATABASE     the SQLite file; shop.db by default
 
 It follows three rules:
 
-1. Store what you will ask for before you ask, and derive the idempotency key from the order's random id.
-2. An error is not a decline. Change nothing, and repeat the call later under the same key.
-3. Only the API says that an order is paid. A customer's return and a webhook are reasons to ask it.
+1. Store each order before you call the API, and derive the idempotency key from the order's random ID.
+2. An error is not a decline. Leave the order unchanged, and repeat the call later with the same key.
+3. Trust only the API to tell you that an order is paid. When the customer returns or a webhook arrives, ask it.
 """
 
 import logging
@@ -68,7 +68,7 @@ def sql(statement: str, *values: object) -> list[sqlite3.Row]:
 # A purchase is open, and then paid, cancelled or expired. A paid subscription is active, until revoked.
 sql("""CREATE TABLE IF NOT EXISTS orders (
     id PRIMARY KEY, name, price, is_monthly, status DEFAULT 'open', request_id, url, mandate_id)""")
-# The orders of an older database asked for calendar months, and a repeated request must ask for the same.
+# Orders in an older database asked for calendar months. A repeated request must ask for the same period.
 if not sql("SELECT 1 FROM pragma_table_info('orders') WHERE name = 'period'"):
     sql("ALTER TABLE orders ADD COLUMN period DEFAULT 'month'")
 # Each attempt at a refund or at a month's charge. Its outcome is unknown, committed or declined.
@@ -84,7 +84,7 @@ def load(order_id: str) -> sqlite3.Row:
 
 
 def create_request(order: sqlite3.Row) -> None:
-    """Ask for an order's money, or for its mandate. However often this runs, the order has one request."""
+    """Create the payment request for an order's price or mandate. Repeated calls return the same request."""
     price = str(order["price"])
     mandate = {"per_charge_minor": price, "per_period_minor": price, "period": order["period"]}
     body = {
@@ -106,14 +106,14 @@ def create_request(order: sqlite3.Row) -> None:
 
 
 def refresh(order_id: str) -> None:
-    """Ask the API what has become of an order. Nothing else changes its status."""
+    """Update an order's status from the API. This is the only function that changes the status."""
     order = load(order_id)
     if not order["request_id"]:
         create_request(order)
     elif order["status"] == "open":
         request = api.get(f"/payment_requests/{order['request_id']}").raise_for_status().json()
         status = "active" if request["mandate_id"] else request["status"]
-        # The condition lets only one of several concurrent calls make the order paid. Ship in that one.
+        # Only one of several concurrent calls can match status = 'open'. Ship the goods in that call.
         update = "UPDATE orders SET status = ?, mandate_id = ? WHERE id = ? AND status = 'open'"
         sql(update, status, request["mandate_id"], order_id)
     if (order := load(order_id))["status"] == "active":
@@ -122,8 +122,11 @@ def refresh(order_id: str) -> None:
 
 
 def move_money(order: sqlite3.Row, purpose: str) -> None:
-    """Make an order's "refund", or its charge for the period that begins in a month such as "2027-01", once."""
-    # A decline is final for its key, so the next attempt needs another. After anything else, the key stays.
+    """Refund an order or charge its subscription, at most once for each ``purpose``.
+
+    ``purpose`` is "refund", or the month in which the period to charge begins, such as "2027-01".
+    """
+    # A decline is final for its idempotency key, so only a decline makes the next attempt use a new key.
     query = "SELECT 1 FROM attempts WHERE order_id = ? AND purpose = ? AND outcome = 'declined'"
     key = f"order/{order['id']}/{purpose}/{len(sql(query, order['id'], purpose))}"
     sql("INSERT OR IGNORE INTO attempts (key, order_id, purpose) VALUES (?, ?, ?)", key, order["id"], purpose)
@@ -142,7 +145,7 @@ def move_money(order: sqlite3.Row, purpose: str) -> None:
 
 @contextmanager
 def noting_errors(errors: list[str]) -> Iterator[None]:
-    """Log and collect an error of the API, and continue after the block."""
+    """Log a failed API call and append it to ``errors``, and then continue after the block."""
     try:
         yield
     except httpx.HTTPError as error:
@@ -155,7 +158,7 @@ def noting_errors(errors: list[str]) -> Iterator[None]:
 
 @app.get("/")
 def show_products() -> Response:
-    """Give each button the id of a new order, so that a double click places one."""
+    """Show the products. Each button contains a new order ID, so a double click places only one order."""
     return render("products", products=PRODUCTS, new_id=lambda: secrets.token_hex(16))
 
 
@@ -177,7 +180,11 @@ def place_order(order_id: Annotated[str, Path(pattern="^[0-9a-f]{32}$")], produc
 
 @app.get("/orders/{order_id}")
 def show_order(order_id: str) -> Response:
-    """Serve the return URL. It needs no session, and ignores `?payment_request=`, which anybody can write."""
+    """Show an order.
+
+    This is the return URL, so it needs no session. It ignores the parameter `payment_request`, which anyone can
+    forge.
+    """
     with noting_errors(errors := list[str]()):
         refresh(order_id)
     return render("order", errors, order=load(order_id))
@@ -185,7 +192,7 @@ def show_order(order_id: str) -> Response:
 
 @app.post("/orders/{order_id}/cancel")
 def cancel_subscription(order_id: str) -> Response:
-    """Revoke the mandate. The customer can also do that without the shop, which then gets a webhook."""
+    """Revoke the mandate. If the customer revokes it elsewhere instead, the shop receives a webhook."""
     with noting_errors(errors := list[str]()):
         if mandate_id := load(order_id)["mandate_id"]:
             api.post(f"/mandates/{mandate_id}/revoke").raise_for_status()
@@ -196,7 +203,7 @@ def cancel_subscription(order_id: str) -> Response:
 
 @app.post("/webhooks")
 async def receive_event(request: Request) -> None:
-    """Update an order whose customer may never return. Duplicates and any order of events are harmless."""
+    """Update an order even if its customer never returns. Duplicate and out-of-order events are harmless."""
     try:
         event = webhook.verify(await request.body(), dict(request.headers))
     except (WebhookVerificationError, ValueError):
@@ -210,7 +217,11 @@ async def receive_event(request: Request) -> None:
 
 
 def require_staff(token: str) -> None:
-    """Stand in for your staff's login. Unlike a cookie, the token is not sent with another site's form."""
+    """Check the staff token.
+
+    Replace this function with your own staff login. Unlike a cookie, a token in the URL is not sent along with a
+    form from another site.
+    """
     if not secrets.compare_digest(token.encode(), STAFF_TOKEN.encode()):
         raise HTTPException(404)
 
@@ -220,7 +231,7 @@ staff = APIRouter(prefix="/staff/{token}", dependencies=[Depends(require_staff)]
 
 @staff.get("")
 def show_orders() -> Response:
-    """List the latest orders, as the shop has them stored."""
+    """List the latest orders from the shop's database."""
     return render_orders([])
 
 
@@ -236,7 +247,7 @@ def refund_order(order_id: str) -> Response:
 
 @staff.post("/charge")
 def charge_what_is_due() -> Response:
-    """Finish what an error has left undone, and charge each subscription for its period. Call it daily."""
+    """Retry attempts with unknown outcomes, and charge each subscription for its current period. Call it daily."""
     errors: list[str] = []
     for attempt in sql("SELECT * FROM attempts WHERE outcome = 'unknown'"):
         with noting_errors(errors):
@@ -309,7 +320,7 @@ templates.globals["attempts"] = lambda order_id: sql("SELECT * FROM attempts WHE
 
 
 def render(page: str, errors: list[str] | None = None, **values: Any) -> Response:
-    """Return a page. Its address is a secret, so it goes into no Referer."""
+    """Render a page. Its URL is a secret, so the browser is told not to send it in a Referer header."""
     headers = {"Cache-Control": "no-store", "Referrer-Policy": "no-referrer", "X-Frame-Options": "DENY"}
     return HTMLResponse(
         templates.get_template(page).render(values, errors=errors), 503 if errors else 200, headers
@@ -323,5 +334,5 @@ def render_orders(errors: list[str]) -> Response:
 
 
 if __name__ == "__main__":
-    # An access log would have the staff's token.
+    # An access log would record the staff token.
     uvicorn.run(app, host=httpx.URL(SHOP_URL).host, port=httpx.URL(SHOP_URL).port or 80, access_log=False)

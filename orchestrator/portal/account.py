@@ -1,7 +1,9 @@
-"""A customer's screen. Every call carries the user's own session, so the gateway decides what it may see and do.
+"""The Account screen, where a customer sees balances and history, pays, and downloads statements.
 
-Each form that moves money contains the id of its transaction, which is replaced only after a final outcome.
-Sending a form again therefore never pays twice.
+Every call to the gateway carries the user's own session, so the gateway decides what the user may see and do.
+
+Each form that moves money contains the payment ID of its transaction. The ID is replaced only after a final
+outcome, so submitting a form again never pays twice.
 """
 
 import shlex
@@ -51,16 +53,19 @@ Day = Annotated[
     Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,
     BeforeValidator(lambda text: text or None),
 ]
-"""A date field of a search form, which may be empty."""
+"""The type of an optional date field in a search form."""
 
 _STATEMENT_ROWS_MAX = 200
-"""The movements that the page shows for each account."""
+"""The maximum number of movements that the statement page shows for each account."""
 
 router = APIRouter(prefix="/account")
 
 
 class _History(BaseModel):
-    """A page of the history of ``user``, by default one's own. The days are inclusive, in the cluster's zone."""
+    """The query for a page of the history of ``user``, which defaults to the logged-in user.
+
+    The days ``first`` and ``last`` are inclusive, and are in the cluster's time zone.
+    """
 
     user: str = ""
     after: str = ""
@@ -95,7 +100,7 @@ class _History(BaseModel):
 async def account(
     request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_History, Query()]
 ) -> Response:
-    """Show balances, the form to pay, and a page of the history."""
+    """Show the balances, the payment form, and a page of the history."""
     if session.role == "auditor" and not search.user:
         return redirect("/accounts")
     activity = await _read_activity(console, session, search)
@@ -106,7 +111,10 @@ async def account(
 async def account_live(
     request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_History, Query()]
 ) -> Response:
-    """Keep the user's own balances and history current. Each read of an auditor would go into the audit log."""
+    """Stream updates to the user's own balances and history.
+
+    Auditors get no updates for other users, because every refresh would be written to the audit log.
+    """
     own = search.model_copy(update={"user": ""})
 
     async def fragment() -> str:
@@ -134,7 +142,10 @@ async def _read_activity(console: Console, session: Session, search: _History) -
 
 @router.get("/sales")
 async def daily_sales(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Show a part of a merchant's home page: today's sales and refunds. The first read of a busy day is slow."""
+    """Return the fragment of a merchant's home page that shows today's sales and refunds.
+
+    It is loaded separately, because the first read on a busy day is slow.
+    """
     totals = None
     with suppress(Unavailable, OutcomeUnknown, ResourceExhausted):
         query = feed_pb2.GetDailySalesRequest()
@@ -146,7 +157,10 @@ async def daily_sales(request: Request, console: CurrentConsole, session: Curren
 
 
 class _Order(BaseModel):
-    """The fields of a form. ``bank`` and ``payee`` are those of a payment; the others have an original."""
+    """The fields of a form that moves money.
+
+    A payment uses ``bank`` and ``payee``. A refund, capture or void uses ``original_id``.
+    """
 
     action: Literal["pay", "refund", "capture", "void"]
     payment_id: str
@@ -161,7 +175,10 @@ class _Order(BaseModel):
 async def transact(
     request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_Order, Form()]
 ) -> Response:
-    """Make one attempt. A receipt replaces the form; any other answer replaces only its message and its id."""
+    """Submit a payment, refund, capture or void once.
+
+    On success, a receipt replaces the form. Otherwise only the form's message and payment ID are replaced.
+    """
     try:
         result, line = await _send(console, session, order)
     except (Unauthenticated, PermissionDenied):
@@ -179,7 +196,7 @@ async def transact(
 
 
 async def _send(console: Console, session: Session, order: _Order) -> tuple[PaymentResult | PaymentView, str]:
-    """Return the outcome, and the start of the shell's line for the same. Raises `ClientError`."""
+    """Return the outcome, and the start of the equivalent shell command. Raises `ClientError`."""
     options: dict[str, Any] = {"metadata": session.metadata, "timeout": deadlines.attempt_s}
     key, currency = order.payment_id, console.config.currency
     with console.gateway.connect() as gateway:
@@ -202,7 +219,7 @@ async def _send(console: Console, session: Session, order: _Order) -> tuple[Paym
 async def payment_actions(
     request: Request, console: CurrentConsole, session: CurrentSession, transaction_id: str
 ) -> Response:
-    """Show a part of a payment's page: what its payee can do."""
+    """Return the fragment of a payment's page in which its payee can refund, capture or void it."""
     if session.role != "customer":
         return Response()
     query = lookup_request(transaction_id)
@@ -216,7 +233,11 @@ async def payment_actions(
 
 
 class _Period(BaseModel):
-    """Days as 2026-04-01, inclusive. By default, this month until today."""
+    """The query for a statement.
+
+    ``first`` and ``last`` are inclusive dates, such as 2026-04-01. By default, the statement covers the current
+    month up to today.
+    """
 
     first: str = ""
     last: str = ""

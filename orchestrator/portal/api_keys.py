@@ -20,13 +20,13 @@ router = APIRouter(prefix="/account/api-keys")
 
 @router.get("")
 async def list_keys(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Show the customer's keys, and the form for a new one."""
+    """Show the customer's API keys, and the form for creating a key."""
     listed = await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
     return page(request, "api_keys.html.j2", keys=[*map(ApiKey.from_proto, listed.api_keys)])
 
 
 class _NewKey(BaseModel):
-    """The fields of the form. 0 ``days`` is a key that does not expire."""
+    """The fields of the form for a new API key. If ``days`` is 0, the key does not expire."""
 
     name: str = ""
     scope: list[str] = []
@@ -48,8 +48,11 @@ class _NewKey(BaseModel):
 async def create_key(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_NewKey, Form()]
 ) -> Response:
-    """Replace the form with the new key, which no other response has. An error replaces only its message."""
-    # The gateway refuses and records any other role here, whatever the form has.
+    """Create an API key, and replace the form with its secret, which is shown only in this response.
+
+    After an error, only the form's message is replaced.
+    """
+    # This call makes the gateway reject and log a caller who is not a customer, even if the form is invalid.
     await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
     try:
         order = form.to_request(console.config.currency)

@@ -31,7 +31,7 @@ from orchestrator.portal.state import Console
 
 
 class Screens(NamedTuple):
-    """The screens of one package, which contains their ``templates`` and ``static`` folders."""
+    """The screens of one package. The package contains their ``templates`` and ``static`` directories."""
 
     package: str
     routers: Sequence[APIRouter]
@@ -69,7 +69,10 @@ async def serve_customers(
 
 
 def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens]) -> FastAPI:
-    """Return the application, whose streams end when ``stop`` is set. Routes of earlier groups match first."""
+    """Return the web application that serves the screens in ``groups``.
+
+    Routes of earlier groups take precedence. The application's event streams end when ``stop`` is set.
+    """
     packages = [group.package for group in groups]
     app = FastAPI(openapi_url=None, telemetry={"tracing": False})
     app.state.console, app.state.stop, app.state.templates = console, stop, load_templates(*packages)

@@ -1,14 +1,15 @@
 """The approval page, on which a payer sees and approves a payment request.
 
-The button does not call the gateway. It gives the browser an attempt with a new idempotency key
-(`orchestrator.portal.attempts`), and leads back to the page, which sends that attempt until it has an outcome.
-A reload, the back button and a second tab therefore all continue the same attempt. That at most one approval of a
-request commits is the gateway's rule, and depends on nothing here.
+Pressing the button does not call the gateway. It stores an attempt with a new idempotency key in a cookie
+(`orchestrator.portal.attempts`), and redirects back to the page. The page then sends that attempt to the gateway
+until it has an outcome. A reload, the back button and a second tab therefore all continue the same attempt. The
+gateway guarantees that at most one approval of a request commits, and does not rely on this module for that.
 
-If the payer has a passkey, the button does call the gateway, because a confirmation is valid for only one call.
-The browser receives the attempt together with the challenge, so a reload still finds the outcome.
+If the payer has a passkey, the button does call the gateway, because a passkey confirmation is valid for only one
+call. The browser receives the attempt together with the challenge, so a reload still finds the outcome.
 
-Link scanners, previews and prefetches request the page too. Without an attempt, showing the page changes nothing.
+Link scanners, previews and prefetches also request the page. Unless the browser has an attempt, showing the page
+changes nothing.
 """
 
 from contextlib import suppress
@@ -47,7 +48,7 @@ from orchestrator.portal.state import Console, CurrentConsole
 _Link = Annotated[str, Path(pattern="^[A-Za-z0-9_-]{43}$")]
 _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
 _TIMEOUT_S = 5.0
-"""After that, the payer sees a page that says what is being waited for."""
+"""How long to wait for the gateway before showing the payer a page that explains the delay."""
 _NO_FRESH_LOGIN = "your bank's login cannot confirm recurring payments: ask the bank, or use another account"
 _DEMO_USERS_MAX = 3
 _PURPOSE_HEADERS = "sec-purpose", "purpose", "x-purpose", "x-moz"
@@ -59,7 +60,7 @@ router = APIRouter(prefix=APPROVAL_PATH + "{link}")
 @router.get("")
 @router.head("")
 async def show(request: Request, console: CurrentConsole, link: _Link) -> Response:
-    """Show the request in its present state, after sending any attempt whose outcome is not known yet."""
+    """Show the current state of the payment request, after sending any attempt whose outcome is still unknown."""
     if _is_speculative(request) and attempts.may_have_attempt(request, link):
         # The outcome is shown only once, and nobody may see this response. If somebody does, the page continues.
         return _page(request, "waiting", link)
@@ -79,7 +80,10 @@ def _is_speculative(request: Request) -> bool:
 
 @router.get("/status")
 async def status(request: Request, console: CurrentConsole, link: _Link) -> Response:
-    """Tell an open page whether the request is still open. It may have been paid on a phone."""
+    """Tell a page that is being displayed whether its payment request is still open.
+
+    The payer may have paid it on another device in the meantime.
+    """
     checkout = await _read_checkout(request, console, link)
     return PlainTextResponse("open" if checkout.status == _OPEN else "closed")
 
@@ -87,7 +91,10 @@ async def status(request: Request, console: CurrentConsole, link: _Link) -> Resp
 @router.get("/activity")
 @router.post("/activity")
 async def activity(request: Request, console: CurrentConsole) -> Response:
-    """Like the console's /activity, for the cookie of this page. An error leads to no page."""
+    """Report or extend the idle deadline of the approval page's cookie, as /activity does for the console.
+
+    An error is returned as a bare status, without an error page.
+    """
     try:
         return await report_activity(request, console, await current_session(request, console))
     except (ClientError, Problem) as error:
@@ -104,7 +111,7 @@ async def approve(
     bank: Annotated[str, Form(pattern="^[A-Za-z0-9_-]{1,64}$")],
     grants_mandate: Annotated[bool, Form()] = False,
 ) -> Response:
-    """Begin an attempt, unless the outcome of an earlier one is still unknown."""
+    """Start a new attempt to approve the request, unless the outcome of an earlier attempt is still unknown."""
     earlier = attempts.read_attempt(request, link, session)
     attempt = attempts.Attempt(earlier.payment_id if earlier else new_payment_id(), bank, grants_mandate)
     if session.has_passkey:
@@ -127,7 +134,10 @@ async def log_in(
     user: Annotated[str, Form()] = "",
     password: Annotated[str, Form()] = "",
 ) -> Response:
-    """Start a session for approval pages. The check of Origin keeps other sites from logging a browser in."""
+    """Start a session that is valid only for approval pages.
+
+    The server's check of the Origin header prevents other sites from logging a browser in.
+    """
     login = payment_pb2.LoginRequest(user=user.strip(), password=password, payment_link=link)
     try:
         return await start_session(request, console, login, redirect(APPROVAL_PATH + link))
@@ -137,12 +147,12 @@ async def log_in(
 
 @router.post("/logout")
 async def log_out(request: Request, console: CurrentConsole, session: CurrentSession, link: _Link) -> Response:
-    """End the session, so that somebody else can pay."""
+    """End the session, so that a different user can log in and pay."""
     return await end_session(request, console, session, redirect(APPROVAL_PATH + link))
 
 
 def respond_with_error(request: Request, error: Exception) -> Response:
-    """Show a page without the error's message, which may have an internal address."""
+    """Show an error page. It omits the error's message, which may contain an internal address."""
     code, link = to_problem(error).status, request.path_params.get("link", "")
     if code == HTTPStatus.METHOD_NOT_ALLOWED and request.url.path == APPROVAL_PATH + link:
         return Response(status_code=code, headers={"Allow": "GET, HEAD, POST"})
@@ -158,9 +168,10 @@ def respond_with_error(request: Request, error: Exception) -> Response:
 async def show_login(
     request: Request, console: Console, link: str, code: int = 200, error: str = "", *, user: str = ""
 ) -> Response:
-    """Show the request to somebody who is not logged in as a customer, or must log in again to grant a mandate.
+    """Show the payment request with a login form.
 
-    ``code`` is the status of a failed login, and ``error`` says why one at a provider has failed.
+    This page is for a visitor who is not logged in as a customer, or who must log in again to grant a mandate.
+    ``code`` is the HTTP status of a failed login, and ``error`` explains why a login at an OIDC provider failed.
     """
     try:
         checkout = await _read_checkout(request, console, link)

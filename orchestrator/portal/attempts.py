@@ -1,7 +1,8 @@
-"""A payer's attempt to approve a request, which the browser keeps until its outcome is known.
+"""A payer's attempt to approve a payment request, which is kept in a cookie until its outcome is known.
 
-The approval page repeats the attempt that it finds in the link's cookie, so nobody else may be able to write one.
-A page on another port of the same host can set cookies. The value is therefore signed for one link and session.
+The approval page submits any attempt that it finds in the cookie for its link, so an attacker must not be able to
+write that cookie. Because a page on another port of the same host can set cookies, the value is signed for one
+link and one session.
 """
 
 import hmac
@@ -15,7 +16,7 @@ from orchestrator.portal.sessions import Session
 
 
 class Attempt(NamedTuple):
-    """The idempotency key of an approval, the payer's bank, and whether the button granted a mandate."""
+    """The idempotency key of an approval, the payer's chosen bank, and whether the approval grants a mandate."""
 
     payment_id: str
     bank: str
@@ -23,7 +24,7 @@ class Attempt(NamedTuple):
 
 
 def write_attempt(request: Request, response: Response, link: str, session: Session, attempt: Attempt) -> None:
-    """Give the browser ``attempt``, for the page of ``link`` alone."""
+    """Store ``attempt`` in a signed cookie that is valid only for ``link`` and ``session``."""
     value = f"{attempt.payment_id}.{attempt.bank}.{attempt.grants_mandate:d}"
     cookie_jar.start_flow(request, response, _name(link), f"{value}.{_sign(value, link, session)}", LIFETIME_S_MAX)
 
@@ -38,12 +39,15 @@ def read_attempt(request: Request, link: str, session: Session) -> Attempt | Non
 
 
 def may_have_attempt(request: Request, link: str) -> bool:
-    """Return whether the browser has an attempt for ``link``, even a forged one or one of an ended session."""
+    """Return whether the browser has an attempt cookie for ``link``.
+
+    The cookie is not verified, so it may be forged or belong to a session that has ended.
+    """
     return bool(cookie_jar.get_cookie(request, _name(link)))
 
 
 def delete_attempt(request: Request, response: Response, link: str) -> None:
-    """Tell the browser to forget its attempt."""
+    """Tell the browser to delete its attempt cookie for ``link``."""
     cookie_jar.delete_cookie(request, response, _name(link))
 
 

@@ -1,6 +1,6 @@
-"""A customer's mandates, and a merchant's payment requests and charges.
+"""The screens for a customer's mandates, and for a merchant's payment requests and charges.
 
-As in `orchestrator.portal.account`, a form contains its idempotency key, so sending it again does nothing twice.
+As in `orchestrator.portal.account`, each form contains its idempotency key, so it is safe to submit it again.
 """
 
 from contextlib import suppress
@@ -35,7 +35,7 @@ def _minor(field: str, text: str, currency: str) -> int:
 
 
 def _answer(request: Request, error: ClientError, payment_id: str) -> Response:
-    """Replace only the message of a form, which keeps its key."""
+    """Show an error by replacing only the form's message. The form keeps its idempotency key."""
     if isinstance(error, Unauthenticated | PermissionDenied):
         raise error
     problem = to_problem(error)
@@ -62,7 +62,7 @@ async def list_mandates(
 async def show_mandate(
     request: Request, console: CurrentConsole, session: CurrentSession, mandate_id: str, user: str = ""
 ) -> Response:
-    """Show one mandate and, to its merchant, the form to charge it."""
+    """Show one mandate. Its merchant also sees the form for charging it."""
     query = pb.GetMandateRequest(mandate_id=mandate_id, user=user)
     found = await session.call(console, lambda gateway: gateway.checkout.GetMandate, query)
     return page(request, "account_mandate.html.j2", user=user, mandate=found.mandate, payment_id=new_payment_id())
@@ -92,7 +92,7 @@ async def charge(
     mandate_id: str,
     form: Annotated[_Charge, Form()],
 ) -> Response:
-    """Make one attempt to charge a mandate."""
+    """Submit a charge under a mandate once, and show its receipt or the reason why it failed."""
     try:
         amount_minor = _minor("amount", form.amount, console.config.currency)
         order = pb.ChargeRequest(
@@ -111,7 +111,10 @@ async def charge(
 
 
 class _RequestSearch(BaseModel):
-    """A page of the requests of ``user``, by default one's own. ``q`` is an order number, a key or an id."""
+    """The query for a page of the payment requests of ``user``, which defaults to the logged-in user.
+
+    ``q`` is an order number, an idempotency key or an ID.
+    """
 
     user: str = ""
     after: str = ""
@@ -123,7 +126,7 @@ class _RequestSearch(BaseModel):
 async def list_requests(
     request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_RequestSearch, Query()]
 ) -> Response:
-    """Show the user's requests that match a search and, to a merchant, the form for a new one."""
+    """Show the user's payment requests that match a search. A merchant also sees the form for a new request."""
     if session.role == "auditor" and not search.user:
         return redirect("/accounts")
     listed = await _search_requests(console, session, search)
@@ -136,7 +139,7 @@ async def list_requests(
 async def _search_requests(
     console: Console, session: Session, search: _RequestSearch
 ) -> pb.ListPaymentRequestsResponse:
-    """Return the request that the text names, if any, followed by a page of those with that end-to-end id."""
+    """Return the request whose key or ID is the search text, followed by the requests with that end-to-end ID."""
     status = pb.PaymentRequestStatus.Value(f"PAYMENT_REQUEST_STATUS_{search.status.upper() or 'UNSPECIFIED'}")
     query = pb.ListPaymentRequestsRequest(
         page_token=search.after, user=search.user, status=status, end_to_end_id=search.q
@@ -151,7 +154,7 @@ async def _search_requests(
 async def _find_named_request(
     console: Console, session: Session, name: str, user: str
 ) -> pb.PaymentRequest | None:
-    """Return the request with this key or id, or the request of the payment or refund that has it."""
+    """Return the payment request with this key or ID, or else the request of the transaction that has it."""
 
     async def get_request(request_id: str) -> pb.PaymentRequest:
         query = pb.GetPaymentRequestRequest(request_id=request_id, user=user)
@@ -208,7 +211,7 @@ class _NewRequest(BaseModel):
 async def create_request(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_NewRequest, Form()]
 ) -> Response:
-    """Create a request, and replace the form with its link."""
+    """Create a payment request, and replace the form with its payment link."""
     try:
         order = form.to_proto(session.user, console.config.currency)
         created = await session.call(console, lambda gateway: gateway.checkout.CreatePaymentRequest, order)
@@ -221,7 +224,7 @@ async def create_request(
 
 @router.post("/requests/{request_id}/cancel")
 async def cancel_request(console: CurrentConsole, session: CurrentSession, request_id: str) -> Response:
-    """Cancel a request. The list then says whether that or a payment has won."""
+    """Cancel a payment request and reload the list, which shows whether it was cancelled or paid first."""
     order = pb.CancelPaymentRequestRequest(request_id=request_id)
     await session.call(console, lambda gateway: gateway.checkout.CancelPaymentRequest, order)
     return load_page("/account/requests")

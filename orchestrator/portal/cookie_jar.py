@@ -1,7 +1,8 @@
-"""Setting, reading and deleting the console's cookies, all of which are HttpOnly and have the path /.
+"""Sets, reads and deletes the console's cookies, all of which are HttpOnly and have the path /.
 
-Over HTTPS, each name gets the prefix ``__Host-``. A browser accepts such a cookie only from this exact host and
-over HTTPS, so neither a sibling domain nor an attacker on the network can plant one. Callers omit the prefix.
+Over HTTPS, this module adds the prefix ``__Host-`` to each name, so callers omit it. A browser accepts such a
+cookie only from this exact host and only over HTTPS. Neither a sibling domain nor an attacker on the network can
+therefore plant one.
 """
 
 import hashlib
@@ -13,7 +14,8 @@ from fastapi import Request, Response
 _HOST_PREFIX = "__Host-"
 _FLOW_NAME = re.compile("[a-z]+-[0-9a-f]{16}")
 FLOWS_MAX = 10
-"""How many cookies a browser keeps for each kind of flow. Proxies refuse a Cookie header above about 8 KiB."""
+"""The maximum number of cookies for each kind of flow, such as logins in progress. The limit is needed because
+proxies reject a Cookie header larger than about 8 KiB."""
 
 
 def set_cookie(
@@ -25,7 +27,7 @@ def set_cookie(
     same_site: Literal["strict", "lax"] = "lax",
     max_age_s: int | None = None,
 ) -> None:
-    """Give the browser a cookie. Without ``max_age_s``, it lasts until the browser is closed."""
+    """Set a cookie in the response. Without ``max_age_s``, the cookie lasts until the browser is closed."""
     prefix = _prefixes(request)[0]
     response.set_cookie(prefix + name, value, max_age_s, secure=bool(prefix), httponly=True, samesite=same_site)
 
@@ -43,12 +45,19 @@ def delete_cookie(request: Request, response: Response, name: str) -> None:
 
 
 def flow_cookie_name(kind: str, key: str) -> str:
-    """Return the cookie's name for one of several concurrent flows, such as logins. It does not reveal ``key``."""
+    """Return the cookie name for one of several concurrent flows, such as logins in different tabs.
+
+    ``key`` identifies the flow, and cannot be recovered from the name.
+    """
     return f"{kind}-{hashlib.sha256(key.encode(errors='replace')).hexdigest()[:16]}"
 
 
 def start_flow(request: Request, response: Response, name: str, value: str, max_age_s: int) -> None:
-    """Set a cookie whose name is from `flow_cookie_name`, and delete the oldest of its kind beyond `FLOWS_MAX`."""
+    """Set the cookie of a new flow.
+
+    ``name`` must come from `flow_cookie_name`. If the browser would then have more than `FLOWS_MAX` cookies of
+    this kind, the oldest are deleted.
+    """
     kind = name.rpartition("-")[0]
     starts = tuple(f"{prefix}{kind}-" for prefix in _prefixes(request))
     # Browsers send the cookies of one path in the order of their creation (RFC 6265, section 5.4).

@@ -1,14 +1,19 @@
-"""The session cookie and the CSRF token, neither of which can be made from a token without a key of the console.
+"""The session cookie and the CSRF token.
 
-The cookie contains the token, the CSRF token and the idle deadline. One replica signs it with its certificate, and
-any replica can verify it, so they share no secret. It survives a restart and a renewal, but not a revocation.
+Neither can be forged from an access token without the console's private key.
 
-The idle timeout needs no state on any server. A cookie is refused after its deadline, and only a cookie that is
-still valid can be exchanged for one with a later deadline. Once the newest has expired, so has every copy.
+The cookie contains the access token, the CSRF token and the idle deadline. One replica of the console signs it
+with its certificate's key, and any replica can verify it, so the replicas share no secret. The cookie stays valid
+after a restart or a renewal of the certificate, but not after the certificate is revoked.
 
-The console's cookie is SameSite=Strict, so a browser withholds it when it follows a shop's link. The approval page
-therefore has a second, Lax cookie. A login to the console sets both, and one on that page only the second.
-The second cookie always contains an approval token, which the gateway accepts only for what that page needs.
+The idle timeout needs no state on any server. A cookie is rejected after its deadline, and only a cookie that is
+still valid can be exchanged for a cookie with a later deadline. Once the newest cookie has expired, every copy has
+expired too.
+
+The console's cookie is SameSite=Strict, so a browser does not send it when following a link from a shop. The
+approval page therefore has a second cookie, which is SameSite=Lax. Logging in to the console sets both cookies,
+and logging in on the approval page sets only the second. The second cookie always contains an approval token,
+which the gateway accepts only for the calls that the approval page needs.
 """
 
 import hashlib
@@ -32,15 +37,19 @@ from orchestrator.portal import cookie_jar
 APPROVAL_PATH = "/pay/"
 
 _Kind = Literal["session", "checkout"]
-"""The console's cookie, or the approval page's."""
+"""The kind of cookie: ``session`` for the console, or ``checkout`` for the approval page."""
 
 
 class IdleTimeout(Unauthenticated):
-    """The request's cookie is past its idle deadline."""
+    """Raised if the request's cookie is past its idle deadline."""
 
 
 class Cookie(NamedTuple):
-    """An access token, the value that each form of its session must have, and the idle deadline in Unix time."""
+    """The contents of a session cookie.
+
+    ``token`` is the access token for the gateway. ``csrf_token`` is the value that every form of the session must
+    submit. ``idle_deadline_s`` is the Unix time at which the cookie expires unless the user is active.
+    """
 
     token: str
     csrf_token: str
@@ -48,12 +57,12 @@ class Cookie(NamedTuple):
 
     @property
     def remaining_s(self) -> float:
-        """The seconds until the idle deadline; not positive once it has passed."""
+        """The number of seconds until the idle deadline. It is zero or negative once the deadline has passed."""
         return self.idle_deadline_s - clock.now_s()
 
 
 def write_cookie(request: Request, response: Response, tls: Tls, cookie: Cookie, page: str) -> None:
-    """Sign ``cookie``, and give it to the browser for the page with the path ``page``."""
+    """Sign ``cookie`` and set it in the response. The path ``page`` determines which kind of cookie is set."""
     kind, content = _kind_for(page), f"{cookie.token}.{cookie.csrf_token}.{cookie.idle_deadline_s}"
     proof = prove(tls, _statement(kind, content))
     # DER is shorter than PEM. A login sets both cookies, and nginx buffers only 4 KiB of headers.
@@ -64,9 +73,10 @@ def write_cookie(request: Request, response: Response, tls: Tls, cookie: Cookie,
 
 
 def read_cookie(request: Request, tls: Tls, page: str) -> Cookie:
-    """Return the request's cookie for the page with the path ``page``.
+    """Verify and return the request's cookie for the page with the path ``page``.
 
-    Raises `IdleTimeout`, or else `Unauthenticated` unless `write_cookie` made the cookie, at any replica.
+    Raises `IdleTimeout` if the cookie is past its idle deadline. Raises `Unauthenticated` if the cookie is missing
+    or was not created by `write_cookie` on one of the console's replicas.
     """
     kind = _kind_for(page)
     content, _, encoded = cookie_jar.get_cookie(request, _name(kind, tls)).rpartition(".")
@@ -94,7 +104,10 @@ def has_timed_out(request: Request, tls: Tls, page: str) -> bool:
 
 
 def delete_cookie(request: Request, response: Response, tls: Tls) -> None:
-    """Tell the browser to delete the approval page's cookie and, on any other page, the console's too."""
+    """Tell the browser to delete its session cookies.
+
+    On the approval page, only that page's cookie is deleted. On any other page, both cookies are deleted.
+    """
     if _kind_for(request.url.path) == "session":
         cookie_jar.delete_cookie(request, response, _name("session", tls))
     cookie_jar.delete_cookie(request, response, _name("checkout", tls))

@@ -1,4 +1,8 @@
-"""The users who have a demo password. users.json says who had one, and only the gateway knows who still does."""
+"""Finds the users who can log in with a demo password.
+
+The file users.json lists the users who were created with one, but only the gateway knows whether a password has
+been changed since.
+"""
 
 from collections.abc import Collection, Iterable, Sequence
 
@@ -16,7 +20,10 @@ _USERS_MAX = 100
 
 
 def read_demo_users(config: ClusterConfig) -> list[DeclaredUser]:
-    """With ``demo: true``, return the users who have the demo password in users.json, if that can be read."""
+    """Return the users who have a demo password in users.json.
+
+    The list is empty unless cluster.yaml has ``demo: true`` and users.json can be read.
+    """
     if not config.demo:
         return []
     try:
@@ -27,13 +34,13 @@ def read_demo_users(config: ClusterConfig) -> list[DeclaredUser]:
 
 
 async def working_demo_users(gateway: Gateway, declared: Collection[DeclaredUser]) -> list[_Match]:
-    """Return those of ``declared`` who can log in with their declared password. Raises `ClientError`."""
+    """Return the users in ``declared`` who can still log in with their declared password. Raises `ClientError`."""
     matches = await _match(gateway, ((user.name, user.password_hash) for user in declared)) if declared else ()
     return [user for user in matches if not user.is_disabled]
 
 
 async def has_supplied_password(gateway: Gateway, name: str) -> bool:
-    """Return whether a user has a password hash of the supplied users.json. Raises `ClientError`."""
+    """Return whether a user's password hash is one from the project's example users.json. Raises `ClientError`."""
     return bool(await _match(gateway, ((name, each) for each in DEMO_HASHES.values())))
 
 

@@ -1,7 +1,7 @@
 """Lays out the two-phase commit of a payment as a sequence diagram, which diagram.html.j2 draws.
 
-Rows are in order of time, but not to scale: a vote takes a millisecond and a restart a second. No label quotes a
-log, so a customer may see all of them.
+Rows are in chronological order but not to scale, because a vote takes a millisecond while a restart takes a
+second. Labels never quote a log, so all of them are safe to show to a customer.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -22,7 +22,7 @@ _ENDED_BY = {
     Step.PAUSED: {Step.RESUMED, Step.CRASHED, Step.STOPPED, Step.RESTARTED},
     Step.NETWORK_FAULT: {Step.NETWORK_HEALED},
 }
-"""The steps that begin an outage, and those that end it."""
+"""Maps each step that begins an outage to the steps that end it."""
 _ACTIVE_UNTIL = {Step.BEGUN: {Step.DECIDED}, Step.HELD: {Step.POSTED, Step.ABORTED}}
 
 
@@ -35,22 +35,23 @@ class Row:
     color: str
     target: str = ""
     event: TimelineEvent | None = None
-    """The record that gives its time. The other messages follow from the protocol."""
+    """The event that gives the row its time. It is None for a message that is inferred from the protocol."""
 
 
 @dataclass(frozen=True, slots=True)
 class Diagram:
-    """The lifelines from left to right, and the rows from top to bottom."""
+    """A sequence diagram, with its lifelines from left to right and its rows from top to bottom."""
 
     lifelines: Sequence[str]
     rows: Sequence[Row]
     bars: Sequence[tuple[str, str, int, int]]
-    """(begun, held or outage; the lifeline; the first row; the last, or the number of rows if it goes on)."""
+    """The periods drawn on lifelines, each as (kind, lifeline, first row, last row). The kind is ``begun``,
+    ``held`` or ``outage``. If the period has not ended, the last row is the number of rows."""
     origin_us: int
 
 
 def make_diagram(evidence: Evidence) -> Diagram:
-    """Return the diagram of evidence that has a record of the gateway or of a bank."""
+    """Return the diagram for a payment. ``evidence`` must contain a record from the gateway or from a bank."""
     records = sorted(record_events(evidence), key=attrgetter("at_us"))
     payment = evidence.trace.payment if evidence.trace else Payment()
     accounts = (

@@ -1,11 +1,13 @@
-"""Logging in at an OpenID provider, from the login page or the approval page.
+"""Login through an OpenID Connect provider, from the login page or the approval page.
 
-The gateway is the provider's client (`nodes.gateway.auth.oidc`), so the console sees no ID token and no secret. It
-sends the browser to the provider, and passes on what the browser brings back. Meanwhile a cookie has the login's
-ticket and the page to return to. It is SameSite=Lax, because the browser returns from another site.
+The gateway is the provider's client (`nodes.gateway.auth.oidc`), so the console never sees an ID token or a client
+secret. The console redirects the browser to the provider, and forwards the provider's response to the gateway. In
+between, a cookie stores the login's ticket and the page to return to. The cookie is SameSite=Lax, because the
+browser returns from another site.
 
 Each login has its own cookie, named after the ``state`` parameter that the provider returns, so logins in several
-tabs do not disturb each other. A completed login keeps its cookie, without the ticket, for a repeated callback.
+tabs do not interfere with each other. After a login completes, its cookie is kept without the ticket, so that a
+repeated callback still leads to the right page.
 """
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -29,11 +31,11 @@ from orchestrator.portal.targets import APPROVAL_PAGE, allowed_target
 
 _Provider = Annotated[str, Path(pattern="^[A-Za-z0-9-]{1,32}$")]
 _COOKIE_LIFETIME_S = 6 * TICKET_LIFETIME_S
-"""Outlasts the ticket, so that a late browser still finds its page."""
+"""The cookie outlasts the ticket, so that a browser that returns too late is still sent to the right page."""
 _COMPLETED = "completed"
 """Replaces the ticket in the cookie of a login that has succeeded."""
 _PROVIDER_ALLOWANCE_S = 15.0
-"""Longer than the gateway waits for a provider, so that the page can say what has failed."""
+"""This is longer than the gateway waits for a provider, so that the page can show the gateway's error."""
 
 router = APIRouter(prefix="/login/{provider}")
 
@@ -62,7 +64,7 @@ async def begin(request: Request, console: CurrentConsole, provider: _Provider) 
 
 @router.get("/callback")
 async def complete(request: Request, console: CurrentConsole, provider: _Provider) -> Response:
-    """Have the gateway redeem the provider's code, and go on to the page on which the login began."""
+    """Ask the gateway to redeem the provider's code, and return to the page where the login began."""
     parameters = request.query_params
     name = _cookie_name(provider, parameters.get("state", ""))
     ticket, target = _decode_login(cookie_jar.get_cookie(request, name))

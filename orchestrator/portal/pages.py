@@ -1,4 +1,4 @@
-"""Responses: whole pages, fragments for htmx, and streams that keep a part of a page current."""
+"""Builds the console's responses: whole pages, htmx fragments, and streams that update part of a page."""
 
 import asyncio
 import re
@@ -35,7 +35,7 @@ _KIND_SETS = {
     "reserve_or_release": kinds.RESERVATIONS | kinds.RELEASES,
     "without_posting": kinds.WITHOUT_POSTING,
 }
-"""Templates see the names of these kinds, as in ``payment.kind in kind_sets.refundable``."""
+"""Sets of transaction kinds that templates can test, as in ``payment.kind in kind_sets.refundable``."""
 
 
 @jinja2.pass_context
@@ -74,7 +74,7 @@ def _period_name(terms: checkout_pb2.MandateTerms) -> str:
 
 
 def load_templates(*packages: str) -> jinja2.Environment:
-    """Return the environment for `render`: each package's ``templates``, and the filters that pages use."""
+    """Return the Jinja environment for `render`, with each package's ``templates`` and the console's filters."""
     templates = template_environment(*packages)
     templates.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name, qr_code=_to_qr_code)
@@ -86,9 +86,10 @@ def load_templates(*packages: str) -> jinja2.Environment:
 
 
 def render(request: Request, template: str, **context: object) -> str:
-    """Render a template.
+    """Render a template to a string.
 
-    It also sees ``config``, ``demo_users``, ``waiting_proposals``, ``path``, ``session`` and ``cookie``.
+    In addition to ``context``, the template can use ``config``, ``demo_users``, ``waiting_proposals``, ``path``,
+    ``session`` and ``cookie``.
     """
     console, session = request.app.state.console, getattr(request.state, "session", None)
     context["cookie"] = getattr(request.state, "cookie", None)
@@ -100,29 +101,29 @@ def render(request: Request, template: str, **context: object) -> str:
 
 
 def page(request: Request, template: str, status: int = 200, **context: object) -> Response:
-    """Respond with a template."""
+    """Return an HTML response that is rendered from a template."""
     return HTMLResponse(render(request, template, **context), status)
 
 
 def receipt(request: Request, template: str, **context: object) -> Response:
-    """Respond to a form of htmx with a template that replaces the form."""
+    """Respond to an htmx form with a template that replaces the form."""
     response = page(request, template, 200, **context)
     response.headers.update({"HX-Retarget": "closest form", "HX-Reswap": "outerHTML"})
     return response
 
 
 def redirect(path: str) -> Response:
-    """Respond by sending the browser to another page."""
+    """Redirect the browser to another page, with status 303."""
     return RedirectResponse(path, 303)
 
 
 def load_page(path: str) -> Response:
-    """Respond to a request of htmx by sending the browser to a page."""
+    """Respond to an htmx request by making the browser load a whole page."""
     return Response(headers={"HX-Redirect": path})
 
 
 def toast(request: Request, text: str, command: str = "", status: int = 200) -> Response:
-    """Respond to a form of htmx with a message, and the command that does the same."""
+    """Respond to an htmx form with a brief message and, optionally, the equivalent command line."""
     response = page(request, "toast.html.j2", status, text=text, command=command, is_error=status >= 400)
     response.headers.update({"HX-Retarget": "#toast", "HX-Reswap": "innerHTML"})
     return response
@@ -131,11 +132,11 @@ def toast(request: Request, text: str, command: str = "", status: int = 200) -> 
 async def live(
     request: Request, render_fragment: Callable[[], Awaitable[str]], interval_s: float = 1.0
 ) -> Response:
-    """Respond with server-sent events: the fragment whenever it changes, for as long as the session is valid.
+    """Stream a page fragment as server-sent events, sending it again whenever it changes.
 
-    The macro ``live`` receives them. While the fragment raises `ClientError`, the last one stays, marked as stale.
-    The stream ends at the idle deadline of the request's cookie. Raises `PermissionDenied` if the gateway refuses
-    the first fragment.
+    The template macro ``live`` receives the events. While ``render_fragment`` raises `ClientError`, the page keeps
+    the last fragment and marks it as stale. The stream ends when the session ends, or at the idle deadline of the
+    request's cookie. Raises `PermissionDenied` if the gateway denies access to the first fragment.
     """
 
     async def render_or_fail() -> str | ClientError:
@@ -172,7 +173,7 @@ def _event(name: str, data: str) -> str:
 
 
 async def respond_with_error(request: Request, error: Exception) -> Response:
-    """Show an error as a message, as a page, or to a program as a problem document."""
+    """Respond to an error with a toast for htmx, a page for a browser, or a problem document for other clients."""
     problem = to_problem(error)
     is_htmx, is_browser = "hx-request" in request.headers, "text/html" in request.headers.get("accept", "")
     if problem.status == 401 and (is_htmx or is_browser):

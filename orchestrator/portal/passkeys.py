@@ -1,7 +1,7 @@
-"""Logging in with a passkey, and the forms with which a user adds, renames and removes passkeys.
+"""Login with a passkey, and the forms with which a user adds, renames and removes passkeys.
 
-The gateway issues every challenge and verifies every answer. A route that needs an answer raises `PasskeyPrompt`,
-and static/passkeys.js repeats the request with the browser's credential in a header.
+The gateway issues every challenge and verifies every response to it. A route that needs a passkey raises
+`PasskeyPrompt`, and static/passkeys.js then repeats the request with the browser's credential in a header.
 """
 
 from typing import Annotated
@@ -31,7 +31,10 @@ router = APIRouter()
 async def log_in(
     request: Request, console: CurrentConsole, origin: _Header = "", x_passkey_credential: _Header = ""
 ) -> Response:
-    """Start a session for the page ``next``, which may be an approval page. Errors are problem documents."""
+    """Log in with a passkey, for the page in the parameter ``next``, which may be an approval page.
+
+    Errors are returned as problem documents.
+    """
     target = allowed_target(request.query_params.get("next", ""))
     metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
     try:
@@ -65,7 +68,7 @@ async def add_passkey(
     password: _Field = "",
     x_passkey_created: _Header = "",
 ) -> Response:
-    """Let the browser create a passkey, and add it. The first passkey comes with a new session."""
+    """Ask the browser to create a passkey, and register it. Adding the first passkey starts a new session."""
     if not x_passkey_created:
         origin = request.headers.get("origin", "")
         query = pb.BeginPasskeyRegistrationRequest(origin=origin, password=password, name=name)
@@ -93,7 +96,7 @@ async def add_passkey(
 async def rename_passkey(
     console: CurrentConsole, session: CurrentSession, passkey_id: str, name: _Field = ""
 ) -> Response:
-    """Give one of the user's passkeys another name."""
+    """Rename one of the user's passkeys."""
     order = pb.RenamePasskeyRequest(id=passkey_id, name=name)
     await session.call(console, lambda gateway: gateway.passkeys.RenamePasskey, order)
     return load_page(_SECURITY)
@@ -101,7 +104,7 @@ async def rename_passkey(
 
 @router.post(f"{_SECURITY}/passkeys/{{passkey_id}}/remove")
 async def remove_passkey(console: CurrentConsole, session: CurrentSession, passkey_id: str) -> Response:
-    """Remove one of the user's passkeys. That ends this session, so the next page is the login."""
+    """Remove one of the user's passkeys. This ends the current session, so the login page is shown next."""
     order = pb.RemovePasskeyRequest(id=passkey_id)
     await session.call(console, lambda gateway: gateway.passkeys.RemovePasskey, order)
     session.has_ended = True

@@ -21,7 +21,7 @@ from orchestrator.portal.state import Console, CurrentConsole
 
 KINDS, OUTCOMES, REASONS = ({each.value: each.name.lower() for each in kind} for kind in (Kind, Outcome, Reason))
 NAMES = {"kinds": KINDS, "outcomes": OUTCOMES, "reasons": REASONS, "without_payer": WITHOUT_PAYER}
-"""The context with which a template names the enum values of a payment."""
+"""The template context that maps a payment's enum values to their names."""
 
 router = APIRouter(prefix="/payments")
 
@@ -31,7 +31,7 @@ async def _valid_id(name: str, of: str = "") -> str:
     if parse_transaction_id(name):
         return name
     if not is_payment_id(name.lower()):
-        raise invalid_request(("id", f"{TRANSACTION_ID_RULE}; the search box also takes an idempotency key"))
+        raise invalid_request(("id", f"{TRANSACTION_ID_RULE}; the search box also accepts an idempotency key"))
     return transaction_id_from_key(name, of) if of else name.lower()
 
 
@@ -42,7 +42,7 @@ _Name = Annotated[str, Depends(_valid_id)]
 async def show_payment(
     request: Request, console: CurrentConsole, session: CurrentSession, found: _Name
 ) -> Response:
-    """Show a transaction. If a bare payment id belongs to several, list them instead."""
+    """Show a transaction. If several transactions share the given payment ID, list them instead."""
     traces = await _trace(console, session, found)
     if len(traces) > 1:
         return page(request, "payment_candidates.html.j2", 400, name=found, traces=traces)
@@ -51,7 +51,7 @@ async def show_payment(
 
 @router.get("/{name}/live")
 async def watch_payment(request: Request, console: CurrentConsole, session: CurrentSession, name: str) -> Response:
-    """Keep the page of the transaction with this transaction id current."""
+    """Stream updates to the page of the transaction whose transaction ID is ``name``."""
     if not parse_transaction_id(name):
         raise invalid_request(("id", TRANSACTION_ID_RULE))
 

@@ -1,4 +1,4 @@
-"""The Security screen, on which any user ends their sessions, changes their password and sees their passkeys."""
+"""The Security screen, on which users end their sessions, change their password and see their passkeys."""
 
 from typing import Annotated
 
@@ -21,7 +21,10 @@ router = APIRouter(prefix="/security")
 async def security(
     request: Request, console: CurrentConsole, session: CurrentSession, changed: bool = False
 ) -> Response:
-    """Show the user's passkeys and sessions. ``changed`` follows a new password or a first passkey."""
+    """Show the user's passkeys and sessions.
+
+    ``changed`` is true just after the user has changed their password or added their first passkey.
+    """
     listed = await session.call(console, lambda gateway: gateway.payments.ListSessions, pb.ListSessionsRequest())
     mandates = await _active_mandates(console, session) if changed and session.role == "customer" else []
     own = await session.call(
@@ -33,7 +36,7 @@ async def security(
 
 
 async def _active_api_keys(console: Console, session: Session) -> list[ApiKey]:
-    """Return the keys that a first passkey would end."""
+    """Return the API keys that would be invalidated if the user added a first passkey."""
     listed = await session.call(
         console, lambda gateway: gateway.api_keys.ListApiKeys, api_key_pb2.ListApiKeysRequest()
     )
@@ -41,7 +44,10 @@ async def _active_api_keys(console: Console, session: Session) -> list[ApiKey]:
 
 
 async def _active_mandates(console: Console, session: Session) -> list[checkout_pb2.Mandate]:
-    """Return all that the user has granted, so that a thief cannot hide one behind a page of revoked ones."""
+    """Return all active mandates that the user has granted.
+
+    This reads every page, so that an attacker cannot hide a mandate behind a page of revoked ones.
+    """
     query, active = checkout_pb2.ListMandatesRequest(page_size=500, granted_only=True), []
     while True:
         listed = await session.call(console, lambda gateway: gateway.checkout.ListMandates, query)
@@ -53,7 +59,7 @@ async def _active_mandates(console: Console, session: Session) -> list[checkout_
 
 @router.post("/mandates/{mandate_id}/revoke")
 async def revoke_mandate(console: CurrentConsole, session: CurrentSession, mandate_id: str) -> Response:
-    """Revoke one of the mandates that are listed after a change of the password, and return to that list."""
+    """Revoke one of the mandates that are listed after a password change, and return to that list."""
     order = checkout_pb2.RevokeMandateRequest(mandate_id=mandate_id)
     await session.call(console, lambda gateway: gateway.checkout.RevokeMandate, order)
     return load_page(f"{router.prefix}?changed=true")
@@ -61,7 +67,7 @@ async def revoke_mandate(console: CurrentConsole, session: CurrentSession, manda
 
 @router.post("/sessions/{session_id}/end")
 async def end_session(console: CurrentConsole, session: CurrentSession, session_id: str) -> Response:
-    """End one of the user's sessions, or with the id ``all`` every one."""
+    """End one of the user's sessions, or all of them if ``session_id`` is ``all``."""
     order = pb.LogoutRequest(everywhere=True) if session_id == "all" else pb.LogoutRequest(session_id=session_id)
     await session.call(console, lambda gateway: gateway.payments.Logout, order)
     return load_page(router.prefix)
@@ -78,7 +84,7 @@ async def change_password(
 ) -> Response:
     """Change the password, which replaces all sessions of the user with a new one for this browser."""
     if new_password != repeated:
-        raise invalid_request(("new_password", "the two entries differ; type it again in both fields"))
+        raise invalid_request(("new_password", "the two entries differ; type the password again in both fields"))
     login = pb.LoginRequest(user=session.user, password=password, new_password=new_password)
     try:
         return await start_session(request, console, login, load_page(f"{router.prefix}?changed=true"))

@@ -1,9 +1,11 @@
-"""Logging in and out, and the session of the current request.
+"""Login, logout, and the session of the current request.
 
-The console checks no role, except that one for customers admits nobody else: each screen calls the gateway with
-the session's token, and the gateway decides. What the console remembers of a session serves to draw its pages. It
-grants something only while the gateway is unavailable, and then only the sight of the nodes' status and the
-undoing of a fault (`Session.authorize`).
+The console leaves authorization to the gateway: each screen calls the gateway with the session's token. The only
+exception is that a customers-only console rejects all other roles itself.
+
+The console caches each session's user and role in order to render its pages. That cache grants access only while
+the gateway is unavailable, and then only to view the status of the nodes and to undo a fault
+(`Session.authorize`).
 """
 
 import asyncio
@@ -47,21 +49,25 @@ _BEFORE_REQUIRED_PASSKEY = "/security", "/activity", "/logout", cookies.APPROVAL
 _Response = TypeVar("_Response")
 
 _passkey_credential = ContextVar("passkey_credential", default="")
-"""That of the current request. It is not in the `Session`, which all requests with one cookie share."""
+"""The passkey credential of the current request. It is not stored in `Session`, because all requests with the same
+cookie share that object."""
 
 router = APIRouter()
 
 
 @dataclass(slots=True)
 class Session:
-    """A logged-in user. ``role`` is customer, operator or auditor, and ``expires_at`` a Unix time."""
+    """The session of a logged-in user.
+
+    ``role`` is customer, operator or auditor, and ``expires_at`` is a Unix time.
+    """
 
     token: str
     csrf_token: str
     user: str = ""
     role: str = ""
     provider: str = ""
-    """Where the user logs in, if not with a password."""
+    """The OIDC provider at which the user logs in. Empty for a user with a password or a passkey."""
     merchant_name: str = ""
     """Empty unless the user is a registered merchant."""
     has_passkey: bool = False
@@ -74,7 +80,7 @@ class Session:
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """For the calls that this user makes."""
+        """The gRPC metadata that authenticates calls to the gateway as this user."""
         metadata = ("authorization", f"Bearer {self.token}"), (FORWARDED_FOR_KEY, self.host)
         credential = _passkey_credential.get()
         return (*metadata, (PASSKEY_CREDENTIAL_KEY, credential)) if credential else metadata
@@ -104,7 +110,10 @@ class Session:
         *,
         in_outage: Collection[str],
     ) -> None:
-        """Like `call`, but if the gateway is unavailable, succeed for the roles ``in_outage``."""
+        """Ask the gateway to authorize an action, by making a call as `call` does.
+
+        If the gateway is unavailable, the action is still allowed for the roles in ``in_outage``.
+        """
         is_exempt = self.role in in_outage
         try:
             await self.call(console, select, request, _CONFIRM_TIMEOUT_S if is_exempt else deadlines.call_s)
@@ -113,7 +122,10 @@ class Session:
                 raise
 
     async def confirm(self, console: Console) -> None:
-        """Learn the user and the role. Raises `ClientError` if the session has ended, or was never confirmed."""
+        """Check with the gateway that the session is still valid, and refresh its user and role.
+
+        Raises `ClientError` if the session has ended, or if the gateway is unavailable and has never confirmed it.
+        """
         if self.has_ended:
             raise Unauthenticated("this session has ended: log in again")
         if time.monotonic() - self.confirmed_s < _CONFIRM_INTERVAL_S:
@@ -149,7 +161,10 @@ def _find_session(cookie: cookies.Cookie) -> Session:
 
 
 def source_address(request: Request) -> str:
-    """Return the address of the browser. A trusted proxy may have named anything, which metadata cannot carry."""
+    """Return the browser's IP address, or "" if it is not valid.
+
+    A trusted proxy can report arbitrary text, which gRPC metadata might not be able to carry.
+    """
     with suppress(ValueError):
         return str(ip_address(request.client.host.partition("%")[0] if request.client else ""))
     return ""
@@ -173,7 +188,7 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
         raise Problem(303, "passkey_missing", "add a passkey first", headers={"Location": "/security"})
     credential = request.headers.get(PASSKEY_CREDENTIAL_KEY, "")
     if not (credential.isascii() and credential.isprintable()) or len(credential) > CREDENTIAL_CHARACTERS_MAX:
-        raise invalid_request((PASSKEY_CREDENTIAL_KEY, "is not the answer of a passkey"))
+        raise invalid_request((PASSKEY_CREDENTIAL_KEY, "is not a valid passkey credential"))
     _passkey_credential.set(credential)
     return session
 
@@ -202,7 +217,10 @@ async def start_session(
 def adopt_session(
     request: Request, console: Console, started: pb.LoginResponse, response: Response, path: str
 ) -> Response:
-    """Return ``response`` with the cookies of a new session, for the page at ``path``."""
+    """Add the cookies of a session that has just started to ``response``, and return it.
+
+    ``path`` is the page for which the user logged in.
+    """
     tokens = {"/": started.token, cookies.APPROVAL_PATH: started.approval_token}
     if path.startswith(cookies.APPROVAL_PATH):
         del tokens["/"]
@@ -223,10 +241,10 @@ def _idle_deadline_s(console: Console) -> int:
 @router.get("/activity")
 @router.post("/activity")
 async def report_activity(request: Request, console: CurrentConsole, _: CurrentSession) -> Response:
-    """Respond with the seconds until the session's idle deadline. A POST also postpones that deadline.
+    """Respond with the number of seconds until the session's idle deadline.
 
-    No other request extends a session, so a page that refreshes itself need not be marked in any way.
-    activity.js sends the POST when a person clicks, types or scrolls.
+    A POST also postpones the deadline. No other request extends a session, so pages that refresh themselves do not
+    keep it alive. activity.js sends the POST when a person clicks, types or scrolls.
     """
     response = PlainTextResponse(str(request.state.cookie.remaining_s))
     if request.method == "POST":
@@ -241,7 +259,7 @@ async def report_activity(request: Request, console: CurrentConsole, _: CurrentS
 
 
 async def list_providers(request: Request, console: Console) -> list[str]:
-    """Return the OpenID providers at which this console's audience can log in. Raises `ClientError`."""
+    """Return the OIDC providers at which this console's users can log in. Raises `ClientError`."""
     with console.gateway.connect() as gateway:
         metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
         query = oidc_pb2.ListProvidersRequest()
@@ -251,21 +269,21 @@ async def list_providers(request: Request, console: Console) -> list[str]:
 
 @router.get("/")
 async def home(session: CurrentSession) -> Response:
-    """Go to the first screen of the user's role."""
+    """Redirect to the home screen for the user's role."""
     return redirect("/account" if session.role == "customer" else "/overview")
 
 
 @router.get("/login")
 @router.head("/login")
 async def login_form(request: Request, console: CurrentConsole) -> Response:
-    """Show the form. The parameter ``next`` is the page to return to."""
+    """Show the login form. The query parameter ``next`` is the page to return to afterwards."""
     return await login_page(request, console, request.query_params.get("next", ""))
 
 
 async def login_page(
     request: Request, console: Console, target: str, status: int = 200, error: str = "", *, user: str = ""
 ) -> Response:
-    """Respond with the form, after which the browser goes to ``target``."""
+    """Respond with the login form. After a successful login, the browser goes to ``target``."""
     offered, providers = {}, []
     with suppress(ClientError):  # nobody can log in then
         providers = await list_providers(request, console)
@@ -286,7 +304,10 @@ async def login_page(
 async def log_in(
     request: Request, console: CurrentConsole, user: Annotated[str, Form()], password: Annotated[str, Form()]
 ) -> Response:
-    """Start a session at the gateway. The check of Origin keeps other sites from logging a browser in."""
+    """Log in at the gateway with a password.
+
+    The server's check of the Origin header prevents other sites from logging a browser in.
+    """
     target = request.query_params.get("next", "")
     response = redirect(allowed_target(target))
     try:
@@ -302,7 +323,11 @@ async def log_out(request: Request, console: CurrentConsole, session: CurrentSes
 
 
 async def end_session(request: Request, console: Console, session: Session, response: Response) -> Response:
-    """End the session: here at once, and at the gateway as soon as that is available. Return ``response``."""
+    """End a session, and return ``response`` with the session's cookies deleted.
+
+    The console stops accepting the session immediately. The logout at the gateway is retried in the background if
+    the gateway is unavailable.
+    """
     session.has_ended = True
     logout = asyncio.create_task(_end_at_gateway(console, session))
     _logouts.add(logout)

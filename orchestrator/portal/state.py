@@ -1,4 +1,4 @@
-"""What every screen needs: the cluster's configuration, and the connection to its gateway."""
+"""The state that every screen needs: the cluster's configuration and the connection to its gateway."""
 
 from dataclasses import dataclass
 from typing import Annotated
@@ -13,21 +13,21 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 
 @dataclass(frozen=True, slots=True)
 class Console:
-    """The state of the process."""
+    """The state of a console process, which all requests share."""
 
     config: ClusterConfig
     server: WebServer
     gateway: Gateway
     demo_users: list[DeclaredUser]
-    """The result of `read_demo_users` at the start."""
+    """The users that `read_demo_users` returned when the process started."""
     is_customers_only: bool
-    """Whether it lacks the screens of operators and auditors, and refuses their sessions."""
+    """Whether this console omits the screens for operators and auditors, and rejects their sessions."""
     idle_timeout_s: float
-    """How long a session stays valid without any action of its user."""
+    """How long a session stays valid while its user is inactive, in seconds."""
 
     @property
     def waiting_proposals(self) -> int | None:
-        """How many proposals wait for a second operator; None if this process shows no proposals."""
+        """The number of proposals waiting for a second operator, or None if this process shows no proposals."""
         return None
 
 

@@ -1,8 +1,9 @@
-"""The allow list of pages to which a browser may be sent after a login.
+"""The allow list of pages to which a browser may be redirected after a login.
 
-Anybody can write the parameter ``next``. A target must never lead to another site, or to ``/login/PROVIDER``,
-where a bank's provider could ask for the password again or replace the session. Browsers, proxies and redirects
-each decode and normalize a path in their own way, so only paths that none of them would change are allowed.
+An attacker can put anything in the parameter ``next``. A target must never lead to another site. It must also
+never lead to ``/login/PROVIDER``, where a bank's provider could ask for the password again or replace the session.
+Browsers, proxies and redirects each decode and normalize a path in their own way, so only paths that none of them
+would change are allowed.
 """
 
 import re
@@ -42,7 +43,7 @@ _SEGMENT = "[A-Za-z0-9_](?:[A-Za-z0-9_.@-]|%40)*"
 _PAGE = re.compile("|".join(path.replace("{}", _SEGMENT) for path in PAGES))
 _QUERY = re.compile("[A-Za-z0-9_.~%+=&@:,*-]+")
 _LENGTH_MAX = 200
-"""A target is kept in a cookie during a login at a provider."""
+"""The length is limited because the target is stored in a cookie during a login at an OIDC provider."""
 
 
 def allowed_target(target: str) -> str:

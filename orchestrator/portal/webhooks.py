@@ -1,7 +1,10 @@
-"""A customer's webhook endpoints and deliveries. The HTTP API has them, and is called with the user's token.
+"""The screen for a customer's webhook endpoints and deliveries.
 
-Whoever has an endpoint's secret can forge events for the merchant's shop, and an endpoint outlasts the session. A
-request that reveals a secret therefore needs the user's password or passkey, so a stolen cookie is not enough.
+The HTTP API stores this data, so the screen calls the API with the user's token.
+
+Anyone who knows an endpoint's secret can forge events for the merchant's shop, and an endpoint outlasts the
+session that created it. A request that reveals a secret therefore requires the user's password or passkey, so that
+a stolen cookie is not enough.
 """
 
 from contextlib import suppress
@@ -30,7 +33,7 @@ router = APIRouter(prefix="/account/webhooks")
 
 @router.get("")
 async def list_endpoints(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Show the endpoints and the form for a new one, on the page that loads `list_attempts`."""
+    """Show the webhook endpoints and the form for adding one. The page loads `list_attempts` separately."""
     endpoints = None
     with suppress(Unavailable):
         endpoints = await _list(console, session, "webhook_endpoints")
@@ -71,7 +74,10 @@ async def rotate_secret(
 async def _reveal_secret(
     request: Request, console: Console, session: Session, password: SecretStr, path: str, new: object
 ) -> Response:
-    """Create the endpoint ``new``, or without one rotate a secret. An error replaces only the form's message."""
+    """Create the endpoint ``new``, or rotate a secret if ``new`` is None, and show the secret.
+
+    After an error, only the form's message is replaced.
+    """
     confirmation = webhook_pb2.ConfirmEndpointChangeRequest(
         change=f"{path} {new}", password=password.get_secret_value()
     )
@@ -96,7 +102,7 @@ async def _reveal_secret(
 
 @router.post("/{endpoint_id}/enable")
 async def enable_endpoint(console: CurrentConsole, session: CurrentSession, endpoint_id: _Id) -> Response:
-    """Confirm an endpoint that is suspended or disabled."""
+    """Enable a webhook endpoint that is suspended or disabled."""
     await _call_api(console, session, "PATCH", f"webhook_endpoints/{endpoint_id}", json={"enabled": True})
     return load_page(router.prefix)
 
@@ -118,7 +124,10 @@ async def list_attempts(
     session: CurrentSession,
     about: Annotated[list[str] | None, Query(max_length=2)] = None,
 ) -> Response:
-    """Show the newest attempts to deliver the user's events, or those ``about`` a payment and its request."""
+    """Show the newest attempts to deliver the user's events.
+
+    If ``about`` contains the transaction IDs of a payment and its request, only the attempts for those are shown.
+    """
     try:
         attempts = [
             attempt
@@ -146,9 +155,9 @@ async def send_test_event(
 async def resend_event(
     request: Request, console: CurrentConsole, session: CurrentSession, endpoint_id: _Id, event_id: _Id
 ) -> Response:
-    """Send an event again, with the same id."""
+    """Send an event again, with the same event ID."""
     await _call_api(console, session, "POST", f"webhook_endpoints/{endpoint_id}/deliveries/{event_id}/retry")
-    return _announce_delivery(request, "The event is being sent again, with the same id.")
+    return _announce_delivery(request, "The event is being sent again, with the same ID.")
 
 
 def _announce_delivery(request: Request, text: str) -> Response:

@@ -249,7 +249,7 @@ def test_a_mandate_cannot_be_mistaken_for_one_small_payment(cluster, shop, open_
     log_in(page, "alice")
     expect_heading(page, "Choose an account")
     expect_heading(page, "Pay ₹1.00 now, and allow repeated charges of up to ₹2,000.00 every month")
-    expect(page.get_by_role("main")).to_contain_text("₹1.00 paid now comes on top: it does not count towards")
+    expect(page.get_by_role("main")).to_contain_text("₹1.00 paid now is separate: it does not count towards")
     assert_finished(page)
     page.evaluate("document.querySelector('[name=grants_mandate]').remove()")  # as if it were one payment's form
     grant = button(page, "Pay ₹1.00 now and allow up to ₹2,000.00 every month")

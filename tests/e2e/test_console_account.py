@@ -246,7 +246,7 @@ def test_a_form_whose_answer_was_lost_pays_once_when_it_is_sent_again(cluster, o
     expect(page.locator("#toast")).to_contain_text("No response")
     page.get_by_label("Amount").fill("4")
     button(page, "Pay").click()
-    expect(page.locator(".answer")).to_contain_text("sent before, with other values")
+    expect(page.locator(".answer")).to_contain_text("already sent with different values")
     page.get_by_label("Amount").fill("3")
     button(page, "Pay").click()
     expect(page.locator(".receipt")).to_contain_text("Paid ₹3.00")
@@ -488,7 +488,7 @@ def test_an_operator_finds_an_account_and_a_deposit_sent_again_is_made_once(clus
     form = dict(parse_qsl(sent.value.post_data))
     # Playwright reuses the connection of an earlier test, which the console may be closing as idle just now.
     assert "Deposited" in page.request.post(sent.value.url, form=form, max_retries=1).text()
-    assert "sent before" in page.request.post(sent.value.url, form=form | {"amount": "99"}).text()
+    assert "already sent" in page.request.post(sent.value.url, form=form | {"amount": "99"}).text()
     deposits = [each for each in api("charlie", "/payments")["data"] if each["kind"] == "deposit"]
     assert [(each["amount_minor"], each["memo"]) for each in deposits] == [("1250", HOSTILE)]
 
@@ -542,4 +542,4 @@ def test_a_page_says_when_it_has_lost_the_console_the_api_or_the_gateway(cluster
     deliveries = open_page(cluster, "bob", "/account/webhooks")
     cluster.run("chaos", "pause", "gateway", "--hold")
     expect(deliveries.get_by_text("The HTTP API is unavailable")).to_be_visible()
-    expect(page.locator("#connection")).to_contain_text("This page is not current: the gateway")
+    expect(page.locator("#connection")).to_contain_text("This page may be out of date: the gateway")

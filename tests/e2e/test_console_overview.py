@@ -163,6 +163,6 @@ def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(c
 def test_chaos_says_what_it_lacks(cluster, open_page, tmp_path):
     with exported_console(cluster, tmp_path, demo=True) as console:
         page = open_page(console, "dave", "/chaos")
-        expect(page.locator("#cluster")).to_contain_text("Faults need the supervisor")
+        expect(page.locator("#cluster")).to_contain_text("Injecting faults needs the supervisor")
         expect(page.locator("#cluster")).to_contain_text("Cutting a link needs profile: test")
         assert post(page, "kill SBI").status == 409

@@ -1,6 +1,6 @@
-// Says when the page is not current, removes old messages, and copies text. htmx does the rest.
+// Warns when the page is out of date, removes old messages, and copies text. htmx does the rest.
 const SILENCE_MS = 10000;
-const LOST = "The connection to the console is lost, and this page is not current. Reconnecting…";
+const LOST = "The connection to the console is lost, so this page may be out of date. Reconnecting…";
 const banner = document.getElementById("connection");
 const toast = document.getElementById("toast");
 let silence, toastTimer;
@@ -18,7 +18,7 @@ if (document.querySelector(".live")) expectMessage();
 document.addEventListener("visibilitychange", () => silence && expectMessage());
 document.addEventListener("htmx:sse:after:message", ({ detail: { message } }) => {
   if (message.event === "logged-out") location.reload(); // which leads to the login, and back
-  report(message.event === "stale" ? `This page is not current: ${message.data}. Retrying…` : "");
+  report(message.event === "stale" ? `This page may be out of date: ${message.data}. Retrying…` : "");
   expectMessage();
 });
 document.addEventListener("htmx:sse:error", ({ detail }) => (detail.status === 401 ? location.reload() : report(LOST)));
