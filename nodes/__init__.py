@@ -3,7 +3,8 @@
 import sys
 from pathlib import Path
 
-# Only the server's wheel has this folder, with a copy of the client library. It comes first, because a library
-# that is installed beside the server may be of another release.
+# The _vendor directory exists only in the server's wheel, where it contains a copy of the client library. It goes
+# first on the import path, because a client library that is installed next to the server may belong to a different
+# release.
 if (_vendor := Path(__file__).with_name("_vendor")).is_dir():
     sys.path.insert(0, str(_vendor))

@@ -1,12 +1,13 @@
-"""One step of a bank: load the records, apply the rules, commit once (group commit), and send.
+"""One step of a bank: load the records, apply the rules, commit once (group commit), and send the results.
 
-The store may suspend. Meanwhile the node accepts events, and the ledger in memory is ahead of the database.
-Whatever reads either of them is therefore a `Query`, which runs between two batches.
+While a step awaits the store, the node keeps accepting events, and the in-memory ledger is ahead of the database.
+Any other code that reads the ledger or the store must therefore run as a `Query`, between two batches.
 
-Another replica may have taken the lease at any time. So a step that writes nothing is fenced too, after it has
-read and before it responds.
+Another replica may take over the lease at any time. Every write is *fenced*, which means that it fails if this
+replica no longer holds the lease. A step that writes nothing runs the same check explicitly, after it has read and
+before it responds.
 
-This module has no networking, so `nodes.bank.engine` and the simulator run the same code.
+This module contains no networking code, so `nodes.bank.engine` and the simulator can both run it.
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -41,22 +42,25 @@ from nodes.storage.interface import BankStore
 _OPEN = Kind.OPEN
 
 StreamWriter = Callable[[pb.TransactResponse], None]
-"""Sends a response on the stream that a message came from. Only the engine calls it, after the commit."""
+"""A callback that sends a response on the stream from which a message came.
+
+Only the engine calls it, and only after the batch has been committed.
+"""
 
 
 class BankState(Struct):
-    """A bank: its rules and ledger, the end of its hash chain, its database, and auditors' snapshots."""
+    """A bank's state: its participant and ledger, its hash chain, its database, and auditors' snapshots."""
 
     participant: Participant
     chain: HashChain
     store: BankStore
     snapshots: list[AccountsSnapshot] = []
     voters: dict[AttemptKey, StreamWriter | None] = {}
-    """For each attempt that waits for the institution's ledger, the stream on which its vote is expected."""
+    """For each attempt that is waiting for the institution's ledger, the stream on which to send its vote."""
 
     @property
     def own_ledger(self) -> OwnLedgerParticipant | None:
-        """The participant, if the bank has its own ledger."""
+        """The participant if the bank has its own ledger, and otherwise None."""
         return self.participant if isinstance(self.participant, OwnLedgerParticipant) else None
 
 
@@ -67,7 +71,11 @@ class StreamOpened(Struct):
 
 
 class Received(Struct):
-    """Message ``number`` of the gateway's stream, or the answer to an inquiry if ``stream`` is None."""
+    """A message from the gateway.
+
+    It is either the message with this ``number`` on the gateway's stream or, if ``stream`` is None, the answer to
+    an inquiry.
+    """
 
     prepares: list[Prepare]
     consented: list[bool]
@@ -76,14 +84,17 @@ class Received(Struct):
     stream: StreamWriter | None
     number: int = 0
     snapshot_number: int = 0
-    """If it is not 0, the message ends with the barrier of this snapshot."""
+    """The number of the snapshot whose barrier comes at the end of this message, or 0 if there is no barrier."""
     retain_state: bool = False
     head: ChainHead | None = None
     """The gateway's chain head."""
 
 
 class Query(Struct):
-    """``run`` has the state to itself once all earlier events are durable. ``reply`` delivers its result."""
+    """A function that needs exclusive access to the bank's state.
+
+    ``run`` is called once all earlier events are durable, and ``reply`` then delivers its result.
+    """
 
     run: Callable[[BankState], Awaitable[None]]
     reply: Callable[[], None]
@@ -93,7 +104,10 @@ Event = StreamOpened | Received | Completion | Query
 
 
 class LedgerSnapshot(Struct):
-    """The ledger at a snapshot barrier. ``accounts`` and ``holds`` are filled only for ``retain_state``."""
+    """The state of the ledger at a snapshot barrier.
+
+    ``accounts`` and ``holds`` are filled in only if the barrier's message set ``retain_state``.
+    """
 
     number: int
     head: ChainHead
@@ -105,7 +119,10 @@ class LedgerSnapshot(Struct):
 
 
 class Response(Struct):
-    """The durable response to one event. ``number`` is that of the message that it acknowledges, or 0."""
+    """The response to one event, which is sent once it is durable.
+
+    ``number`` is the number of the message that it acknowledges, or 0 if it acknowledges none.
+    """
 
     stream: StreamWriter | None
     number: int
@@ -116,7 +133,10 @@ class Response(Struct):
 
 
 async def load_state(bank: str, store: BankStore, generation: str = "") -> BankState:
-    """Return the state in which ``bank`` starts. With its own ledger, it needs a random ``generation``."""
+    """Load the initial state of ``bank`` from its store.
+
+    For a bank with its own ledger, pass a random string as ``generation`` (see `nodes.core.transfers`).
+    """
     head, holds = await store.chain_head(), await store.holds()
     held = await store.load_accounts(
         {name for hold in holds for name in (hold.debit_account, hold.credit_account)}
@@ -124,7 +144,8 @@ async def load_state(bank: str, store: BankStore, generation: str = "") -> BankS
     ledger = Ledger([*await store.own_accounts(), *held], holds, head.last_sequence)
     if not generation:
         return BankState(Participant(bank, ledger), HashChain(head), store)
-    # A bank that has only declined has moved no money.
+    # Look for accounts instead of journal entries, because a bank that has only ever declined transactions has not
+    # moved any money.
     outbox = Outbox(await store.outbox(), generation, has_journal=bool(await store.read_accounts("", 1)))
     return BankState(OwnLedgerParticipant(bank, ledger, outbox), HashChain(head), store)
 
@@ -136,10 +157,12 @@ async def process_batch(
     send: Callable[[Response], None],
     call: Callable[[Call], None] = lambda _: None,
 ) -> None:
-    """Process ``events``, and ``send`` each response once durable. After an exception, discard the state.
+    """Process ``events``, and call ``send`` with each response once it is durable.
 
-    ``call`` starts a call of the institution's ledger, whose `Completion` must become an event. Such a bank needs
-    a batch several times a second, even without events.
+    If this function raises an exception, discard the state.
+
+    For a bank with its own ledger, ``call`` must start a call to that ledger, and deliver the call's `Completion`
+    as an event in a later batch. Such a bank needs a batch several times a second, even if there are no events.
     """
     own_ledger = state.own_ledger
     for segment in _split_at_barriers(events):
@@ -149,10 +172,11 @@ async def process_batch(
         else:
             await _load(state, messages, now_us)
             responses = [
-                _apply(state.participant, each) for each in segment if isinstance(each, StreamOpened | Received)
+                _apply(state.participant, event) for event in segment if isinstance(event, StreamOpened | Received)
             ]
             calls = []
-        # Only the heads up to the barrier: a backup must not checkpoint an entry that its gateway's copy lacks.
+        # Checkpoint only the chain heads that arrived up to the barrier. Otherwise, a backup of this bank could
+        # contain a checkpoint of an entry that is missing from the same backup of the gateway.
         for message in messages:
             if message.head:
                 state.chain.add_checkpoint(GATEWAY, message.head)
@@ -163,8 +187,8 @@ async def process_batch(
             await state.store.fence()
         for response in responses:
             send(response)
-        for each in calls:
-            call(each)
+        for ledger_call in calls:
+            call(ledger_call)
     if queries := [event for event in events if isinstance(event, Query)]:
         for query in queries:
             await query.run(state)
@@ -174,7 +198,7 @@ async def process_batch(
 
 
 async def commit(state: BankState, now_us: int) -> bool:
-    """Write the changes of the ledger with one fsync. Return whether there were any."""
+    """Write the ledger's changes with one fsync, and return whether there were any changes."""
     changes = state.participant.ledger.take_changes()
     if state.own_ledger:
         changes = replace(changes, outbox=state.own_ledger.outbox.take_changes())
@@ -190,10 +214,11 @@ async def commit(state: BankState, now_us: int) -> bool:
 
 
 async def open_accounts(state: BankState, opening_minor: Mapping[str, int], currency: str, now_us: int) -> int:
-    """Open the missing accounts without a transaction, as release 1.0 did, and return their number.
+    """Open any accounts that do not exist yet, without OPEN transactions, and return how many were opened.
 
-    It serves to rebuild a ledger of that release. Call it between batches.
-    They form one chain entry, which startup may verify in full, so pass a few thousand at most.
+    Release 1.0 opened accounts in this way, and this function is used to rebuild a ledger from that release. Call
+    it between batches. All the accounts go into one chain entry, which may be verified in full at startup, so pass
+    at most a few thousand at a time.
     """
     existing = {account.name for account in await state.store.load_accounts(opening_minor)}
     existing.update(state.participant.ledger.opening)
@@ -206,7 +231,10 @@ async def open_accounts(state: BankState, opening_minor: Mapping[str, int], curr
 
 
 async def knows_committed(state: BankState, attempt: AttemptKey) -> bool:
-    """Return whether an attempt that the gateway committed is posted or held here, as it must be."""
+    """Return whether this bank has posted or is holding an attempt that the gateway committed.
+
+    One of the two must be true unless the bank has lost records.
+    """
     hold = state.participant.ledger.holds.get(attempt.key)
     if hold is not None:
         return hold.epoch == attempt.epoch
@@ -217,10 +245,14 @@ async def knows_committed(state: BankState, attempt: AttemptKey) -> bool:
 async def _apply_with_own_ledger(
     state: BankState, participant: OwnLedgerParticipant, events: list[Event], now_us: int
 ) -> tuple[list[Response], list[Call]]:
-    """Return the late votes and then the responses, the last of which may be for a barrier, and the calls."""
+    """Apply the events at a bank with its own ledger, and return the responses and the calls to that ledger.
+
+    Delayed votes on earlier prepares come first among the responses, so that the last response can be the one for
+    a snapshot barrier.
+    """
     completions = [event for event in events if isinstance(event, Completion)]
     (prepares, attempts), overdue = participant.records_to_load(completions), participant.overdue(now_us)
-    aborts = [DecisionMessage(*each.key, each.epoch, commit=False) for each in attempts]
+    aborts = [DecisionMessage(*attempt.key, attempt.epoch, commit=False) for attempt in attempts]
     messages = [event for event in events if isinstance(event, Received)]
     await _load(state, [*messages, Received(prepares, [], aborts, None)], now_us)
     responses = []
@@ -232,10 +264,11 @@ async def _apply_with_own_ledger(
     participant.shed(overdue)
     calls = participant.take_calls()
     for message in messages:
-        prepared = (AttemptKey(*each.transaction.key, each.epoch) for each in message.prepares)
+        prepared = (AttemptKey(*prepare.transaction.key, prepare.epoch) for prepare in message.prepares)
         state.voters |= dict.fromkeys(prepared, message.stream)
     late: dict[StreamWriter | None, list[Vote]] = {}
-    # A prepare that was repeated after the ledger's answer has its vote. A second one would break the stream.
+    # If a prepare was repeated after the ledger had answered, its response already contains the vote. A second
+    # vote would be a protocol error that closes the stream.
     answered = {vote.attempt for response in responses for vote in response.votes}
     for vote in participant.take_votes():
         if vote.attempt not in answered:
@@ -245,7 +278,7 @@ async def _apply_with_own_ledger(
 
 
 def _split_at_barriers(events: list[Event]) -> Iterator[list[Event]]:
-    """Split the events after each snapshot barrier, because a snapshot is read between two commits."""
+    """Split the events after each snapshot barrier, because a snapshot must be read between two commits."""
     start = 0
     for end, event in enumerate(events, 1):
         if isinstance(event, Received) and event.snapshot_number:
@@ -256,45 +289,48 @@ def _split_at_barriers(events: list[Event]) -> Iterator[list[Event]]:
 
 
 async def _load(state: BankState, messages: list[Received], now_us: int) -> None:
-    """Start a batch with the accounts, journal entries and follow-ups that the messages need.
+    """Load the accounts, journal entries and follow-ups that the messages need, and start a batch with them.
 
-    A decision on a held transaction needs none of them.
+    Nothing has to be loaded for a decision on a transaction that has a hold.
     """
     ledger = state.participant.ledger
     transactions = [prepare.transaction for message in messages for prepare in message.prepares]
     if missing := state.participant.missing_accounts(transactions):
         ledger.cache(await state.store.load_accounts(missing))
-    decided = [(each.payment_id, each.initiator) for message in messages for each in message.decisions]
+    decided = [(decision.payment_id, decision.initiator) for message in messages for decision in message.decisions]
     not_held = [key for key in decided if key not in ledger.holds]
     if not_held:
         failpoint("bank.decision.without-hold")
-    keys = [each.key for each in transactions] + not_held
+    keys = [transaction.key for transaction in transactions] + not_held
     recorded = await state.store.load_entries(keys) if keys else {}
     if recorded:
         failpoint("bank.message.duplicate")
     followups = {}
-    if references := {each.reference for each in transactions if each.reference}:
-        mandates = {each.mandate for each in transactions if each.mandate}
+    if references := {transaction.reference for transaction in transactions if transaction.reference}:
+        mandates = {transaction.mandate for transaction in transactions if transaction.mandate}
         recorded |= await state.store.load_entries(references | mandates)
         followups = await state.store.load_followups(references.union(map(end_key, mandates)))
-    if users := [each.payee for each in transactions if each.kind is _OPEN]:
+    if users := [transaction.payee for transaction in transactions if transaction.kind is _OPEN]:
         recorded |= await _load_for_opening(state, users)
     state.participant.start_batch(recorded, now_us, followups)
 
 
 async def _load_for_opening(state: BankState, users: list[str]) -> dict[IdempotencyKey, Entry]:
-    """Set the ledger's currency, and return the opening balances without a payment id that ``users`` have."""
+    """Load what OPEN transactions need: set the ledger's currency, and return the opening balances of ``users``.
+
+    Only the opening balances that were recorded without a payment ID are returned.
+    """
     ledger = state.participant.ledger
     if not ledger.currency:
         accounts = await state.store.read_accounts("", len(ledger.own_accounts) + 1)
-        ledger.currency = next((each.currency for each in accounts if each.is_customer), "")
+        ledger.currency = next((account.currency for account in accounts if account.is_customer), "")
     return {entry.key: entry for entry in await state.store.load_openings(users)}
 
 
 def _apply(participant: Participant, event: StreamOpened | Received) -> Response:
     if isinstance(event, StreamOpened):
         return Response(event.stream, 0, [], [], participant.in_doubt()[:IN_DOUBT_MAX])
-    # Decisions first, so that a prepare in the same message can spend the money that they bring.
+    # Apply the decisions first, so that a prepare in the same message can spend the money that they credit.
     contradictions = [found for found in map(participant.decide, event.decisions) if found is not None]
     votes: list[Vote] = []
     for prepare, has_consent in zip(event.prepares, event.consented, strict=True):

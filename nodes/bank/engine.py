@@ -1,8 +1,9 @@
-"""The bank's engine: the single task that uses the ledger and its store, one batch at a time.
+"""The bank's engine: the single task that accesses the ledger and its store, one batch at a time.
 
-The gateway's messages are validated, checked and queued. Each step takes everything that has arrived and
-runs four stages: load, apply, commit and send (`nodes.bank.batch.process_batch`). All messages of a step share
-one fsync (group commit). Other tasks see only what is durable, through `BankEngine.query` or `BankEngine.status`.
+Messages from the gateway are validated, checked for consent and queued. Each *step* takes all the events that have
+arrived and runs four stages: load, apply, commit and send (see `nodes.bank.batch.process_batch`). All the messages
+in a step share one fsync (group commit). Other tasks can see only durable state, through `BankEngine.query` or
+`BankEngine.status`.
 """
 
 import asyncio
@@ -48,7 +49,7 @@ _CREDIT_POLL_S = 0.005
 
 
 class LedgerStatus(Record, frozen=True):
-    """The ledger as of the last commit."""
+    """A summary of the ledger as of the last commit."""
 
     commits: int
     in_doubt: int
@@ -56,14 +57,15 @@ class LedgerStatus(Record, frozen=True):
     own_balances: dict[str, int]
     """The posted balance of each clearing and paid-in account, in minor units."""
     opened: int
-    """The number of accounts that OPENs have created since the engine started."""
+    """The number of accounts that OPEN transactions have created since the engine started."""
     own_ledger: operator_pb2.OwnLedgerStatus | None = None
 
 
 class BankEngine:
-    """Drives one bank's participant and its store. ``report`` receives each contradiction.
+    """Drives one bank's participant and its store. ``report`` is called with each contradiction.
 
-    ``ledger`` is the institution's own, if the bank has one. `tick` must then be running.
+    If the bank keeps its balances in the institution's own ledger, pass the client for that ledger as ``ledger``,
+    and keep `tick` running in a separate task.
     """
 
     def __init__(
@@ -76,7 +78,7 @@ class BankEngine:
         self.ledger = ledger
         self._calls: set[asyncio.Task[None]] = set()
         self.status = _status_of(state)
-        """It can be read at any time, also while a commit is suspended."""
+        """The status as of the last commit. It is safe to read at any time, even while a commit is in progress."""
         self.snapshots = SnapshotCache()
         self._state = state
         self._bank = state.participant.bank
@@ -86,7 +88,10 @@ class BankEngine:
         self._is_stopping = False
 
     async def run(self) -> None:
-        """Process batches until `stop`, and then close the store. After an exception, discard the state."""
+        """Process batches until `stop` is called, and then close the store.
+
+        If this method raises an exception, discard the bank's in-memory state.
+        """
         state = self._state
         try:
             async for events in self._queue.batches():
@@ -109,18 +114,22 @@ class BankEngine:
         self._queue.put(Received([], [], [], stream=None))
 
     async def tick(self) -> None:
-        """Keep batches running, in which a bank with its own ledger follows it and sheds load, until cancelled."""
+        """Trigger a batch at regular intervals, until cancelled.
+
+        A bank with its own ledger needs these batches to poll that ledger, and to decline the attempts that have
+        waited too long.
+        """
         while True:
             self._queue.put(Received([], [], [], stream=None))
             await asyncio.sleep(_TICK_S)
 
     async def wait_for_calls(self) -> None:
-        """Return once the calls of the ledger that are now under way have ended."""
+        """Wait until all calls to the institution's ledger that are currently in progress have finished."""
         if self._calls:
             await asyncio.wait(self._calls)
 
     async def wait_for_credits(self, account: str) -> None:
-        """Return once the ledger has answered the credits to ``account`` that have been ordered so far."""
+        """Wait until the institution's ledger has answered all credits to ``account`` that were ordered so far."""
         assert self._state.own_ledger is not None
         outbox = self._state.own_ledger.outbox
         up_to = outbox.last_number
@@ -132,18 +141,21 @@ class BankEngine:
             assert self.ledger is not None
             self._queue.put(await self.ledger.complete(call))
 
-        if not self._is_stopping:  # The next start sends what the outbox has.
+        if not self._is_stopping:  # Otherwise, the outbox is sent after the next start.
             self._calls.add(task := asyncio.create_task(complete()))
             task.add_done_callback(self._calls.discard)
 
     async def query(self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
-        """Return the result of ``function``, which runs between two batches and may await only the store."""
+        """Run ``function`` between two batches, and return its result.
+
+        It must not await anything but the store.
+        """
         call = PendingQuery(function, STORE_FAILURES)
         self._queue.put(Query(call.run, call.reply))
         return await call.result
 
     async def confirm_lease(self) -> None:
-        """Return once it is certain that no other replica has taken over before this call."""
+        """Return after confirming that no other replica took over the lease before this call."""
         await self.query(lambda _: asyncio.sleep(0))
 
     async def holds(self) -> list[Hold]:
@@ -159,7 +171,7 @@ class BankEngine:
         self._queue.put(StreamOpened(stream))
 
     def receive(self, request: pb.TransactRequest, stream: StreamWriter) -> None:
-        """Queue a message from the gateway. ``stream`` receives the response once that is durable.
+        """Queue a message from the gateway. ``stream`` is called with the response once it is durable.
 
         Raises `nodes.core.validation.ProtocolError` if the message is invalid.
         """
@@ -186,7 +198,10 @@ class BankEngine:
         self._queue.put(event)
 
     def receive_decisions(self, decisions: pb.Decisions) -> None:
-        """Queue the answer to an inquiry. Raises `nodes.core.validation.ProtocolError`."""
+        """Queue the gateway's answer to an inquiry.
+
+        Raises `nodes.core.validation.ProtocolError` if the answer is invalid.
+        """
         self._queue.put(Received([], [], decisions_from_proto(decisions), stream=None))
 
     def _send(self, response: Response) -> None:
@@ -214,9 +229,10 @@ class BankEngine:
 
 
 def _omit_untimely(prepares: list[Prepare], consented: list[bool]) -> tuple[list[Prepare], list[bool]]:
-    """Omit the prepares that have consent, but whose time is far from this bank's clock.
+    """Drop the prepares that have valid consent, but whose timestamp is far from this bank's clock.
 
-    They get no vote, because a no would be final even if the clock is corrected before the gateway's timeout.
+    The bank does not vote on them at all. A no vote would be final, even if the wrong clock were corrected before
+    the gateway's timeout.
     """
     times_us = [prepare.consent.accepted_at_us if prepare.consent else 0 for prepare in prepares]
     if not times_us or (clock.admit_prepare(min(times_us)) and clock.admit_prepare(max(times_us))):
@@ -228,7 +244,7 @@ def _omit_untimely(prepares: list[Prepare], consented: list[bool]) -> tuple[list
 
 
 def snapshot_to_proto(snapshot: LedgerSnapshot, bank: str) -> pb.BankSnapshot:
-    """Encode the state of the ledger of ``bank`` at a barrier."""
+    """Encode the state of the ledger of ``bank`` at a snapshot barrier."""
     totals = [
         pb.SnapshotTotals(currency=currency, paid_in_minor=clearing.paid_in, due_to_minor=clearing.due_to)
         for currency, clearing in sorted(snapshot.clearing.items())

@@ -1,9 +1,9 @@
-"""API keys, as a user's record in the registry (`nodes.core.registry`) has them.
+"""API keys, as they are stored in a user's record in the registry (`nodes.core.registry`).
 
-    active -> revoked | expired | invalidated        all final
+A key is active until it is revoked, expires or is invalidated. All three changes are permanent.
 
-A key is invalidated by any change of its user's password, role or status, and by the user's first passkey, as a
-session is.
+Like a session, a key is invalidated when its user's password, role or status changes, and when the user adds their
+first passkey.
 """
 
 from collections.abc import Sequence
@@ -15,11 +15,14 @@ from nodes.core.roles import Scope
 LIFETIME_S_MAX = 3650 * 24 * 3600
 ACTIVE_KEYS_MAX = 20
 _KEYS_MAX = 30
-"""Every change of a user stores all of the user's keys again, so the oldest that have ended are dropped."""
+"""The maximum number of keys that are stored for a user, including inactive keys.
+
+Every change to a user stores all of the user's keys again, so the oldest inactive keys are dropped.
+"""
 
 
 class KeyStatus(IntEnum):
-    """Whether a key is accepted, and if not, why. The values are those of interbank.v1.ApiKeyStatus."""
+    """Whether an API key is accepted and, if it is not, why. The values match interbank.v1.ApiKeyStatus."""
 
     ACTIVE = 1
     REVOKED = 2
@@ -28,13 +31,17 @@ class KeyStatus(IntEnum):
 
 
 class ApiKey(Record, frozen=True):
-    """A key, of which only the SHA-256 is known. Times are in microseconds since 1970, and 0 if there is none."""
+    """An API key.
+
+    Only the SHA-256 digest of the key is stored. Times are in microseconds since 1970, and are 0 if they do not
+    apply.
+    """
 
     digest: str
     name: str
     scopes: tuple[Scope, ...]
     credential_digest: str
-    """That of its user when it was created."""
+    """The user's ``credential_digest`` at the time when the key was created."""
     created_at_us: int
     expires_at_us: int = 0
     daily_limit_minor: int = 0
@@ -42,11 +49,14 @@ class ApiKey(Record, frozen=True):
 
     @property
     def id(self) -> str:
-        """Its public name, which whoever finds the key can compute."""
+        """The key's public ID.
+
+        It is derived from the digest, so anyone who finds a leaked key can calculate it.
+        """
         return f"key_{self.digest[:16]}"
 
     def status(self, credential_digest: str, now_us: int) -> KeyStatus:
-        """Return its status, given its user's present ``credential_digest``."""
+        """Return the key's status, given the current ``credential_digest`` of its user."""
         if self.revoked_at_us:
             return KeyStatus.REVOKED
         if 0 < self.expires_at_us <= now_us:
@@ -55,20 +65,24 @@ class ApiKey(Record, frozen=True):
 
 
 def add_key(keys: Sequence[ApiKey], new: ApiKey) -> tuple[ApiKey, ...] | None:
-    """Return a user's keys, oldest first, with a new one. Return None if `ACTIVE_KEYS_MAX` are active."""
-    ended = [each for each in keys if each.status(new.credential_digest, new.created_at_us) != KeyStatus.ACTIVE]
+    """Return a user's keys, oldest first, with ``new`` added.
+
+    Return None if the user already has `ACTIVE_KEYS_MAX` active keys.
+    """
+    ended = [key for key in keys if key.status(new.credential_digest, new.created_at_us) != KeyStatus.ACTIVE]
     if len(keys) - len(ended) >= ACTIVE_KEYS_MAX:
         return None
     dropped = ended[: max(0, len(keys) + 1 - _KEYS_MAX)]
-    return (*(each for each in keys if each not in dropped), new)
+    return (*(key for key in keys if key not in dropped), new)
 
 
 def keep_revocations(keys: Sequence[ApiKey], others: Sequence[ApiKey]) -> tuple[ApiKey, ...]:
-    """Return ``keys`` with every revocation that ``others``, from another record of their user, know of.
+    """Return ``keys``, updated with every revocation in ``others``, which come from another record of the user.
 
-    An unrevoked key that only ``others`` have is left out: it may have been revoked, and dropped since.
+    An unrevoked key that appears only in ``others`` is left out, because it may have been revoked and then dropped
+    from ``keys``.
     """
-    merged = {each.digest: each for each in keys}
+    merged = {key.digest: key for key in keys}
     for other in others:
         if other.revoked_at_us and not (other.digest in merged and merged[other.digest].revoked_at_us):
             merged[other.digest] = other
@@ -76,7 +90,5 @@ def keep_revocations(keys: Sequence[ApiKey], others: Sequence[ApiKey]) -> tuple[
 
 
 def describe_keys(old: Sequence[ApiKey], new: Sequence[ApiKey]) -> list[str]:
-    """Return what has happened to each key that differs, for people."""
-    return [
-        f"API key {each.id} {'revoked' if each.revoked_at_us else 'created'}" for each in new if each not in old
-    ]
+    """Return a human-readable description of each key that was created or revoked between ``old`` and ``new``."""
+    return [f"API key {key.id} {'revoked' if key.revoked_at_us else 'created'}" for key in new if key not in old]

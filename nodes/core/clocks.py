@@ -1,27 +1,32 @@
-"""Which time a process may act on, given its own wall clock and the clocks of its peers.
+"""The detection of wrong clocks, by comparing a process's wall clock with the clocks of its peers.
 
-A clock's *origin* is its time minus this process's monotonic clock. The origin of a correct clock stays constant,
-so one `Sample` of a peer's clock remains valid until the next, and a jump of the process's own clock is visible at
-the very next reading. Two clocks *agree* if their origins differ by at most the maximum offset.
+The *origin* of a clock is its time minus the time on this process's monotonic clock. The origin of a correct clock
+stays constant. One `Sample` of a peer's clock therefore remains valid until the next sample, and a jump of the
+process's own clock is visible at the very next reading. Two clocks *agree* if their origins differ by no more than
+the maximum offset.
 
-The gateway's leader compares its clock with those of the banks. Every other process compares its clock with that
-of the gateway's leader. A clock is *confirmed* once such a comparison has supported it.
+The gateway's leader compares its clock with the banks' clocks. Every other process compares its clock with the
+clock of the gateway's leader. A clock is *confirmed* once such a comparison has supported it. The gateway's leader
+applies these rules:
 
-    ===========  ==========================================  ====================================================
-    own clock    what the leader's banks report              result
-    ===========  ==========================================  ====================================================
-    unconfirmed  at least half of them agree                 confirmed
-    jumped       more agree with the new time than with the  confirmed at the new time, as after a laptop's sleep
-                 old time
-    jumped       anything else                               wrong; the time continues on the monotonic clock
-    any other    most disagree, and these are at least two   wrong and unconfirmed; the banks' time is used
-    confirmed    a single bank disagrees                     that bank's clock is wrong
-    ===========  ==========================================  ====================================================
+    ===========  ======================================  ====================================================
+    own clock    what the banks report                   result
+    ===========  ======================================  ====================================================
+    unconfirmed  at least half of the banks agree        the clock is confirmed
+    jumped       more banks agree with the new time      the clock is confirmed at the new time, for example
+                 than with the old time                  after a laptop wakes from sleep
+    jumped       anything else                           the clock is wrong; the process keeps time with its
+                                                         monotonic clock
+    any other    a majority of the banks disagree, and   the clock is wrong and unconfirmed; the process uses
+                 that majority is at least two banks     the banks' time
+    confirmed    a single bank disagrees                 that bank's clock is wrong
+    ===========  ======================================  ====================================================
 
-A bank whose own jump explains the difference does not count against the gateway. A bank of release 1.0 or 1.1
-sends no time, and counts as agreeing. If a cluster has only one bank, that bank can outvote an unconfirmed clock.
+A bank does not count against the gateway if a jump of the bank's own clock explains the difference. A bank that
+runs release 1.0 or 1.1 does not report its time, and counts as agreeing. If a cluster has only one bank, that bank
+alone can outvote an unconfirmed clock.
 
-Source: CockroachDB's maximum offset; TigerBeetle's cluster clock, for the intervals and the monotonic clock.
+Sources: CockroachDB's maximum offset; TigerBeetle's cluster clock, for the intervals and the monotonic clock.
 """
 
 from collections.abc import Mapping
@@ -31,19 +36,26 @@ from nodes.core.models import Record
 
 MAX_OFFSET_DEFAULT_S = 30
 _TIME_MAX_US = 2**53
-"""In the year 2255. A peer may report any number, but no calendar function accepts every number."""
+"""The upper limit for a peer's reported time, which is in the year 2255.
+
+A peer may report any number, but calendar functions accept only a limited range.
+"""
 _UNITS_S = ("days", 86_400), ("hours", 3600), ("minutes", 60), ("seconds", 1)
 
 
 class Reading(Record, frozen=True):
-    """The two clocks of this process at one moment, in microseconds."""
+    """A simultaneous reading of this process's wall clock and monotonic clock, in microseconds."""
 
     wall_us: int
     monotonic_us: int
 
 
 class Sample(Record, frozen=True):
-    """A peer's clock showed ``time_us`` at some moment between two readings of this process's monotonic clock."""
+    """A sample of a peer's clock.
+
+    The peer's clock showed ``time_us`` at some moment between ``asked_at_us`` and ``answered_at_us``, which are
+    readings of this process's monotonic clock.
+    """
 
     time_us: int
     asked_at_us: int
@@ -53,70 +65,83 @@ class Sample(Record, frozen=True):
 
     @property
     def origin_us(self) -> int:
-        """The earliest origin that the peer's clock can have."""
+        """The earliest origin of the peer's clock that is consistent with this sample."""
         return max(0, min(self.time_us, _TIME_MAX_US)) - self.answered_at_us
 
     def lead_us(self, origin_us: int) -> int:
-        """Return how far the peer is certainly ahead of a clock. A slow response is no evidence of an offset."""
+        """Return the least amount by which the peer must be ahead of a clock with the origin ``origin_us``.
+
+        The result is negative if the peer must be behind. The round-trip time is allowed for, so a slow response
+        is not mistaken for an offset.
+        """
         least_us = self.origin_us - origin_us
         return max(0, least_us) + min(0, least_us + self.answered_at_us - self.asked_at_us)
 
 
 class Verdict(Record, frozen=True):
-    """What a process knows about its own clock, and the gateway's leader about the clocks of the banks."""
+    """A process's conclusion about its own clock and, at the gateway's leader, about the banks' clocks."""
 
     is_confirmed: bool
     offset_us: int = 0
-    """How far the process's own clock is ahead, if that clock is wrong; otherwise 0."""
+    """How far ahead the process's own clock is if that clock is wrong, and otherwise 0."""
     witnesses: tuple[str, ...] = ()
-    """The peers that show this offset. There are none if the process has seen the jump itself."""
+    """The peers whose clocks revealed the offset. Empty if the process detected the jump by itself."""
     wrong_banks: Mapping[str, int] = MappingProxyType({})
-    """How far ahead the clock of each bank is that disagrees with the gateway's."""
+    """For each bank whose clock disagrees with the gateway's clock, how far ahead it is in microseconds."""
 
     @property
     def is_trusted(self) -> bool:
-        """Whether the process may start, expire and delete things."""
+        """Whether the process may rely on its clock to start transactions, and to expire and delete data."""
         return self.is_confirmed and not self.offset_us
 
 
 class ClockCheck:
-    """The evidence that one process has about its clock. Call `judge` after each change of the evidence."""
+    """Collects one process's evidence about its clock. Call `judge` whenever the evidence changes."""
 
     def __init__(self, max_offset_us: int) -> None:
         self.max_offset_us = max_offset_us
         self.banks: dict[str, Sample | None] = {}
-        """At the gateway's leader, the newest sample of each connected bank; None if the bank sends no time."""
+        """At the gateway's leader, the newest sample from each connected bank.
+
+        The value is None if the bank does not report its time.
+        """
         self.bank_count = 0
         """The number of banks in the cluster."""
         self.awaited_count = 0
-        """The number of banks to which the first attempt to connect has not ended."""
+        """The number of banks for which the first connection attempt is still in progress."""
         self._origin_us: int | None = None
-        """The confirmed origin of the process's own clock."""
+        """The origin of the process's own clock, or None if the clock is unconfirmed."""
         self._outvoted_by: tuple[Sample, tuple[str, ...]] | None = None
-        """While the clock is unconfirmed, the time of the peers that have contradicted it, and their names."""
+        """If peers have contradicted the unconfirmed clock, a sample of their time and their names."""
         self._jumped_at_us: int | None = None
 
     def jump_us(self, wall_us: int, monotonic_us: int) -> int:
-        """Return how far a confirmed clock has jumped forwards, or 0 if that is within the maximum offset."""
+        """Return how far a confirmed clock has jumped forwards, or 0 if the change is within the maximum offset.
+
+        The result is negative for a jump backwards.
+        """
         if self._origin_us is None:
             return 0
         jump_us = wall_us - monotonic_us - self._origin_us
         return jump_us if abs(jump_us) > self.max_offset_us else 0
 
     def time_us(self, wall_us: int, monotonic_us: int) -> int:
-        """Return the Unix time to act on. It is ``wall_us``, unless the wall clock is known to be wrong."""
+        """Return the Unix time that the process should use.
+
+        This is ``wall_us``, unless the wall clock is known to be wrong.
+        """
         if self._outvoted_by and not self._agrees(self._outvoted_by[0], wall_us - monotonic_us):
             return monotonic_us + self._outvoted_by[0].origin_us
         return wall_us - self.jump_us(wall_us, monotonic_us)
 
     def judge(self, now: Reading) -> Verdict:
-        """Apply the table of this module, and return the verdict."""
+        """Apply the rules in this module's docstring to the current evidence, and return the verdict."""
         origin_us = now.wall_us - now.monotonic_us
         jump_us = self.jump_us(now.wall_us, now.monotonic_us)
         if jump_us and not self._have_banks_jumped_too(now):
             return Verdict(True, jump_us)
         if self._origin_us is not None:
-            self._confirm(origin_us)  # which follows the small corrections of NTP
+            self._confirm(origin_us)  # This keeps up with NTP's small corrections.
         differing = {
             bank: sample for bank, sample in self.banks.items() if sample and not self._agrees(sample, origin_us)
         }
@@ -128,7 +153,10 @@ class ClockCheck:
         return Verdict(self._origin_us is not None, wrong_banks=wrong_banks)
 
     def compare_with_gateway(self, sample: Sample | None, now: Reading) -> None:
-        """Record the time of a gateway that trusts its clock, or None for a gateway that sends no time."""
+        """Compare this process's clock with a sample from a gateway that trusts its own clock.
+
+        ``sample`` is None if the gateway does not report its time.
+        """
         origin_us = now.wall_us - now.monotonic_us
         if sample is None or self._agrees(sample, origin_us):
             self._confirm(origin_us)
@@ -136,10 +164,10 @@ class ClockCheck:
             self._origin_us, self._outvoted_by = None, (sample, ("the gateway",))
 
     def admit_prepare(self, accepted_at_us: int, now: Reading, transit_max_us: int) -> bool:
-        """Return whether a bank may vote on a transaction that the gateway accepted at this time.
+        """Return whether a bank may vote on a transaction that the gateway accepted at ``accepted_at_us``.
 
-        The time must agree with the bank's wall clock, or with that clock as it was before a jump. Agreement with
-        the new time shows that the gateway has jumped too, and confirms the jump.
+        That time must agree with the bank's wall clock, either as it is now or as it was before a jump. If it
+        agrees with the new time, the gateway's clock has jumped too, which confirms the jump.
         """
         sample = Sample(accepted_at_us, now.monotonic_us - transit_max_us, now.monotonic_us)
         if self._origin_us is not None and self._agrees(sample, self._origin_us):
@@ -162,8 +190,10 @@ class ClockCheck:
             self._jumped_at_us = now.monotonic_us
         samples = [sample for sample in self.banks.values() if sample]
         if not samples:
-            return bool(self.banks)  # Banks that send no time could never confirm the jump.
-        # An older sample that matches the new time is from a clock that was wrong then.
+            # Accept the jump, because banks that do not report their time could never confirm it.
+            return bool(self.banks)
+        # Ignore samples from before the jump. If one of them matches the new time, that bank's clock was wrong
+        # when it was sampled.
         recent = [sample for sample in samples if sample.asked_at_us >= self._jumped_at_us]
         jumped = sum(self._agrees(sample, now.wall_us - now.monotonic_us) for sample in recent)
         return jumped > sum(self._agrees(sample, self._origin_us) for sample in samples)

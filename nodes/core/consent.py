@@ -1,20 +1,21 @@
-"""Consent: the evidence that the initiator of a transaction ordered exactly this transaction.
+"""Consent, which is the evidence that the initiator of a transaction ordered exactly this transaction.
 
-A bug in the gateway could make it ask a bank for a transaction that nobody ordered. The gateway therefore
-records three things when a request arrives, before any other code handles it: the initiator's token, a
-fingerprint of the requested fields, and the time. Every prepare carries them, and the bank checks them
-in `nodes.bank.consent`.
+A bug in the gateway could make it ask a bank to execute a transaction that was never ordered. To guard against
+this, the gateway records three things as soon as a request arrives, before any other code handles it: the
+initiator's token, a fingerprint of the requested fields, and the time. Every prepare carries these values, and the
+bank checks them in `nodes.bank.consent`.
 
-An operator's token is signed for one request. An expiry has no token: the bank checks the stored deadline.
-Nor has the termination of a mandate, which only withdraws a permission.
+An operator's token is signed for a single request. Two kinds of transaction need no token. For an expiry, the bank
+checks the stored deadline instead. The termination of a mandate needs none because it only withdraws a permission.
 
-The token of an API key has the key's scopes, and consents only to the kinds that they allow. That of a
-customer whom a bank has enrolled names that bank, and consents to nothing that has the name at another one.
+The token of an API key contains the key's scopes, and is valid only for the kinds of transaction that those scopes
+allow. The token of a customer who was enrolled by a bank identifies that bank, and is not valid for any
+transaction that uses the customer's name at another bank.
 
-The token must be valid when the request is accepted, not when the bank votes, so a session that expires
-in between does not decline a transaction in flight.
+The token must be valid when the gateway accepts the request, not when the bank votes. A session that expires in
+between therefore does not cause a transaction in flight to be declined.
 
-Source: Directive (EU) 2015/2366 (PSD2), article 64, for the term.
+The term "consent" comes from Directive (EU) 2015/2366 (PSD2), article 64.
 """
 
 from typing import assert_never
@@ -31,22 +32,22 @@ _encode = msgpack.Encoder().encode
 
 
 class TokenClaims(Record, frozen=True):
-    """The user and the validity period of a verified token, in microseconds since 1970."""
+    """The claims of a verified token: its user and its validity period, in microseconds since 1970."""
 
     user: str
     not_before_us: int
     expires_at_us: int
     scopes: tuple[Scope, ...] | None = None
-    """Those of an API key. None for a session or an operator, whom no scope restricts."""
+    """The scopes of an API key. None for a session or an operator, because scopes do not restrict them."""
     bank: str = ""
-    """The bank that has enrolled the user, if one has."""
+    """The bank that enrolled the user, or empty if the user was not enrolled by a bank."""
 
 
 def fingerprint(transaction: Transaction) -> int:
-    """Return a 32-bit checksum of the fields of a transaction that its banks receive.
+    """Return a 32-bit checksum of the transaction fields that are sent to the banks.
 
-    It detects bugs, not forgery: it is unsigned, so whoever could alter it in transit could also
-    recompute it. A checksum is enough for that, at a third of the cost of a hash.
+    The checksum detects bugs, not forgery. It is unsigned, so an attacker who could alter a transaction in transit
+    could also recompute it. A checksum is sufficient to detect bugs, and costs a third as much as a hash.
     """
     payer, payee = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
     amount = 0 if transaction.is_remainder else transaction.amount_minor, transaction.currency
@@ -54,15 +55,16 @@ def fingerprint(transaction: Transaction) -> int:
     checksum = crc32(_encode((transaction.payment_id, payer, payee, amount, terms)))
     if transaction.reference is None:
         return checksum
-    # Continued only where there is a mandate, so that other transactions keep the checksums of release 1.0.
+    # Extend the checksum only if there is a mandate, so that all other transactions keep the same checksum as in
+    # release 1.0.
     mandate = transaction.mandate or transaction.mandate_terms
     return crc32(_encode(mandate), checksum) if mandate else checksum
 
 
 def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims | None) -> bool:
-    """Return whether somebody who may order this transaction did so, with a token that was valid at the time.
+    """Return whether the transaction was ordered by a permitted initiator, whose token was valid at the time.
 
-    ``claims`` are those of ``consent.token``, or None if it failed verification.
+    ``claims`` contains the verified claims of ``consent.token``, or is None if the token failed verification.
     """
     if consent.fingerprint != fingerprint(transaction) or not _may_order(transaction):
         return False
@@ -76,7 +78,10 @@ def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims 
 
 
 def _required_scope(transaction: Transaction) -> Scope | None:
-    """Return None if no key may order it. Only a person approves a payment request or grants a mandate."""
+    """Return the scope that an API key needs to order the transaction, or None if no API key may order it.
+
+    Only a person can approve a payment request or grant a mandate.
+    """
     return None if transaction.request_key or transaction.mandate_terms else TRAITS[transaction.kind].api_key_scope
 
 
@@ -90,7 +95,7 @@ def _may_order(transaction: Transaction) -> bool:  # noqa: PLR0911 - one for eac
         case "payee":
             return other_initiator == transaction.payee
         case "payer or operator" | "payer or payee or operator":
-            return False  # only the gateway records these kinds
+            return False  # Only the gateway records these kinds.
         case "payee or operator":
             return other_initiator in (transaction.payee, BY_OPERATOR)
         case "operator":

@@ -1,45 +1,55 @@
-"""The gateway's side of two-phase commit: presumed abort, fenced by epochs, with idempotent requests.
+"""The gateway's side of two-phase commit, with presumed abort, epoch fencing and idempotent requests.
 
-The states of one transaction:
+This is the state machine of a single transaction. An arrow marks a change of state.
 
-    ==========  =========================  =====================================================
-    state       event                      result
-    ==========  =========================  =====================================================
-    (none)      begin                      -> PENDING; send a prepare to each bank
-    (none)      begin, bank unavailable    rejected, not started (likewise at capacity, and
-                                           while a clock is wrong)
-    (none)      begin, a rule is broken    -> DECLINED(the reason); no bank is asked
-    (none)      begin, it depends on a     -> PENDING; the prepares wait until the other
-                follow-up in flight        follow-up is decided, because a decline is final
-    (none)      begin, it needs no bank    -> COMMITTED, or `Superseded` without a record
-    PENDING     the same request again     the caller waits for the same outcome
-    PENDING     vote yes, others awaited   the vote is counted
-    PENDING     vote yes, the last one     -> COMMITTED
-    PENDING     the same, but a window     -> DECLINED(bank_limit_exceeded) if the credit of that
-                has closed meanwhile       window was needed to stay within the net debit cap
-    PENDING     vote no                    -> DECLINED(the bank's reason)
-    PENDING     vote *committed*           -> (none), and not started again: the bank knows of
-                                           a decision that the gateway has lost
-    PENDING     its mandate is revoked     -> DECLINED(mandate_revoked)
-    PENDING     a bank reconnects without  -> DECLINED(period_not_supported)
-                the period that it grants
-    PENDING     deadline                   -> DECLINED(bank_unavailable)
-    PENDING     the gateway crashes        -> (none): the epoch ends, inquiries get *abort*
-    COMMITTED   the same request again     the recorded outcome is replayed
-    DECLINED    the same request again     the recorded outcome is replayed
-    any         same id, different fields  idempotency conflict, naming the field that differs
-    ==========  =========================  =====================================================
+    ==========  ================================  ==========================================================
+    state       event                             result
+    ==========  ================================  ==========================================================
+    (none)      begin                             -> PENDING; a prepare is sent to each bank
+    (none)      begin, but a bank is unavailable  the request is rejected, and nothing is started (the same
+                                                  applies at capacity, and while a clock is wrong)
+    (none)      begin, but it breaks a rule       -> DECLINED(the rule's reason); no bank is asked
+    (none)      begin, but its outcome depends    -> PENDING; the prepares are held back until the other
+                on a follow-up in flight          follow-up is decided, because a decline would be final
+    (none)      begin, and no bank takes part     -> COMMITTED, or the answer `Superseded` without a record
+    PENDING     the same request arrives again    the new caller waits for the same outcome
+    PENDING     a yes vote, with more votes due   the vote is counted
+    PENDING     the last yes vote                 -> COMMITTED
+    PENDING     the last yes vote, after a        -> DECLINED(bank_limit_exceeded) if the bank needed that
+                settlement window has closed      window's credit to stay within its net debit cap
+    PENDING     a no vote                         -> DECLINED(the bank's reason)
+    PENDING     a *committed* vote                -> (none), and the transaction is not started again: the
+                                                  bank knows of a decision that the gateway has lost
+    PENDING     its mandate is revoked            -> DECLINED(mandate_revoked)
+    PENDING     a bank reconnects, and no longer  -> DECLINED(period_not_supported)
+                supports the period of the
+                mandate that is being granted
+    PENDING     the deadline passes               -> DECLINED(bank_unavailable)
+    PENDING     the gateway crashes               -> (none); the epoch ends, and a bank that inquires is
+                                                  told to abort
+    COMMITTED   the same request arrives again    the recorded outcome is replayed
+    DECLINED    the same request arrives again    the recorded outcome is replayed
+    any         the same payment ID arrives with  an idempotency conflict, which identifies the field that
+                different fields                  differs
+    ==========  ================================  ==========================================================
 
-A transaction commits at the moment its `Decision` becomes durable. Nothing is written before the prepares are
-sent: an undecided attempt ends with its epoch, because the gateway increments the epoch on disk before
-it serves. The answer to an inquiry about an attempt is therefore the decision recorded *for exactly
-its epoch*, otherwise none while the transaction is in flight in this epoch, otherwise abort. That answer never
-changes. After a loss of records it also depends on heuristic decisions (`nodes.core.heuristic`), and
-nothing is presumed aborted while records may be missing.
+A transaction commits at the moment when its `Decision` becomes durable. The gateway writes nothing before it sends
+the prepares. That is safe because the gateway increments the epoch on disk each time it starts, before it serves
+any request, so an attempt that is still undecided when its epoch ends can never be committed by the gateway.
 
-`_decide` makes every decision on a transaction in flight, and removes the transaction from `in_flight` first.
-`resolve` adds a decision only for a transaction that is neither in flight nor decided. Together with the unique
-index of the decision table, they form the compare-and-set that writes each decision once.
+A bank that has voted yes and has not received a decision sends an *inquiry* about the attempt. The gateway answers
+by the first of these rules that applies:
+
+1. If a decision is recorded *for exactly the attempt's epoch*, the answer is that decision.
+2. If the attempt belongs to the current epoch and is still in flight, there is no answer yet.
+3. Otherwise, the answer is abort. This is the rule of presumed abort.
+
+Once given, the answer never changes. If the gateway has lost records, the answer also depends on operators'
+heuristic decisions (`nodes.core.heuristic`), and no attempt is presumed aborted while records may be missing.
+
+Each decision is written exactly once. `_decide` makes every decision on a transaction in flight, and first removes
+the transaction from `in_flight`. `resolve` adds a decision only for a transaction that is neither in flight nor
+decided. Together with the unique index on the decision table, these two methods act as a compare-and-set.
 
 Sources: Mohan and Lindsay 1983, section 3 (presumed abort); Gray and Lamport 2006, section 3.
 """
@@ -93,10 +103,13 @@ from nodes.core.settlement import Windows, debt_of
 from nodes.core.totals import Totals
 
 _CONTRADICTIONS_MAX = 100
-"""Contradictions reported per bank and epoch. A faulty bank could produce any number."""
+"""The maximum number of contradictions reported per bank and epoch. A faulty bank could produce any number."""
 
 _ABANDONED_MAX = 20_000
-"""Abandoned transactions per bank after which no more are started with it. Each one stays in memory."""
+"""The number of abandoned transactions at which the gateway stops starting new transactions with a bank.
+
+The limit exists because every abandoned transaction stays in memory (see `Coordinator._abandon`).
+"""
 
 _REQUEST_FIELDS = {
     "payer": "payer_account",
@@ -110,24 +123,28 @@ _REQUEST_FIELDS = {
     "mandate": "mandate_id",
     "mandate_terms": "mandate",
 }
-"""The fields of `Transaction` that have another name in a client's request."""
+"""Maps a field of `Transaction` to its name in a client's request, where the two names differ."""
 _PAYMENT_REQUEST_FIELDS = {"payer_bank": "payee_account", "memo": "description", "duration_s": "expires_in"}
-"""Those that have yet another in a request for a payment request."""
+"""Overrides `_REQUEST_FIELDS` for the call that creates a payment request, which uses different names."""
 
-# In Python 3.11 looking up an enum member costs as much as a function call, and every payment needs these.
+# These aliases speed up the path that every payment takes. In Python 3.11, looking up an enum member costs as much
+# as a function call.
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
 _SETTLEMENT = Kind.SETTLEMENT
 
 
 class Decided(Record, frozen=True):
-    """The transaction has a final decision. ``replayed`` means that it was made before this request arrived."""
+    """The transaction has a final decision.
+
+    ``replayed`` is true if the decision was made before this request arrived.
+    """
 
     decision: Decision
     replayed: bool
 
 
 class IdempotencyConflict(Record, frozen=True):
-    """The payment id was used for a different transaction. ``field`` is the first field that differs."""
+    """The payment ID was already used for a different transaction. ``field`` is the first field that differs."""
 
     field: str
 
@@ -139,37 +156,52 @@ class BankUnavailable(Record, frozen=True):
 
 
 class BankUnknown(Record, frozen=True):
-    """The transaction was not started, because ``bank`` has never registered. ``field`` names the account."""
+    """The transaction was not started, because ``bank`` has never registered with the gateway.
+
+    ``field`` is the field of the request that contains the account at that bank.
+    """
 
     bank: str
     field: str
 
 
 class Overloaded(Record, frozen=True):
-    """The transaction was not started, because too many are in flight, in total or at one of its banks."""
+    """The transaction was not started, because too many transactions are in flight.
+
+    The limit that was reached is either the gateway's overall capacity or its capacity for one of the banks.
+    """
 
 
 class DiskFull(Record, frozen=True):
-    """The transaction was not started, because the disk of ``node``, the gateway or a bank, is nearly full."""
+    """The transaction was not started, because the disk of ``node`` (the gateway or a bank) is nearly full."""
 
     node: str
 
 
 class WrongClock(Record, frozen=True):
-    """The transaction was not started, because the clock of ``node``, the gateway or a bank, is not trusted."""
+    """The transaction was not started, because the clock of ``node`` (the gateway or a bank) is not trusted."""
 
     node: str
 
 
 class RecordConflict(Record, frozen=True):
-    """The record that ``bank`` has of this transaction contradicts the gateway's. An operator must resolve it."""
+    """A bank's record of this transaction contradicts the gateway's records.
+
+    An operator must resolve the conflict.
+    """
 
     bank: str | None
-    """None if a recovery found the transaction in doubt at all of its banks."""
+    """The bank with the conflicting record.
+
+    None if a recovery found the transaction in doubt at all of its banks.
+    """
 
 
 class Superseded(Record, frozen=True):
-    """A cancellation, an expiry or a revocation was not recorded, because something else came first."""
+    """A cancellation, an expiry or a revocation was not recorded, because another event came first.
+
+    ``reason`` identifies that event. For example, the payment request may already have been paid.
+    """
 
     reason: Reason
 
@@ -185,16 +217,20 @@ Answer = (
     | WrongClock
     | RecordConflict
 )
-"""The result of a transaction request."""
+"""The coordinator's response to a `Request`."""
 
 Reply = Callable[[list[tuple["Request", Answer]]], None]
-"""Delivers the answers of one batch to a waiting caller. Only the engine calls it, after the commit."""
+"""A callback that delivers the answers from one batch to a waiting caller.
+
+Only the engine calls it, and only after the batch has been committed.
+"""
 
 
 class Request(Struct):
-    """A client's request for a transaction. Banks vote no without ``consent``.
+    """A client's request to execute a transaction. If ``consent`` is missing, the banks vote no.
 
-    All requests of one call share its ``reply``. ``label`` is for the caller to recognize the request by.
+    All requests that arrive in one call share the same ``reply`` callback. The caller can set ``label`` to tell
+    them apart when the answers arrive.
     """
 
     transaction: Transaction
@@ -204,10 +240,11 @@ class Request(Struct):
 
 
 class Effects(Struct):
-    """The output of a batch. Prepares may be sent at once, other messages only after the commit.
+    """The output of a batch: the records to commit, and the messages to send.
 
     ``decisions``, ``contradictions`` and ``resolutions`` are the records to commit. ``prepares`` and
-    ``decision_messages`` are keyed by bank.
+    ``decision_messages`` are keyed by the bank that receives them. Prepares may be sent immediately, but all other
+    messages must wait until the commit has finished.
     """
 
     prepares: defaultdict[str, list[Prepare]] = field(default_factory=partial(defaultdict, list))
@@ -219,7 +256,10 @@ class Effects(Struct):
 
 
 class PendingAttempt(Struct):
-    """An attempt whose votes are being collected. ``waiters`` grows when a retry joins it."""
+    """An attempt whose votes are being collected.
+
+    ``waiters`` lists the original request and any retries that arrive before the decision.
+    """
 
     key: IdempotencyKey
     transaction: Transaction
@@ -232,31 +272,41 @@ class PendingAttempt(Struct):
     payer_voted_at_us: int = 0
     payee_voted_at_us: int = 0
     is_started: bool = False
-    """Whether its prepares have been sent."""
+    """Whether the prepares have been sent."""
     closed_windows: int = 0
-    """How many settlement windows had closed by then."""
+    """The number of settlement windows that had closed when the prepares were sent."""
 
 
 class _Original(Struct):
-    """A transaction whose follow-ups are in flight. ``transaction`` is None unless it committed."""
+    """The state of an original transaction, such as a payment being refunded, while it has follow-ups in flight.
+
+    ``transaction`` is the original, or None if it did not commit. ``committed`` summarizes its committed
+    follow-ups. ``started`` and ``started_minor`` are the number and the total amount of the follow-ups that are
+    collecting votes.
+    """
 
     transaction: Transaction | None
     committed: Followups | None
     started: int = 0
     started_minor: int = 0
     waiting: dict[IdempotencyKey, PendingAttempt] = {}
-    """The follow-ups that wait for the outcome of those that have started, in order of arrival."""
+    """The follow-ups that are waiting for the outcome of the started follow-ups, in order of arrival."""
 
 
 class Coordinator:
-    """The transactions in flight in one epoch, and the connection state of each bank.
+    """The gateway's state machine for one epoch.
 
-    For each batch, call `set_clock`, then the event methods in any order, then `take_effects`. Handle the
-    effects as `nodes.core` describes.
+    It tracks the transactions in flight and the connection state of each bank.
 
-    ``capacity`` limits the transactions in flight, and ``bank_capacity`` those that await one bank's vote, so
-    an unresponsive bank cannot block transactions between the others. The gateway can decide the default
-    numbers well within the timeout. ``totals`` are as of ``last_sequence``, with days in ``time_zone``.
+    For each batch, call `set_clock`, then the event methods in any order, and finally `take_effects`. Commit and
+    send the effects as described in `nodes.core`.
+
+    ``capacity`` limits the total number of transactions in flight. ``bank_capacity`` limits the number that are
+    waiting for any one bank's vote, so that an unresponsive bank cannot block transactions between the other
+    banks. With the default limits, the gateway can decide everything in flight well within the timeout.
+
+    ``totals`` must include all decisions up to ``last_sequence``. ``time_zone`` determines when a new day begins
+    for the daily limits.
     """
 
     def __init__(  # noqa: PLR0913
@@ -278,60 +328,79 @@ class Coordinator:
         self.limiter = Limiter(self.totals, self.windows)
         self.time_zone = time_zone
         self.in_flight: dict[IdempotencyKey, PendingAttempt] = {}
-        """Oldest first, which is also the order of their deadlines."""
+        """The undecided attempts, oldest first. Their deadlines are therefore in ascending order too."""
         self.connected: dict[str, bool] = {}
-        """Whether each known bank has a stream."""
+        """For each known bank, whether its stream is currently open."""
         self.resolved: dict[AttemptKey, bool] = {}
-        """Heuristic decisions: whether each attempt commits."""
+        """The operators' heuristic decisions. The value is True if the attempt commits, and False if it aborts."""
         self.unresolved: set[AttemptKey] = set()
-        """In doubt when the gateway's database was recovered. The lost records may have committed them."""
+        """The attempts that were in doubt when the gateway's database was recovered.
+
+        They cannot be presumed aborted, because the lost records may have committed them.
+        """
         self.contradicted: dict[IdempotencyKey, str | None] = {}
-        """Transactions whose outcome must not be reported, each with its `RecordConflict.bank`."""
+        """The transactions whose outcome must not be reported. The value is the bank for the `RecordConflict`."""
         self.may_lack_records = False
-        """Whether the database may be stale, so that an attempt without a decision may have committed."""
+        """Whether the database may be stale. If it is, an attempt with no recorded decision may have committed."""
         self.opening: set[str] = set()
-        """The banks that must open their pending accounts before they take part in anything else."""
+        """The banks that must open their pending accounts before they take part in any other transaction."""
         self.enrolled: dict[str, str] = {}
-        """The bank of each customer whom a bank has enrolled, even if it has removed them since."""
+        """Maps each customer that a bank has enrolled to that bank, even if the bank has since removed them."""
         self.wrong_clocks: set[str] = set()
-        """The banks whose clocks are wrong, and `GATEWAY` if its own clock is wrong or unconfirmed."""
+        """The banks whose clocks are wrong, plus `GATEWAY` if the gateway's clock is wrong or unconfirmed."""
         self._known_periods: dict[str, Container[int]] = {}
-        """The periods of mandates that each bank listed on its newest stream."""
+        """The mandate periods that each bank reported as supported when its latest stream opened."""
         self._full_disks: set[str] = set()
         self._timeout_ms = timeout_ms
         self._capacity = capacity
         self._bank_capacity = bank_capacity
         self._awaited: defaultdict[str, dict[IdempotencyKey, PendingAttempt]] = defaultdict(dict)
-        """The transactions that await each bank's vote."""
+        """For each bank, the attempts on which it has not yet voted."""
         self._originals: dict[IdempotencyKey, _Original] = {}
         self._touched: set[IdempotencyKey] = set()
-        """The originals to forget at the end of this batch, if they have no follow-up in flight."""
+        """The originals used in this batch.
+
+        When the batch ends, any of them that has no follow-up in flight is dropped from memory.
+        """
         self._abandoned: defaultdict[str, int] = defaultdict(int)
-        """The number of transactions abandoned because of each bank."""
+        """For each bank, the number of transactions that were abandoned because of its vote."""
         self._reported: dict[str, set[tuple[AttemptKey, str]]] = {}
-        """The contradictions already reported for each bank, which keeps repeating unanswered inquiries."""
+        """The contradictions that have already been reported for each bank.
+
+        A bank repeats an unanswered inquiry, which would otherwise report the same contradiction each time.
+        """
         self._effects = Effects()
         self._now_ms = 0
         self._now_us = 0
 
     def restore_unresolved(self, contradictions: Iterable[Contradiction]) -> None:
-        """Load the attempts that a recovery left to an operator. Their transactions are not started again."""
+        """Load the attempts that a recovery left for an operator to resolve.
+
+        The coordinator will not start their transactions again.
+        """
         for contradiction in contradictions:
             self.unresolved.add(contradiction.attempt)
             self.contradicted[contradiction.key] = None
 
     def set_disk_full(self, node: str, is_full: bool) -> None:
-        """Stop or resume starting transactions that ``node``, a bank or `GATEWAY`, would have to record."""
+        """Record whether the disk of ``node`` (a bank or `GATEWAY`) is nearly full.
+
+        While it is, the coordinator rejects new transactions that the node would have to record.
+        """
         if is_full:
             self._full_disks.add(node)
         else:
             self._full_disks.discard(node)
 
     def set_clock(self, monotonic_ms: int, wall_us: int) -> None:
-        """Set the time of this batch: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
+        """Set the current time for this batch.
+
+        ``monotonic_ms`` is used for deadlines, and ``wall_us`` for the timestamps in records.
+        """
         self._now_ms = monotonic_ms
         self._now_us = wall_us
-        # An unconfirmed clock must not begin a new day. Whatever is in flight began under a confirmed clock.
+        # An unconfirmed clock must not start a new day, which would reset the daily limits. Any transaction that
+        # is in flight began while the clock was confirmed.
         if self.in_flight or GATEWAY not in self.wrong_clocks:
             self.totals.set_clock(wall_us, self.time_zone)
 
@@ -352,11 +421,14 @@ class Coordinator:
         recorded: Mapping[IdempotencyKey, Decision],
         followups: Mapping[IdempotencyKey, Followups] = MappingProxyType({}),
     ) -> None:
-        """Handle a client's request: replay its outcome, join it in flight, reject it, or start it.
+        """Handle a client's request to execute a transaction.
 
-        ``recorded`` holds the stored decisions under the transaction's idempotency key, its reference and its
-        mandate, and ``followups`` the stored follow-ups of that reference, of that mandate's end, and of an
-        authorization's own key.
+        If the transaction is already decided, its outcome is replayed. If it is in flight, the request waits for
+        the same outcome. Otherwise, the transaction is either rejected or started.
+
+        ``recorded`` must contain any stored decisions for the transaction's idempotency key, its reference and its
+        mandate. ``followups`` must contain any stored follow-ups of its reference, of its mandate's `end_key` and,
+        for an authorization, of its own key.
         """
         transaction = request.transaction
         key = transaction.key
@@ -376,10 +448,12 @@ class Coordinator:
             return
         rejection = self._check_admission(transaction, key)
         if followups and key in followups and transaction.kind is Kind.AUTHORIZATION:
-            # The key is that of a paid request which a recovery has lost. Its approval would pass for an ending.
+            # This key belonged to a paid payment request that was lost in a recovery. If an authorization reused
+            # the key, the request's approval would be mistaken for the end of the authorization.
             rejection = IdempotencyConflict("kind")
         is_revoked = transaction.mandate is not None and self._is_revoked_charge(transaction, recorded, followups)
-        # That decline needs no bank, and tells the merchant to stop where a rejection would invite retries.
+        # A charge under a revoked mandate is declined even if a bank is unavailable. The decline needs no bank and
+        # tells the merchant to stop, whereas a rejection would invite retries.
         if rejection is not None and not (is_revoked and isinstance(rejection, BankUnavailable)):
             self._answer(request, rejection)
             return
@@ -401,7 +475,10 @@ class Coordinator:
             self._start_followups(original)
 
     def count_vote(self, bank: str, vote: Vote, arrived_at_us: int) -> None:
-        """Count a vote of ``bank``. Late, duplicate and unknown votes are ignored."""
+        """Count a vote from ``bank``, and decide the transaction if the vote settles its outcome.
+
+        Late votes, duplicate votes and votes on unknown transactions are ignored.
+        """
         if vote.epoch != self.epoch:
             return
         pending = self._awaited[bank].pop(vote.key, None)
@@ -426,18 +503,19 @@ class Coordinator:
 
     def expire(self) -> None:
         """Decline every transaction in flight whose deadline has passed."""
-        # Collect them in one pass: a dict finds its first item by skipping all removed items before it.
+        # Collect the expired attempts in a single pass. Repeatedly taking the first item would be slow, because a
+        # dict has to skip all the removed items in front of it.
         for late in list(takewhile(lambda pending: pending.deadline_ms <= self._now_ms, self.in_flight.values())):
-            if late.key in self.in_flight:  # The end of one follow-up can decide another.
+            if late.key in self.in_flight:  # Declining one follow-up may have decided another.
                 self._decide(late, Outcome.DECLINED, Reason.BANK_UNAVAILABLE)
 
     def answer_inquiry(
         self, bank: str, attempts: Iterable[AttemptKey], recorded: Mapping[IdempotencyKey, Decision]
     ) -> list[DecisionMessage]:
-        """Return the decisions on the attempts that ``bank`` has in doubt, omitting the undecided ones.
+        """Return the decisions on the attempts that are in doubt at ``bank``. Undecided attempts are omitted.
 
-        ``recorded`` holds the stored decisions under their keys. The result can include decisions of this
-        batch, so send it only after the commit.
+        ``recorded`` must contain any stored decisions for the attempts' idempotency keys. The result can include
+        decisions that were made in this batch, so send it only after the commit.
         """
         messages = []
         for attempt in attempts:
@@ -467,11 +545,11 @@ class Coordinator:
         recorded: Mapping[IdempotencyKey, Decision],
         known_periods: Container[int] = (),
     ) -> None:
-        """Handle a new stream to ``bank``, which has listed its in-doubt attempts and the periods that it knows.
+        """Handle a new stream to ``bank``, which has reported its in-doubt attempts and supported periods.
 
-        The bank receives their decisions, and again the prepares that it has not voted on: both may have been
-        lost with the previous stream. Commits therefore need no acknowledgements, because a bank that missed
-        one still has it in doubt.
+        The bank is sent the decisions on its in-doubt attempts, and all the prepares on which it has not voted,
+        because either may have been lost with the previous stream. This is why a bank does not need to acknowledge
+        a commit: if it misses the message, the attempt stays in doubt, and the bank reports it here.
         """
         self.connected[bank] = True
         self._known_periods[bank] = known_periods
@@ -481,11 +559,14 @@ class Coordinator:
         self._effects.prepares[bank] = [pending.prepare for pending in self._awaited[bank].values()]
 
     def disconnect(self, bank: str) -> None:
-        """Handle the loss of the stream to ``bank``. No transaction that needs it starts until it reconnects."""
+        """Handle the loss of the stream to ``bank``.
+
+        Transactions that involve the bank are not started until it reconnects.
+        """
         self.connected[bank] = False
 
     def report_contradiction(self, bank: str, contradiction: Contradiction) -> None:
-        """Report a contradiction with a record of ``bank``, unless it has been reported before."""
+        """Report that a record at ``bank`` contradicts the gateway's records, unless that was already reported."""
         reported = self._reported.setdefault(bank, set())
         identity = contradiction.attempt, contradiction.received
         if identity not in reported and len(reported) < _CONTRADICTIONS_MAX:
@@ -499,10 +580,11 @@ class Coordinator:
         banks: Mapping[str, AttemptState | None],
         recorded: Decision | None,
     ) -> None:
-        """Apply an operator's heuristic decision. Raises `nodes.core.heuristic.ResolutionError`.
+        """Apply an operator's heuristic decision on an in-doubt attempt.
 
-        ``banks`` holds the attempt's state at each participant. ``decision`` becomes the outcome of the
-        transaction, unless one is already ``recorded``.
+        ``banks`` contains the attempt's state at each participant. ``decision`` becomes the outcome of the
+        transaction, unless the transaction already has a ``recorded`` decision. Raises
+        `nodes.core.heuristic.ResolutionError` if the attempt cannot be resolved as requested.
         """
         attempt, key, epoch = resolution.attempt, resolution.key, resolution.epoch
         commit, effects = resolution.commit, self._effects
@@ -526,11 +608,14 @@ class Coordinator:
         return bool(self.connected.get(bank)) and self.wrong_clocks.isdisjoint((GATEWAY, bank))
 
     def may_know_period(self, bank: str, period: Period) -> bool:
-        """Return whether ``bank`` can enforce a mandate's period, or has not yet connected in this epoch."""
+        """Return whether ``bank`` supports a mandate period.
+
+        A bank that has not yet connected in this epoch is assumed to support every period.
+        """
         return bank not in self._known_periods or is_known_period(period, self._known_periods[bank])
 
     def awaits(self, bank: str, key: IdempotencyKey) -> bool:
-        """Return whether ``bank`` has yet to vote on a transaction."""
+        """Return whether the coordinator is still waiting for the vote of ``bank`` on a transaction."""
         return key in self._awaited[bank]
 
     def count_awaited_banks(self) -> int:
@@ -559,7 +644,7 @@ class Coordinator:
     # -- rules ------------------------------------------------------------------
 
     def _check_admission(self, transaction: Transaction, key: IdempotencyKey) -> Answer | None:  # noqa: PLR0911
-        """Return why a new transaction cannot be started, or None if it can."""
+        """Return the answer that rejects a new transaction, or None if the transaction can be started."""
         if self.contradicted and key in self.contradicted:
             return RecordConflict(self.contradicted[key])
         if self.wrong_clocks and (node := self._find_wrong_clock(transaction)):
@@ -588,8 +673,11 @@ class Coordinator:
         return Overloaded() if is_full else None
 
     def _find_wrong_clock(self, transaction: Transaction) -> str:
-        """Return the node whose clock prevents a transaction, unless an unavailable bank prevents it anyway."""
-        # An operator must be able to withdraw a user's requests and mandates at any time.
+        """Return the node whose wrong clock blocks a transaction, or an empty string if there is none.
+
+        The result is also empty if one of the banks is unavailable, which blocks the transaction anyway.
+        """
+        # An operator must be able to cancel a user's payment requests and revoke their mandates at any time.
         if transaction.kind in (Kind.CANCELLATION, Kind.REVOCATION):
             return ""
         if not all(self.connected.get(bank) for bank in transaction.banks):
@@ -608,7 +696,11 @@ class Coordinator:
         raise AssertionError("both banks are connected")
 
     def _start(self, pending: PendingAttempt) -> None:
-        """Send the prepares, or decline the transaction if it exceeds a limit. Without banks, commit it."""
+        """Begin phase one by sending the prepares.
+
+        A transaction that fails the gateway's own checks, such as a limit, is declined instead. A transaction in
+        which no bank takes part commits immediately.
+        """
         assert not pending.is_started, "a transaction counts towards the limits once"
         if not pending.banks:
             self._decide(pending, _COMMITTED, _NO_REASON)
@@ -631,12 +723,18 @@ class Coordinator:
             self._effects.prepares[bank].append(pending.prepare)
 
     def _has_unknown_period(self, pending: PendingAttempt) -> bool:
-        """Return whether a bank would end its stream on this grant, and so interrupt its other transactions."""
+        """Return whether an attempt grants a mandate with a period that one of its banks does not support.
+
+        That bank would close its stream on receiving the prepare, which would interrupt its other transactions.
+        """
         terms = pending.transaction.mandate_terms
         return terms is not None and not all(self.may_know_period(bank, terms.period) for bank in pending.banks)
 
     def _decline_unknown_periods(self, bank: str) -> None:
-        """Decline the grants that await the vote of ``bank``, if an older replica of it has taken over."""
+        """Decline the mandate grants that await the vote of ``bank`` and use an unsupported period.
+
+        This happens when a replica that runs an older release takes over the bank.
+        """
         for pending in list(filter(self._has_unknown_period, self._awaited[bank].values())):
             self._decide(pending, Outcome.DECLINED, Reason.PERIOD_NOT_SUPPORTED)
 
@@ -652,15 +750,24 @@ class Coordinator:
         return self._original(end_key(mandate), recorded.get(mandate), followups).committed is not None
 
     def _decline_charges(self, mandate: IdempotencyKey | None) -> None:
-        """Decline the charges in flight of a revoked mandate. The newest go first, so that none is started."""
-        for pending in reversed([each for each in self.in_flight.values() if each.transaction.mandate == mandate]):
+        """Decline all charges in flight under a mandate that has just been revoked.
+
+        The newest charge is declined first, because declining an older charge could start a newer one that is
+        waiting for it.
+        """
+        for pending in reversed(
+            [attempt for attempt in self.in_flight.values() if attempt.transaction.mandate == mandate]
+        ):
             if pending.transaction.kind is Kind.CHARGE:
                 self._decide(pending, Outcome.DECLINED, Reason.MANDATE_REVOKED)
 
     def _original(
         self, key: IdempotencyKey, decision: Decision | None, followups: Mapping[IdempotencyKey, Followups]
     ) -> _Original:
-        """Return the state of the reference ``key``. Prefer the one in memory: the store lacks this batch."""
+        """Return the state of the original with this ``key``, creating it from the stored records if needed.
+
+        The state in memory takes precedence, because the store does not yet contain this batch's decisions.
+        """
         self._touched.add(key)
         if key not in self._originals:
             transaction = decision.transaction if decision and decision.is_committed else None
@@ -668,7 +775,10 @@ class Coordinator:
         return self._originals[key]
 
     def _start_followups(self, original: _Original) -> None:
-        """Start or decline the waiting follow-ups in order, up to one whose outcome depends on those in flight."""
+        """Start or decline an original's waiting follow-ups, in order of arrival.
+
+        Stop at the first follow-up whose outcome depends on whether the started follow-ups commit.
+        """
         while original.waiting:
             pending = next(iter(original.waiting.values()))
             transaction = pending.transaction
@@ -677,7 +787,9 @@ class Coordinator:
                 transaction = replace(transaction, amount_minor=rest_minor)
             too_late = check_deadline(transaction.kind, original.transaction, self._now_us)
             reason = check_followup(transaction, original.transaction, original.committed)
-            if too_late is Reason.MANDATE_EXPIRED:  # A limit would suggest that a later charge may commit.
+            # Report the expiry in preference to an exceeded limit, which would suggest that a later charge could
+            # commit.
+            if too_late is Reason.MANDATE_EXPIRED:
                 reason = too_late
             if transaction.request_key and not (reason or is_approval_of(transaction, original.transaction)):
                 reason = Reason.NOT_AUTHORIZED
@@ -703,6 +815,7 @@ class Coordinator:
             original.committed = add_followup(original.committed, transaction.kind, transaction.amount_minor)
 
     def _decide(self, pending: PendingAttempt, outcome: Outcome, reason: Reason, *, declined_by: str = "") -> None:
+        """Record the outcome of an attempt, and queue the messages for its banks and its waiting callers."""
         if reason and not pending.banks:
             self._end_unrecorded(pending, Superseded(reason))
             return
@@ -746,10 +859,11 @@ class Coordinator:
             self._start_followups(original)
 
     def _abandon(self, pending: PendingAttempt, bank: str) -> None:
-        """End an attempt whose transaction ``bank`` has already committed: the gateway's database is stale.
+        """Abandon an attempt because ``bank`` has already committed the transaction.
 
-        Neither outcome may be reported to the caller. The attempt ends without a decision, so the other
-        bank releases its hold when it inquires. The transaction is not started again in this epoch.
+        This means that the gateway's database is stale, so neither outcome may be reported to the caller. The
+        attempt ends without a decision, and the other bank releases its hold when it inquires. The transaction is
+        not started again in this epoch.
         """
         self.contradicted[pending.key] = bank
         self._abandoned[bank] += 1
@@ -782,13 +896,17 @@ def is_repeat_of(retry: Transaction, first: Transaction) -> bool:
 
 
 def _check_idempotency(first: Transaction, retry: Transaction) -> IdempotencyConflict | None:
-    """Compare two requests with the same idempotency key, ignoring what a recovery could not restore."""
-    # The gateway determines these fields, and another person may repeat an operator's request.
+    """Return a conflict if two requests with the same idempotency key differ, or None if they match.
+
+    The comparison ignores any fields of ``first`` that were lost in a recovery.
+    """
+    # Ignore the fields that the gateway fills in itself. Ignore the actor too, because a different person may
+    # repeat an operator's request.
     if retry.is_remainder:
         retry = replace(retry, amount_minor=first.amount_minor)
     if retry.expires_at_us or retry.actor:
         retry = replace(retry, expires_at_us=first.expires_at_us, actor=first.actor)
-    if retry.key_text != first.key_text:  # A client of release 1.0 does not send it.
+    if retry.key_text != first.key_text:  # Clients of release 1.0 do not send this field.
         retry = replace(retry, key_text=first.key_text)
     if retry.kind is first.kind is Kind.CHARGE:
         retry = replace(retry, reference=first.reference)

@@ -1,14 +1,17 @@
-"""Enrolment: how a bank adds its own customers to the registry (`nodes.core.registry`), and removes them.
+"""Enrolment, with which a bank adds its own customers to the registry (`nodes.core.registry`).
 
-    enrolled <-> removed        by the bank; the name and the bank never change, and the subject only by `relink`
+The bank can remove a customer and later enrol them again. The customer's name and bank never change, and their
+OpenID Connect subject changes only through `relink`.
 
-User names are global, and a bank debits the account that has the name in a token. A bank controls its provider, so
-it can log in as any customer whom it has enrolled. Such a name must therefore be worth nothing at another bank:
+User names are global, and a bank debits the account that matches the user name in a token. Because a bank controls
+its own login provider, it can log in as any customer that it has enrolled. The name of such a customer must
+therefore give no access to anything at another bank. Three rules ensure this:
 
-- It cannot be enrolled if a user has had it, or if it has taken part in a transaction at another bank.
-- From then on, the coordinator declines every transaction that has the name at another bank (`check_accounts`).
-  So nothing of that account gets into the history, which belongs to the name.
-- The customer's tokens name the bank, and other banks refuse them (`nodes.core.consent`).
+- A name cannot be enrolled if it has ever belonged to a user, or has appeared in a transaction at another bank.
+- Once a name is enrolled, the coordinator declines every transaction that uses the name at another bank
+  (`check_accounts`). A payment history belongs to a name, so this keeps any account with the same name at
+  another bank out of the customer's history.
+- The customer's tokens identify the enrolling bank, and other banks reject them (`nodes.core.consent`).
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,15 +24,17 @@ from nodes.core.registry import ProviderIdentity, RegistryError, User, UserAccou
 from nodes.core.roles import Role
 
 BATCH_MAX = 100
-"""The customers in one change."""
+"""The maximum number of customers in one change to the registry."""
 NAMES_MAX = 100_000
-"""For each bank, including those of removed customers."""
+"""The maximum number of names that one bank can enrol, including the names of customers that it has removed."""
 
 
 def enrol(name: str, identity: ProviderIdentity, known: User | None) -> User:
-    """Return the customer of the bank ``identity.provider``, given the name's user. Raises `RegistryError`.
+    """Return the user record for enrolling ``name`` as a customer of the bank ``identity.provider``.
 
-    The issuer may differ from the known one, because only the cluster's operator can change a bank's issuer.
+    ``known`` is the existing user with that name, if there is one. Raises `RegistryError` if the name is taken, or
+    was enrolled with a different subject or claim. The issuer may differ from the stored issuer, because only the
+    cluster's operator can change a bank's issuer.
     """
     bank = identity.provider
     if known is None:
@@ -47,9 +52,11 @@ def enrol(name: str, identity: ProviderIdentity, known: User | None) -> User:
 
 
 def relink(user: User, old_subject: str, identity: ProviderIdentity) -> User:
-    """Return a customer of the bank ``identity.provider`` with this identity. Raises `RegistryError`.
+    """Return the record of a bank's customer, linked to a new identity at the same bank's provider.
 
-    A customer who is removed or disabled stays so. Storing the change ends all of the customer's credentials.
+    A customer who is removed or disabled remains so. Storing the change invalidates all of the customer's
+    credentials. Raises `RegistryError` if the current subject is not ``old_subject``, or if the user is an enabled
+    merchant.
     """
     assert user.identity is not None
     assert user.enrolled_by == identity.provider
@@ -59,7 +66,8 @@ def relink(user: User, old_subject: str, identity: ProviderIdentity) -> User:
         raise RegistryError(
             f"{user.name} does not have the old subject: `cluster customer ls` shows the present one"
         )
-    # A merchant can charge the customers of other banks, and it was an operator who gave this person that right.
+    # A merchant can charge the customers of other banks. An operator granted that right to a particular person, so
+    # the bank alone must not be able to pass it to someone else.
     if user.merchant and not user.is_disabled:
         raise RegistryError(
             f"{user.name} is a merchant: ask the cluster's operator to disable the user, relink the user, and then"
@@ -69,17 +77,26 @@ def relink(user: User, old_subject: str, identity: ProviderIdentity) -> User:
 
 
 def name_taken(name: str) -> RegistryError:
-    """Return the error for a name that is not free. It does not tell a bank whose name that is."""
+    """Return the error for a name that is not available. The message does not reveal who has the name."""
     return RegistryError(f"the name {name} is taken, or once was: choose another")
 
 
 def is_used_elsewhere(name: str, bank: str, transactions: Iterable[Transaction]) -> bool:
-    """Return whether a name that no user has is more than that of an account which has received at ``bank``."""
-    return any(each.initiator == name or check_accounts(each, {name: bank}) for each in transactions)
+    """Return whether the history of a name that belongs to no user prevents ``bank`` from enrolling it.
+
+    The name can be enrolled only if it has never initiated a transaction, and has appeared only as an account at
+    ``bank``.
+    """
+    return any(
+        transaction.initiator == name or check_accounts(transaction, {name: bank}) for transaction in transactions
+    )
 
 
 def check_accounts(transaction: Transaction, enrolled: Mapping[str, str]) -> Reason:
-    """Decline an account of an enrolled customer at another bank. ``enrolled`` has the bank of each name."""
+    """Return the reason to decline a transaction that uses an enrolled customer's name at another bank.
+
+    Return `Reason.NONE` if the transaction does not. ``enrolled`` maps each enrolled name to its bank.
+    """
     if enrolled.get(transaction.payer, transaction.payer_bank) != transaction.payer_bank:
         return Reason.PAYER_ACCOUNT_NOT_FOUND
     if enrolled.get(transaction.payee, transaction.payee_bank) != transaction.payee_bank:

@@ -1,14 +1,20 @@
-"""Follow-ups: the transactions that refer to an earlier one. The gateway and the banks apply the same rules.
+"""Follow-ups, which are transactions that refer to an earlier transaction, called the *original*.
 
-    refund       Any number, while their sum is at most the amount of the payment, capture or charge.
-    capture      Exactly one capture, void or expiry ends an authorization. From its deadline on, only the expiry.
-    settlement   One for each debt of a window (`nodes.core.settlement`).
-    approval     Exactly one approval, cancellation or expiry ends a request (`nodes.core.payment_requests`).
-    charge       Any number, while their sum is within the allowance of their period (`nodes.core.mandates`).
-    revocation   One for a mandate, followed by its termination.
+The gateway and the banks enforce the same rules:
 
-The accounts of a follow-up come from the original, never from the caller; only an approval names its payer's.
-The *original* of a charge, a revocation or a termination is the transaction that granted its mandate.
+    refund       A payment, capture or charge can have any number of refunds, up to its amount in total.
+    capture      Exactly one capture, void or expiry ends an authorization. From the deadline on, only the
+                 expiry is allowed.
+    settlement   Each debt of a settlement window is settled once (`nodes.core.settlement`).
+    approval     Exactly one approval, cancellation or expiry ends a payment request
+                 (`nodes.core.payment_requests`).
+    charge       A mandate can have any number of charges, as long as their total in each period is within the
+                 allowance (`nodes.core.mandates`).
+    revocation   A mandate is revoked at most once. A termination then informs the banks.
+
+The accounts of a follow-up are copied from the original and never supplied by the caller. The only exception is an
+approval, which specifies the payer's account. For a charge, a revocation or a termination, the original is the
+transaction that granted the mandate.
 """
 
 from typing import assert_never
@@ -33,18 +39,25 @@ _EXPIRIES = {
     Kind.AUTHORIZATION: (Kind.EXPIRY, Reason.AUTHORIZATION_EXPIRED),
     Kind.REQUEST: (Kind.REQUEST_EXPIRY, Reason.REQUEST_EXPIRED),
 }
-"""For the kinds that have a deadline: what ends them from then on, and why anything else is declined."""
+"""For each kind that has a deadline, the follow-up that expires it and the reason for declining any other.
+
+Both apply from the deadline on.
+"""
 
 
 class Followups(Record, frozen=True):
-    """The committed follow-ups under one reference: their kind, the lowest if they differ, and their sum."""
+    """A summary of the committed follow-ups that share one reference.
+
+    ``amount_minor`` is their total amount. ``kind`` is their kind, or the kind with the lowest value if they
+    differ.
+    """
 
     kind: Kind
     amount_minor: int
 
 
 def add_followup(earlier: Followups | None, kind: Kind, amount_minor: int) -> Followups:
-    """Return ``earlier`` with one more follow-up."""
+    """Return the summary ``earlier``, updated to include one more follow-up."""
     if earlier is None:
         return Followups(kind, amount_minor)
     return Followups(min(kind, earlier.kind), amount_minor + earlier.amount_minor)
@@ -53,7 +66,11 @@ def add_followup(earlier: Followups | None, kind: Kind, amount_minor: int) -> Fo
 def check_followup(
     transaction: Transaction, original: Transaction | Entry | None, earlier: Followups | None
 ) -> Reason:
-    """Return any reason why ``transaction`` cannot follow a committed ``original`` and ``earlier`` follow-ups."""
+    """Return the reason to decline the follow-up ``transaction``, or `Reason.NONE` if it is allowed.
+
+    ``original`` is the committed transaction that it refers to, and ``earlier`` summarizes the previous
+    follow-ups.
+    """
     refers_to = TRAITS[transaction.kind].refers_to
     match refers_to:
         case "debt":
@@ -63,7 +80,8 @@ def check_followup(
         case "authorization":
             return _check_ending(transaction, original, earlier)
         case "request" | "request, if any":
-            return closed_reason(earlier.kind) if earlier else Reason.NONE  # Banks do not have the request.
+            # The original is not checked here, because banks do not store payment requests.
+            return closed_reason(earlier.kind) if earlier else Reason.NONE
         case "allowance" | "end of mandate":
             return _check_mandate_use(transaction, original, earlier)
         case "nothing":
@@ -86,7 +104,8 @@ def _check_mandate_use(
         return Reason.NOT_AUTHORIZED
     if transaction.kind is not Kind.CHARGE:
         return Reason.MANDATE_REVOKED if earlier and transaction.kind is Kind.REVOCATION else Reason.NONE
-    # The payer's bank has only a clearing account for the payee, but the request is under the merchant's name.
+    # The payer's bank records only a clearing account for the payee. It can still identify the merchant, because
+    # the grant refers to a payment request whose key contains the merchant's name.
     _, merchant = grant.reference
     if transaction.initiator != merchant:
         return Reason.NOT_AUTHORIZED
@@ -103,7 +122,10 @@ def _check_ending(ending: Transaction, original: Transaction | Entry | None, ear
 
 
 def check_deadline(kind: Kind, original: Transaction | Entry | None, now_us: int) -> Reason:
-    """Return why ``kind`` cannot follow ``original`` at ``now_us``, by the gateway's clock, if it cannot."""
+    """Return the reason why a follow-up of this kind is too early or too late, or `Reason.NONE` if it is neither.
+
+    ``now_us`` is the time according to the gateway's clock.
+    """
     if original is None:
         return Reason.NONE
     if kind is Kind.CHARGE:
@@ -118,7 +140,7 @@ def check_deadline(kind: Kind, original: Transaction | Entry | None, now_us: int
 
 
 def refundable_minor(original: Transaction | Entry, earlier: Followups | None) -> int:
-    """Return the part of a payment or capture that has not been refunded."""
+    """Return the amount of a payment, capture or charge that has not been refunded."""
     return original.amount_minor - (earlier.amount_minor if earlier else 0)
 
 
@@ -126,7 +148,10 @@ def refundable_minor(original: Transaction | Entry, earlier: Followups | None) -
 
 
 def refund_of(original: Transaction, payment_id: bytes, amount_minor: int | None, memo: str = "") -> Transaction:
-    """Return the payee's request to refund ``amount_minor`` of ``original``, or all that remains if it is None."""
+    """Build the transaction with which the payee refunds ``amount_minor`` of ``original``.
+
+    If ``amount_minor`` is None, the refund is for everything that has not yet been refunded.
+    """
     accounts = original.payee, original.payee_bank, original.payer, original.payer_bank
     amount = amount_minor or 0, original.currency
     return Transaction(
@@ -137,7 +162,10 @@ def refund_of(original: Transaction, payment_id: bytes, amount_minor: int | None
 def capture_of(
     authorization: Transaction, payment_id: bytes, amount_minor: int | None, memo: str = ""
 ) -> Transaction:
-    """Return the payee's request to capture ``amount_minor`` of ``authorization``, or all if it is None."""
+    """Build the transaction with which the payee captures ``amount_minor`` of ``authorization``.
+
+    If ``amount_minor`` is None, the full authorized amount is captured.
+    """
     capture = _ending(Kind.CAPTURE, authorization, payment_id, authorization.payee, memo)
     if amount_minor is None:
         return capture
@@ -146,12 +174,18 @@ def capture_of(
 
 
 def void_of(authorization: Transaction, payment_id: bytes, initiator: str, memo: str = "") -> Transaction:
-    """Return the request of the payee, or of `nodes.core.models.BY_OPERATOR`, to void ``authorization``."""
+    """Build the transaction that voids ``authorization``.
+
+    ``initiator`` is the payee or `nodes.core.models.BY_OPERATOR`.
+    """
     return _ending(Kind.VOID, authorization, payment_id, initiator, memo)
 
 
 def expiry_of(authorization: Transaction, now_us: int) -> Transaction:
-    """Return the gateway's request to release ``authorization``. Each has a new id, as a decline is final."""
+    """Build the transaction with which the gateway releases an expired ``authorization``.
+
+    Each try uses a new payment ID, because a declined ID stays declined.
+    """
     return _ending(Kind.EXPIRY, authorization, new_gateway_id(authorization.key, now_us), BY_GATEWAY, "")
 
 

@@ -1,20 +1,25 @@
 """Tamper evidence: each node's records form a hash chain, with one chain entry for each committed batch.
 
-The hash of a chain entry covers the previous hash and every field of the batch's records, so recomputing the
-hashes reveals any record that was changed, removed, inserted or moved.
+The hash of a chain entry covers the previous hash and every field of the batch's records. Recomputing the hashes
+therefore reveals any record that was changed, removed, inserted or moved.
 
-Whoever can write the database can also recompute the whole chain. Nodes therefore exchange their *chain
-heads*, and each stores the other's head in its own chain as a *peer checkpoint*. A truncated or rewritten
-chain no longer matches the checkpoints, so hiding a change requires altering every node.
+An attacker who can write to the database could also recompute the whole chain. To detect this, nodes exchange
+their *chain heads* (their newest chain entries), and each node stores its peer's head in its own chain as a *peer
+checkpoint*. A chain that was truncated or rewritten no longer matches the checkpoints, so an attacker would have
+to alter every node to hide a change.
 
-Each *operator action* is a line of text with its own chain entry. One action, the recovery of the gateway's
-database (`nodes.core.records.Recovery`), skips the numbers of the lost entries.
+The chain also covers *operator actions*. Each action is a line of text that has its own chain entry. Entries are
+numbered consecutively, with one exception: the recovery of the gateway's database (`nodes.core.records.Recovery`)
+skips the numbers of the entries that were lost.
 
-The hash is SHA-256 over a canonical encoding, whose version each chain entry states. Version 1 is MessagePack,
-with each value in its shortest form, and each record as a map from field names to values, in declaration order.
-A field that has its default is omitted. A new field therefore leaves all old hashes valid, and still cannot be
-forged in an old record. Its default must be None, False, 0, empty or an enum member, because msgspec recognizes
-defaults by identity. To rename, reorder or remove a field, or to change a default, add a version.
+The hash is SHA-256 over a canonical encoding, and each chain entry states the version of its encoding. Version 1
+is MessagePack, with each value in its shortest form. Each record is a map from field names to values, in
+declaration order.
+
+Fields that have their default value are omitted from the encoding. Adding a field therefore leaves all existing
+hashes valid, and setting the new field in an old record is still detected. The default of a new field must be
+None, False, 0, empty or an enum member, because msgspec recognizes defaults by identity. To rename, reorder or
+remove a field, or to change a default, add a new encoding version.
 
 Source: Haber and Stornetta, How to Time-Stamp a Digital Document (1991).
 """
@@ -38,7 +43,10 @@ _encode = msgpack.Encoder().encode
 
 
 class ChainHead(Record, frozen=True):
-    """A chain entry, and the head of the chain up to it. ``hash`` covers all records up to ``last_sequence``."""
+    """A chain entry, which also serves as the head of the chain that ends with it.
+
+    ``hash`` covers all records up to the sequence number ``last_sequence``.
+    """
 
     number: int
     last_sequence: int
@@ -55,16 +63,20 @@ class PeerCheckpoint(Record, frozen=True, order=True):
 
 
 class ChainPage(Record, frozen=True):
-    """Consecutive chain entries, and their peer checkpoints, each with the number of the entry that covers it."""
+    """A run of consecutive chain entries, with their peer checkpoints.
+
+    Each checkpoint is paired with the number of the entry that covers it.
+    """
 
     entries: Sequence[ChainHead] = ()
     checkpoints: Sequence[tuple[int, PeerCheckpoint]] = ()
 
 
 class EntryContent(Record, frozen=True):
-    """The stored data that a chain entry should cover.
+    """The stored data that a chain entry is expected to cover.
 
-    ``follows`` is the number of the preceding entry if a recovery skipped some, otherwise None.
+    If a recovery skipped some entry numbers, ``follows`` is the number of the preceding entry. Otherwise it is
+    None.
     """
 
     records: Sequence[Record] = ()
@@ -74,18 +86,21 @@ class EntryContent(Record, frozen=True):
 
 
 class HashChain:
-    """The growing end of a node's chain. Commit `take_changes` in the same database transaction as the records."""
+    """Appends entries to a node's hash chain.
+
+    Commit the result of `take_changes` in the same database transaction as the records that the entries cover.
+    """
 
     def __init__(self, head: ChainHead) -> None:
         self.head = head
         self.buffered: dict[str, PeerCheckpoint] = {}
-        """The newest checkpoint of each peer that no chain entry covers yet."""
+        """The newest checkpoint of each peer, if it is not yet covered by a chain entry."""
         self._stored_at_us: dict[str, int] = {}
         self._entries: list[ChainHead] = []
         self._checkpoints: list[tuple[int, PeerCheckpoint]] = []
 
     def add_checkpoint(self, node: str, head: ChainHead) -> None:
-        """Buffer the chain head that a peer reported. A later `append` covers it."""
+        """Buffer the chain head that a peer reported, so that a later `append` adds it to the chain."""
         self.buffered[node] = PeerCheckpoint(node, head.number, head.hash)
 
     def append(self, records: Sequence[Record], now_us: int, actions: Sequence[str] = ()) -> None:
@@ -98,17 +113,20 @@ class HashChain:
         self._checkpoints += [(self.head.number, checkpoint) for checkpoint in checkpoints]
 
     def flush_checkpoints(self) -> None:
-        """Add a chain entry for all buffered checkpoints, if there are any. Call it before shutdown."""
+        """Add a chain entry for all buffered checkpoints, if there are any. Call this before shutting down."""
         if self.buffered:
             self._stored_at_us.clear()
             self.append([], 0)
 
     def skip_to(self, number: int) -> None:
-        """Give the next chain entry this number. That entry must contain the recovery that explains the gap."""
+        """Make ``number`` the number of the next chain entry.
+
+        That entry must contain the recovery that explains the gap.
+        """
         self.head = replace(self.head, number=number - 1)
 
     def take_changes(self) -> ChainPage:
-        """Return what was appended since the last call."""
+        """Return the entries and checkpoints that were appended since the last call."""
         page = ChainPage(self._entries, self._checkpoints)
         self._entries, self._checkpoints = [], []
         return page
@@ -126,14 +144,18 @@ def genesis_head(node: str) -> ChainHead:
 def extend_chain(head: ChainHead, content: EntryContent) -> ChainHead:
     """Return the chain entry that follows ``head`` and covers ``content``."""
     number, last_sequence = head.number + 1, head.last_sequence + len(content.records)
-    # As dicts: for a struct that declares 16 fields or more, msgspec does not use the shortest form.
+    # Convert the records to dicts first, because msgspec does not use the shortest encoding for a struct that
+    # declares 16 or more fields.
     covered = content.checkpoints, content.actions, to_builtins(content.records, builtin_types=(bytes,))
     encoded = _encode((ENCODING_VERSION, head.hash, number, last_sequence, *covered))
     return ChainHead(number, last_sequence, sha256(encoded).digest())
 
 
 def check_entry(previous: ChainHead, entry: ChainHead, content: EntryContent) -> str | None:
-    """Recompute the hash of ``entry``, which follows ``previous``. Return the mismatch, or None."""
+    """Verify ``entry``, which follows ``previous``, by recomputing its hash from ``content``.
+
+    Return a description of the mismatch, or None if the entry is intact.
+    """
     expected = entry.last_sequence - previous.last_sequence
     covered = f"records {previous.last_sequence + 1} to {entry.last_sequence}"
     if not expected:
@@ -146,15 +168,16 @@ def check_entry(previous: ChainHead, entry: ChainHead, content: EntryContent) ->
         return f"{covered}: {len(content.records)} found, {expected} expected (chain entry {entry.number})"
     try:
         is_intact = extend_chain(replace(previous, number=entry.number - 1), content) == entry
-    except (OverflowError, TypeError, ValueError):  # A tampered record can hold any value.
+    except (OverflowError, TypeError, ValueError):  # A tampered record can contain any value.
         is_intact = False
     return None if is_intact else f"{covered} were altered (chain entry {entry.number})"
 
 
 def check_checkpoint(checkpoint: PeerCheckpoint, entry: ChainHead | None, peer: str) -> str | None:
-    """Compare the checkpoint that ``peer`` has of a chain with that chain's entry of the same number.
+    """Compare a checkpoint that ``peer`` stored with the chain entry that has the same number.
 
-    ``entry`` is None if the chain has no such entry. Return the mismatch, or None if they agree.
+    Pass None for ``entry`` if the chain has no entry with that number. Return a description of the mismatch, or
+    None if the two agree.
     """
     if entry is None:
         return f"its chain was truncated: {peer} has a checkpoint of entry {checkpoint.number}, which is missing"

@@ -1,13 +1,15 @@
-"""Heuristic decisions: an operator resolves an in-doubt attempt, without contradicting any record.
+"""Heuristic decisions, with which an operator resolves an in-doubt attempt without contradicting any record.
 
-A bank that voted yes waits for the gateway. The gateway can always answer, unless its database is older
-than the bank's because it was restored from a backup or lost (`nodes.recovery`). Then only an operator can
-decide. The gateway records the *resolution* once in its hash chain, with its author and justification,
-together with the decision that it implies for the transaction. Banks and the initiator are then answered as
-usual. If the transaction already has a decision from another epoch, none is added, and the bank is
-answered from the resolution itself.
+A bank that has voted yes waits for the gateway's decision. The gateway can always provide one, unless its database
+is older than the bank's because it was restored from a backup or lost (`nodes.recovery`). In that case, only an
+operator can decide the outcome.
 
-Source: X/Open, The XA Specification (1991), for the term.
+The gateway records the operator's *resolution* once in its hash chain, with the operator's name and justification.
+It also records the decision that the resolution implies for the transaction, and then answers the banks and the
+initiator as usual. If the transaction already has a decision from another epoch, no second decision is added, and
+the gateway answers the bank from the resolution itself.
+
+The term "heuristic decision" comes from X/Open, The XA Specification (1991).
 """
 
 import json
@@ -43,24 +45,27 @@ class ResolutionError(Exception):
 
 
 class Resolution(AttemptRecord, frozen=True):
-    """An operator's heuristic decision on an attempt, with the ``actor`` who made it and the ``reason``."""
+    """An operator's heuristic decision on an attempt.
+
+    ``actor`` is the person who made the decision, and ``reason`` is their justification.
+    """
 
     commit: bool
     actor: str
     reason: str
     at_us: int
     entry: int = 0
-    """The number of the entry of the gateway's hash chain that covers it, once it is stored."""
+    """The number of the gateway's chain entry that covers the resolution, or 0 until the resolution is stored."""
 
     @property
     def action(self) -> str:
-        """The operator action that the gateway's hash chain covers, as one line of JSON."""
+        """The resolution as one line of JSON, which the gateway's hash chain records as an operator action."""
         attempt = self.payment_id.hex(), self.initiator, self.epoch
         return json.dumps(["resolve", *attempt, bool(self.commit), self.actor, self.reason, self.at_us])
 
 
 class AttemptState(IntEnum):
-    """The state of an attempt at a bank. The values are those of interbank.v1.TransactionState."""
+    """The state of an attempt at a bank. The values match interbank.v1.TransactionState."""
 
     PREPARED = 1
     COMMITTED = 2
@@ -68,7 +73,10 @@ class AttemptState(IntEnum):
 
 
 class InDoubtStatus(Record, frozen=True):
-    """What the gateway knows about an in-doubt attempt. ``commit`` is None if it has no decision to give."""
+    """What the gateway knows about an in-doubt attempt.
+
+    ``commit`` is None if the gateway cannot tell the bank an outcome.
+    """
 
     commit: bool | None
     is_in_flight: bool
@@ -83,7 +91,11 @@ def is_valid_justification(reason: str) -> bool:
 def in_doubt_status(
     epoch: int, recorded: Decision | None, resolved: bool | None, *, is_in_flight: bool, gateway_epoch: int
 ) -> InDoubtStatus:
-    """Return the status of an attempt of ``epoch``, given its transaction's decision and its own resolution."""
+    """Return the status of an in-doubt attempt that belongs to ``epoch``.
+
+    ``recorded`` is the decision on its transaction, and ``resolved`` is the heuristic decision on the attempt.
+    Each is None if it does not exist.
+    """
     if recorded is not None and recorded.epoch == epoch:
         explanation = f"the gateway's decision: {recorded.outcome.name.lower()}"
         return InDoubtStatus(recorded.is_committed, False, explanation)
@@ -103,10 +115,11 @@ def check_resolution(
     banks: Mapping[str, AttemptState | None],
     recorded: Decision | None = None,
 ) -> None:
-    """Raise `ResolutionError` unless the attempt may be committed, or aborted, by an operator.
+    """Raise `ResolutionError` unless an operator may commit the attempt (or abort it, if ``commit`` is false).
 
-    ``banks`` holds the state of exactly this attempt at each participant. A decision ``recorded`` in
-    another epoch was reported to the initiator, so it forbids a commit unless money has already moved.
+    ``banks`` contains the state of exactly this attempt at each participant. ``recorded`` is the transaction's
+    decision from another epoch, if there is one. That decision was reported to the initiator, so it rules out a
+    commit unless a bank has already moved the money.
     """
     if status.is_in_flight:
         raise ResolutionError("it is in flight: the gateway will decide it")
@@ -127,9 +140,9 @@ def check_resolution(
 
 
 def heuristic_decision(resolution: Resolution, holds: Mapping[str, Hold]) -> Decision:
-    """Return the decision that a resolution implies. The coordinator assigns its sequence.
+    """Return the decision that a resolution implies. The coordinator assigns its sequence number later.
 
-    ``holds`` has what one or both banks have held or posted for exactly that attempt, by bank.
+    ``holds`` maps one or both of the banks to the hold that the bank placed or posted for exactly this attempt.
     """
     transaction = infer_transaction(resolution.key, holds)
     outcome = (Outcome.COMMITTED, Reason.NONE) if resolution.commit else (Outcome.DECLINED, Reason.ABORTED_BY_BANK)
@@ -138,10 +151,10 @@ def heuristic_decision(resolution: Resolution, holds: Mapping[str, Hold]) -> Dec
 
 
 def infer_transaction(key: IdempotencyKey, records: Mapping[str, Entry | Hold]) -> Transaction:
-    """Reconstruct a transaction from its banks' records, by bank.
+    """Reconstruct a transaction from its banks' journal entries or holds, which ``records`` lists by bank.
 
-    The memo is `LOST_MEMO`, and other fields that banks do not store have their defaults. The payee
-    is `UNKNOWN_USER` if a party cannot be named for lack of its bank's record.
+    The memo is set to `LOST_MEMO`, and the other fields that banks do not store keep their defaults. The payee is
+    set to `UNKNOWN_USER` if either party cannot be identified because its bank's record is missing.
     """
     bank, first = next(iter(records.items()))
     payment_id, initiator = key
@@ -173,7 +186,7 @@ def _party(account: str) -> str:
 
 
 def as_inferred(transaction: Transaction) -> Transaction:
-    """Return what `infer_transaction` restores of a transaction: the fields that its banks store."""
+    """Return a transaction as `infer_transaction` would reconstruct it, with only the fields that banks store."""
     amount = transaction.amount_minor, transaction.currency
     accounts = transaction.payer, transaction.payer_bank, transaction.payee, transaction.payee_bank
     return replace(

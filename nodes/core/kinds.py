@@ -1,4 +1,4 @@
-"""The kinds of transaction, the table of their traits, and the sets of kinds that derive from the table.
+"""The kinds of transaction, a table of their traits, and the sets of kinds that are derived from that table.
 
 A rule that applies to several kinds uses one of these sets instead of listing the kinds. To add a kind, follow
 "Common changes" in docs/contributing/development.md.
@@ -14,7 +14,7 @@ from nodes.core.roles import Scope
 
 
 class Kind(IntEnum):
-    """What a transaction is for, as `TRAITS` describes. The values are those of interbank.v1.TransactionKind."""
+    """The kind of a transaction. `TRAITS` describes each kind. The values match interbank.v1.TransactionKind."""
 
     PAYMENT = 1
     REFUND = 2
@@ -39,7 +39,10 @@ class Kind(IntEnum):
 
 
 class Traits(Struct, frozen=True, kw_only=True):
-    """How the rules treat a kind. No field has a default, so a new kind must answer every question."""
+    """The properties that determine how the rules treat one kind of transaction.
+
+    No field has a default, so a new kind must specify every property.
+    """
 
     ordered_by: Literal[
         "payer",
@@ -50,13 +53,16 @@ class Traits(Struct, frozen=True, kw_only=True):
         "operator",
         "gateway",
     ]
-    """Who may be the initiator."""
+    """The parties that may initiate the transaction."""
     effect: Literal["transfer", "reserve", "release", "set status", "journal only", "gateway only"]
-    """What the banks do on commit. They only record "journal only", and take no part in "gateway only"."""
+    """What the banks do when the transaction commits.
+
+    With "journal only", they record it without changing an account. With "gateway only", they take no part.
+    """
     accounts: Literal[
         "customer to customer", "bank to customer", "customer to bank", "bank to bank", "merchant only"
     ]
-    """Who the payer and the payee are. With "merchant only", the merchant is recorded as both."""
+    """The types of the payer and the payee. With "merchant only", the merchant is recorded as both."""
     refers_to: Literal[
         "nothing", "request", "request, if any", "transfer", "authorization", "debt", "allowance", "end of mandate"
     ]
@@ -64,15 +70,15 @@ class Traits(Struct, frozen=True, kw_only=True):
     amount: Literal["positive", "zero", "zero or positive"]
     """The amounts that may commit."""
     blocked_by: Literal["freeze or closure", "closure", "nothing"]
-    """The changes of status after which a bank declines the kind for the payer's account."""
+    """Which changes to the status of the payer's account make a bank decline the transaction."""
     shown_as: Kind | None
     """The kind that customers see, or None if the transaction is hidden from its payer and its payee."""
     api_key_scope: Scope | None
-    """The scope that a bank requires of an API key, or None if no bank accepts the kind from an API key."""
+    """The scope that an API key needs to order this kind, or None if banks never accept it from an API key."""
     is_spending: bool
     """Whether the amount counts towards the payer's limits."""
     is_refundable: bool
-    """Whether a refund may refer to the transaction."""
+    """Whether the transaction can be refunded."""
 
 
 TRAITS = {
@@ -82,7 +88,7 @@ TRAITS = {
         refers_to="request, if any", amount="positive", blocked_by="freeze or closure",
         shown_as=Kind.PAYMENT, api_key_scope=Scope.PAY, is_spending=True, is_refundable=True,
     ),
-    # Moves money back, so its payer is the payee of the original.
+    # Returns money to the original payer. The payer of a refund is the payee of the original transaction.
     Kind.REFUND: Traits(
         ordered_by="payer", effect="transfer", accounts="customer to customer",
         refers_to="transfer", amount="positive", blocked_by="freeze or closure",
@@ -94,7 +100,7 @@ TRAITS = {
         refers_to="request, if any", amount="positive", blocked_by="freeze or closure",
         shown_as=Kind.AUTHORIZATION, api_key_scope=Scope.PAY, is_spending=True, is_refundable=False,
     ),
-    # Moves the amount out of a reservation, and releases the rest.
+    # Pays the amount out of an authorization's reservation, and releases the rest of the reservation.
     Kind.CAPTURE: Traits(
         ordered_by="payee", effect="transfer", accounts="customer to customer",
         refers_to="authorization", amount="positive", blocked_by="freeze or closure",
@@ -124,7 +130,7 @@ TRAITS = {
         refers_to="nothing", amount="positive", blocked_by="freeze or closure",
         shown_as=Kind.WITHDRAWAL, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
-    # Cancels a debt of a settlement window. Its payer is the creditor bank.
+    # Cancels one bank's debt to another for a settlement window. The payer is the creditor bank.
     Kind.SETTLEMENT: Traits(
         ordered_by="operator", effect="transfer", accounts="bank to bank",
         refers_to="debt", amount="positive", blocked_by="freeze or closure",
@@ -148,7 +154,7 @@ TRAITS = {
         refers_to="nothing", amount="zero", blocked_by="freeze or closure",
         shown_as=Kind.CLOSE, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
-    # Creates the payee's account. Its amount is the balance with which the account's statements begin.
+    # Creates the payee's account. The amount is the opening balance, with which the account's statements begin.
     Kind.OPEN: Traits(
         ordered_by="operator", effect="transfer", accounts="bank to customer",
         refers_to="nothing", amount="zero or positive", blocked_by="freeze or closure",
@@ -160,7 +166,8 @@ TRAITS = {
         refers_to="request", amount="zero", blocked_by="freeze or closure",
         shown_as=Kind.MANDATE, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
-    # Moves the amount under a mandate. Customers see a payment, which clients of release 1.0 understand.
+    # Moves the amount from the payer to the merchant under a mandate. Customers see it as a payment, so that
+    # clients of release 1.0 can understand it.
     Kind.CHARGE: Traits(
         ordered_by="payee", effect="transfer", accounts="customer to customer",
         refers_to="allowance", amount="positive", blocked_by="freeze or closure",
@@ -172,25 +179,25 @@ TRAITS = {
         refers_to="end of mandate", amount="zero", blocked_by="nothing",
         shown_as=Kind.TERMINATION, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
-    # Asks for the amount, for a mandate, or for both.
+    # Asks a payer for the amount, for a mandate, or for both.
     Kind.REQUEST: Traits(
         ordered_by="payer", effect="gateway only", accounts="merchant only",
         refers_to="nothing", amount="zero or positive", blocked_by="nothing",
         shown_as=Kind.REQUEST, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
-    # Ends a payment request unpaid, before its deadline.
+    # Cancels an unpaid payment request before its deadline.
     Kind.CANCELLATION: Traits(
         ordered_by="payer or operator", effect="gateway only", accounts="merchant only",
         refers_to="request", amount="zero", blocked_by="nothing",
         shown_as=Kind.CANCELLATION, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
-    # Ends a payment request unpaid, at its deadline.
+    # Expires an unpaid payment request at its deadline.
     Kind.REQUEST_EXPIRY: Traits(
         ordered_by="gateway", effect="gateway only", accounts="merchant only",
         refers_to="request", amount="zero", blocked_by="nothing",
         shown_as=Kind.REQUEST_EXPIRY, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
-    # Makes the gateway decline the charges of a mandate.
+    # Revokes a mandate, so that the gateway declines any further charges.
     Kind.REVOCATION: Traits(
         ordered_by="payer or payee or operator", effect="gateway only", accounts="customer to customer",
         refers_to="end of mandate", amount="zero", blocked_by="nothing",
@@ -213,7 +220,7 @@ STATUS_CHANGES = _where(lambda traits: traits.effect == "set status")
 GATEWAY_ONLY = _where(lambda traits: traits.effect == "gateway only")
 """The kinds in which no bank takes part. They are recorded only if they commit."""
 WITHOUT_POSTING = GATEWAY_ONLY | _where(lambda traits: traits.effect == "journal only")
-"""The kinds that change no account."""
+"""The kinds that do not change any account."""
 
 # -- by initiator ---------------------------------------------------------------
 
@@ -232,15 +239,15 @@ FOLLOWUPS = _where(lambda traits: traits.refers_to != "nothing")
 NEED_REFERENCE = FOLLOWUPS - _where(lambda traits: traits.refers_to == "request, if any")
 REQUEST_ENDINGS = _where(lambda traits: traits.refers_to in ("request", "request, if any"))
 APPROVALS = REQUEST_ENDINGS - GATEWAY_ONLY
-"""The kinds that pay a payment request if they refer to one."""
+"""The kinds that approve a payment request when they refer to one."""
 ENDINGS = _where(lambda traits: traits.refers_to == "authorization")
-"""The kinds that end an authorization."""
+"""The kinds that end an authorization: capture, void and expiry."""
 MANDATE_ENDINGS = _where(lambda traits: traits.refers_to == "end of mandate")
 MANDATE_USES = MANDATE_ENDINGS | _where(lambda traits: traits.refers_to == "allowance")
 INHERITING = ENDINGS | _where(lambda traits: traits.refers_to == "transfer")
-"""The kinds that show the references of the payment or the authorization which they follow."""
+"""The kinds that inherit the payer's and payee's references from the payment or authorization that they follow."""
 WITHDRAWING = (GATEWAY_ONLY & FOLLOWUPS) - ORDERED_BY_GATEWAY
-"""The kinds by which a person withdraws a permission without any bank recording that."""
+"""The kinds with which a person withdraws a payment request or a mandate. No bank keeps a record of them."""
 REFUNDABLE = _where(lambda traits: traits.is_refundable)
 
 # -- by accounts ----------------------------------------------------------------
@@ -248,7 +255,7 @@ REFUNDABLE = _where(lambda traits: traits.is_refundable)
 FROM_BANK = _where(lambda traits: traits.accounts in ("bank to customer", "bank to bank"))
 TO_BANK = _where(lambda traits: traits.accounts in ("customer to bank", "bank to bank"))
 ACCOUNT_OPERATIONS = FROM_BANK ^ TO_BANK
-"""The kinds between a bank and its own customer. A bank with its own ledger declines them."""
+"""The kinds that involve a bank and one of its own customers. A bank with its own ledger declines them."""
 FUNDING = (ACCOUNT_OPERATIONS & TRANSFERS) - {Kind.OPEN}
 """The kinds that add money to an existing account, or take money out of it."""
 MERCHANT_ONLY = _where(lambda traits: traits.accounts == "merchant only")
@@ -258,13 +265,14 @@ BLOCKED_ONLY_BY_CLOSURE = _where(lambda traits: traits.blocked_by == "closure")
 # -- settlement and limits ------------------------------------------------------
 
 CLEARED = TRANSFERS - ACCOUNT_OPERATIONS
-"""The kinds that change what the payer's bank owes the payee's bank, if those are two banks."""
+"""The kinds that change what the payer's bank owes the payee's bank, when those are different banks."""
 CUSTOMER_TRANSFERS = TRANSFERS - FROM_BANK - TO_BANK
-"""The transfers between two customers, which are what a settlement window counts."""
+"""The kinds that move money between two customers. Settlement windows count only these kinds."""
 NEW_DEBITS = (CUSTOMER_TRANSFERS | RESERVATIONS) - ENDINGS
 """The kinds that claim a customer's unreserved money for another customer.
 
-The gateway checks the limits when they start, and a bank with its own ledger debits the payer before it votes.
+The gateway checks the limits when such a transaction starts. A bank with its own ledger debits the payer before it
+votes.
 """
 SPENDING = _where(lambda traits: traits.is_spending)
 
@@ -272,9 +280,9 @@ SPENDING = _where(lambda traits: traits.is_spending)
 
 HIDDEN = _where(lambda traits: traits.shown_as is None)
 LISTED = frozenset(TRAITS) - WITHOUT_POSTING
-"""The kinds that a list of payments may contain."""
+"""The kinds that can appear in a list of payments."""
 FILTERABLE = frozenset(TRAITS[kind].shown_as or kind for kind in LISTED)
-"""The kinds by which a customer may filter that list."""
+"""The kinds by which a customer can filter a list of payments."""
 
 # -- by amount ------------------------------------------------------------------
 
@@ -283,10 +291,10 @@ _ALWAYS_ZERO = _where(lambda traits: traits.amount == "zero")
 
 
 def is_valid_amount(kind: Kind, amount_minor: int) -> bool:
-    """Return whether a transaction of this kind may commit the amount."""
+    """Return whether ``amount_minor`` is a valid amount for a committed transaction of this kind."""
     return kind not in _ALWAYS_ZERO if amount_minor > 0 else amount_minor == 0 and kind in MAY_BE_ZERO
 
 
 def names_of(kinds: Iterable[Kind]) -> tuple[str, ...]:
-    """Return the names that the clients and the logs use, such as ``request_expiry``, in the order of `Kind`."""
+    """Return the names of the kinds as clients and logs spell them, such as ``request_expiry``, in enum order."""
     return tuple(kind.name.lower() for kind in sorted(kinds))

@@ -1,47 +1,61 @@
-"""Leader election: when a replica may take the lease from another.
+"""Leader election: the rules that determine when one replica may take the lease from another.
 
-The leader renews the lease by changing it. A follower that has seen no change for the lease's duration, on its own
-monotonic clock, may take it. Safety depends on no clock: the database rejects every write of a former holder.
+The replica that holds a node's *lease* is its leader. The leader renews the lease by writing to it. A follower may
+take the lease once it has seen no change for the lease's duration, measured on its own monotonic clock. Safety
+does not depend on any clock, because the database rejects every write from a former holder.
 
-A leader that is unfit to lead offers its lease, and keeps leading until a fit follower accepts the offer. The
-lease therefore moves only if another replica can do better. An unfit follower accepts no offer, and waits longer
-than the others before it takes a free or expired lease.
+A leader that is *unfit*, meaning that it cannot do its work, offers its lease to the followers. It continues to
+lead until a fit follower accepts the offer, so the lease moves only if another replica can do better. An unfit
+follower never accepts an offer, and waits longer than the other followers before it takes a free or expired lease.
 
-Source: Kubernetes' client-go, package leaderelection, for the timing; Temporal's shard range id, for the fence.
+Sources: the leaderelection package of Kubernetes' client-go, for the timing; Temporal's shard range ID, for the
+fencing.
 """
 
 from nodes.core.models import Record
 
 UNFIT_DELAY_MS = 1000
-"""The head start of fit followers. If there is none, an unfit replica leads, so that it can report its problem."""
+"""How much longer an unfit follower waits before it takes the lease, which gives fit followers a head start.
+
+If no follower is fit, an unfit replica becomes the leader, so that it can report its problem.
+"""
 
 
 class Lease(Record, frozen=True):
     """The lease of one node, as stored in its database."""
 
     holder: str
-    """The fencing token: random for each attempt to take the lease. Empty if the lease is free."""
+    """The fencing token, which is chosen at random for each attempt to take the lease.
+
+    Empty if the lease is free.
+    """
     address: str
-    """host:port of the holder, to which followers forward. Empty if the holder is a command, not a replica."""
+    """The holder's host:port, to which followers forward calls.
+
+    It is empty if the lease is held by a command instead of a replica.
+    """
     renewals: int
-    """Changes with every write."""
+    """A counter that changes with every write, so that followers can see that the lease is being renewed."""
 
 
 class Offer(Record, frozen=True):
-    """A leader's request that a follower take its lease. The leader repeats it for as long as it applies."""
+    """A leader's request for a follower to take over its lease.
+
+    The leader repeats the offer for as long as the cause persists.
+    """
 
     unfit_reason: str = ""
-    """Why the leader cannot do its work, in one line."""
+    """A one-line explanation of why the leader cannot do its work."""
     unreachable: tuple[str, ...] = ()
     """The peers that the leader cannot reach. `nodes.core.partitions` explains this field and the next two."""
     suspended: tuple[str, ...] = ()
-    """Those of them that have recently caused a failover."""
+    """The unreachable peers that have recently caused a failover."""
     reached_count: int = 0
-    """The number of peers that the leader reaches."""
+    """The number of peers that the leader can reach."""
 
 
 class LeaseTimer:
-    """Measures for how long a follower has seen the lease unchanged."""
+    """Measures how long a follower has seen the lease remain unchanged."""
 
     def __init__(self, duration_ms: int) -> None:
         self._duration_ms = duration_ms
@@ -49,9 +63,10 @@ class LeaseTimer:
         self._seen_at_ms = 0
 
     def may_take(self, lease: Lease, now_ms: int, *, is_fit: bool = True) -> bool:
-        """Record that ``lease`` was just read, and return whether it is free or has expired.
+        """Record that ``lease`` was just read, and return whether this replica may take it.
 
-        Unless this replica ``is_fit``, the lease must have been free or expired for `UNFIT_DELAY_MS`.
+        A fit replica may take a lease that is free or has expired. If ``is_fit`` is false, the lease must have
+        been free or expired for `UNFIT_DELAY_MS`.
         """
         if lease != self._seen:
             self._seen, self._seen_at_ms = lease, now_ms

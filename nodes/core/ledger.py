@@ -1,29 +1,32 @@
-"""A bank's ledger: accounts, holds, and the double-entry journal from which the balances derive.
+"""A bank's ledger: its accounts, its holds, and the double-entry journal from which the balances are derived.
 
-A journal entry debits one account and credits another by the same amount, so a bank's accounts always sum
-to zero. There are three kinds of account:
+A journal entry debits one account and credits another by the same amount, so a bank's accounts always sum to zero.
+There are three kinds of account:
 
     alice           a customer's account
-    @ICICI/INR      a clearing account: what this bank owes ICICI, negative if ICICI owes it
-    @paid-in/INR    the source of money paid in from outside the cluster
+    @ICICI/INR      a clearing account: what this bank owes ICICI, or a negative amount if ICICI owes this bank
+    @paid-in/INR    the paid-in account: the source of all money that comes from outside the cluster
 
-Across all banks, the clearing accounts sum to zero when nothing is in flight.
+When no transaction is in flight, the clearing accounts of all banks together sum to zero.
 
-A balance is credits minus debits. A *hold* sets an amount aside for an attempt, and neither account can
-spend it until the decision. Placing a hold checks two limits, so posting it cannot fail:
+An account's *posted* balance is its credits minus its debits. A *hold* sets an amount aside for an attempt, and
+neither the payer nor the payee can spend that amount until the decision arrives. Two limits are checked when a
+hold is placed, which guarantees that posting the hold cannot fail:
 
-    posted - held - reserved   at least zero for a customer, and at least -`BALANCE_MAX` otherwise
-    posted + incoming          at most `BALANCE_MAX`
+    posted - held - reserved   must be at least zero for a customer, and at least -`BALANCE_MAX` otherwise
+    posted + incoming          must be at most `BALANCE_MAX`
 
-*reserved* is the sum of a customer's open authorizations. Unlike a hold, it results from committed entries and
-lasts for days. The money stays in the account until it is captured.
+*held* is the sum of the holds that debit the account. It is stored with the account, so that the database can also
+reject an overdraft. *incoming* is the sum of the holds that credit the account. It is calculated from the holds
+instead of being stored, so that a transaction writes the payee's account only once.
 
-Holds are sums, not locks: any number of attempts can hold money of one account at the same time. *held* is
-stored with the account, so that the database can reject an overdraft too. *incoming* is derived from the holds,
-so that a transaction writes the payee's account only once.
+*reserved* is the sum of a customer's open authorizations. Unlike a hold, a reservation results from a committed
+journal entry and can last for days. The money stays in the account until it is captured.
 
-The hold of an OPEN credits an account that does not exist. Posting it creates the account, so an abort has nothing
-to remove, and no reader has anything to hide.
+Holds are amounts, not locks, so any number of attempts can hold money in the same account at the same time.
+
+The hold of an OPEN transaction credits an account that does not exist yet. The account is created only when the
+hold is posted, so an abort has nothing to remove, and readers never have to filter out a half-opened account.
 
 Sources: O'Neil 1986 (escrow); TigerBeetle, two-phase transfers.
 """
@@ -47,7 +50,11 @@ _PAYMENT, _OPEN = Kind.PAYMENT, Kind.OPEN
 
 
 class AccountStatus(IntEnum):
-    """ACTIVE <-> FROZEN, and ACTIVE -> CLOSED. The values are those of interbank.v1.AccountStatus."""
+    """The status of an account.
+
+    The values match interbank.v1.AccountStatus. An active account can be frozen or closed, and a frozen account
+    can become active again. Closing is permanent.
+    """
 
     ACTIVE = 1
     FROZEN = 2
@@ -62,7 +69,7 @@ _STATUS_AFTER = {
 
 
 class Account(Struct, gc=False):
-    """One account's sums, in minor units. A customer's account cannot be overdrawn."""
+    """The balances of one account, in minor units. A customer's account cannot be overdrawn."""
 
     name: str
     currency: str
@@ -71,11 +78,14 @@ class Account(Struct, gc=False):
     reserved: int = 0
     status: AccountStatus = AccountStatus.ACTIVE
     is_external: bool = False
-    """Whether the institution's own ledger has the balance. ``posted`` is then a net flow, and may be negative."""
+    """Whether the real balance is kept in the institution's own ledger.
+
+    If it is, ``posted`` is only the net flow of this node's transactions, and may be negative.
+    """
 
     @property
     def is_customer(self) -> bool:
-        """Whether it belongs to a user, and not to the bank itself."""
+        """Whether the account belongs to a user, as opposed to the bank itself."""
         return self.name[:1] != "@"
 
     @property
@@ -85,7 +95,10 @@ class Account(Struct, gc=False):
 
 
 class Hold(AttemptRecord, frozen=True):
-    """What a bank sets aside for an attempt, from its yes vote until the decision. The amount may be 0."""
+    """The money that a bank sets aside for an attempt, from its yes vote until the decision.
+
+    The amount may be 0.
+    """
 
     debit_account: str
     credit_account: str
@@ -101,20 +114,24 @@ class Hold(AttemptRecord, frozen=True):
 
     @property
     def held_minor(self) -> int:
-        """What it holds in the debit account. Money that an authorization has reserved is not held again."""
+        """The amount that is held in the debit account.
+
+        Money that an authorization has already reserved is not held a second time.
+        """
         if self.kind in RELEASES or (self.kind in ENDINGS and self.debit_account[:1] != "@"):
             return 0
         return self.amount_minor
 
 
 class Entry(AttemptRecord, frozen=True):
-    """A journal entry: the outcome of an attempt at this bank, written once.
+    """A journal entry, which records the outcome of an attempt at this bank. It is written once and never changed.
 
-    `post_to` gives the effect of a committed entry. A declined one has none, and has a ``reason`` if this bank
-    voted no. An opening balance that no OPEN brought has an empty payment id, the account's owner as its
-    initiator, and epoch 0.
+    `post_to` defines the effect of a committed entry. A declined entry has no effect, and has a ``reason`` only if
+    this bank voted no. An opening balance that was created without an OPEN transaction is recorded with an empty
+    payment ID, the account's owner as the initiator, and epoch 0.
 
-    ``sequence`` increases without gaps. Times are in microseconds since 1970, by the bank's clock.
+    ``sequence`` numbers the entries consecutively, without gaps. Times are in microseconds since 1970, according
+    to the bank's clock.
     """
 
     sequence: int
@@ -126,7 +143,7 @@ class Entry(AttemptRecord, frozen=True):
     amount_minor: int = 0
     currency: str = ""
     held_at_us: int = 0
-    """When the hold that it posts was placed."""
+    """When the bank placed the hold that this entry posts."""
     kind: Kind = Kind.PAYMENT
     reference: IdempotencyKey | None = None
     expires_at_us: int = 0
@@ -152,15 +169,18 @@ def post_to(debit: Account, credit: Account, record: Hold | Entry) -> None:
 
 
 class LedgerChanges(Record, frozen=True):
-    """The changes of one batch, to be committed in one database transaction. It is false if there are none."""
+    """The changes that one batch made to the ledger, which must be committed in one database transaction.
+
+    The object is falsy if there are no changes.
+    """
 
     accounts: Collection[Account] = ()
     holds: Collection[Hold] = ()
     released: Collection[IdempotencyKey] = ()
-    """The stored holds that have ended. A new hold of the same transaction may be among ``holds``."""
+    """The keys of the stored holds that have ended. ``holds`` may contain a new hold for the same transaction."""
     entries: Sequence[Entry] = ()
     outbox: Mapping[str, str | None] = {}
-    """What to store in the outbox (`nodes.core.outbox`) under each key. None deletes."""
+    """The values to write to the outbox (`nodes.core.outbox`), by key. A value of None deletes the key."""
 
     def __bool__(self) -> bool:
         return bool(self.accounts or self.holds or self.released or self.entries or self.outbox)
@@ -169,9 +189,11 @@ class LedgerChanges(Record, frozen=True):
 class Ledger:
     """The in-memory part of a ledger: all holds, a cache of accounts, and the changes of the current batch.
 
-    ``accounts`` must start with the bank's own accounts and those that ``holds`` name, which stay cached.
-    Before each batch, `cache` the stored accounts that it needs: an account that is not cached does not exist.
-    ``last_sequence`` is that of the newest journal entry.
+    ``accounts`` must initially include the bank's internal accounts and every account that ``holds`` refers to.
+    Those accounts always stay in the cache. Before each batch, call `cache` with the stored accounts that the
+    batch needs, because the ledger treats an account that is not cached as nonexistent.
+
+    ``last_sequence`` is the sequence number of the newest journal entry.
     """
 
     _CACHED_ACCOUNTS_MAX = 100_000
@@ -180,21 +202,24 @@ class Ledger:
         self, accounts: Iterable[Account] = (), holds: Iterable[Hold] = (), last_sequence: int = 0
     ) -> None:
         self.accounts = {account.name: account for account in accounts}
-        self.own_accounts = {name: each for name, each in self.accounts.items() if not each.is_customer}
+        self.own_accounts = {name: account for name, account in self.accounts.items() if not account.is_customer}
         """The clearing and paid-in accounts, as of the last `take_changes`."""
         self.holds: dict[IdempotencyKey, Hold] = {hold.key: hold for hold in holds}
         self.incoming: dict[str, int] = {}
-        """The sum of the holds that credit an account, for each account that has any."""
+        """The total amount of the holds that credit each account. Accounts with no such hold are omitted."""
         self.referring: dict[IdempotencyKey, int] = {}
-        """The sum of the holds under each reference that has any. A hold without an amount counts as 1."""
+        """The total amount of the holds that refer to each original. A hold with an amount of 0 counts as 1."""
         self.closing: set[str] = set()
-        """The accounts whose closing is prepared. They accept nothing else."""
+        """The accounts for which a CLOSE is prepared. They accept no other transaction."""
         self.opening: dict[str, str] = {}
-        """The currency of each account whose OPEN is prepared. These accounts do not exist yet."""
+        """The currency of each account for which an OPEN is prepared. These accounts do not exist yet."""
         self.opened = 0
-        """The number of OPENs that this object has posted."""
+        """The number of OPEN transactions that have been posted since this object was created."""
         self.currency = ""
-        """That of the customers' accounts, or empty if there are none. Set it before a batch with an OPEN."""
+        """The currency of the customers' accounts, or empty if there are none.
+
+        Set it before processing a batch that contains an OPEN.
+        """
         for hold in self.holds.values():
             self.incoming[hold.credit_account] = self.incoming.get(hold.credit_account, 0) + hold.amount_minor
             self._index(hold, 1)
@@ -205,11 +230,11 @@ class Ledger:
         self._entries: list[Entry] = []
 
     def cache(self, accounts: Iterable[Account]) -> None:
-        """Add stored accounts that are not in the cache."""
+        """Add stored accounts to the cache. Pass only accounts that are not already cached."""
         self.accounts |= {account.name: account for account in accounts}
 
     def open_account(self, user: str, currency: str, opening_minor: int, now_us: int) -> None:
-        """Open an account that does not exist. Its opening balance is debited to the paid-in account."""
+        """Create a new account, and debit its opening balance from the paid-in account."""
         self.accounts[user] = self._changed[user] = Account(user, currency, opening_minor)
         if opening_minor:
             name = paid_in_account(currency)
@@ -233,7 +258,7 @@ class Ledger:
             )
 
     def place_hold(self, hold: Hold, debit: Account, credit: Account) -> None:
-        """Hold the amount. The caller has checked the limits of both accounts."""
+        """Place a hold. The caller must already have checked the limits of both accounts."""
         if hold.kind is _PAYMENT and hold.reference is None:
             debit.held += hold.amount_minor
         else:
@@ -252,7 +277,7 @@ class Ledger:
         self._end_hold(hold)
 
     def post(self, hold: Hold) -> None:
-        """Remove a hold and apply its effect."""
+        """Remove a hold, and apply its transaction to the two accounts."""
         if hold.kind is _OPEN:
             assert hold.credit_account not in self.accounts, "an account is opened once"
             self.accounts[hold.credit_account] = Account(hold.credit_account, hold.currency)
@@ -261,7 +286,7 @@ class Ledger:
         self._end_hold(hold)
 
     def record(self, entry: Entry) -> None:
-        """Append the entry with the next sequence to the journal."""
+        """Append an entry to the journal. The entry must have the next sequence number."""
         assert entry.sequence == self.last_sequence + 1, "the journal has no gaps"
         self.last_sequence = entry.sequence
         self._entries.append(entry)
@@ -272,7 +297,10 @@ class Ledger:
         return self._entries
 
     def take_changes(self) -> LedgerChanges:
-        """End the batch and return its changes. Commit them before the next batch, and before any send."""
+        """End the batch and return its changes.
+
+        Commit the changes before sending any message and before starting the next batch.
+        """
         accounts, holds = list(self._changed.values()), list(self._placed.values())
         changes = LedgerChanges(accounts, holds, self._released, self._entries)
         self._changed, self._placed, self._released, self._entries = {}, {}, [], []
@@ -306,18 +334,18 @@ class Ledger:
         if still_incoming := self.incoming.pop(hold.credit_account, 0) - hold.amount_minor:
             self.incoming[hold.credit_account] = still_incoming
         self._changed[debit.name] = debit
-        if credit is not None:  # An aborted OPEN has none.
+        if credit is not None:  # An aborted OPEN never created its account.
             self._changed[credit.name] = credit
         key = hold.payment_id, hold.initiator
         del self.holds[key]
-        # A hold that was placed in this batch never reaches the database.
+        # A hold that was placed in this same batch was never stored, so the database has nothing to delete.
         if self._placed.pop(key, None) is None:
             self._released.append(key)
 
 
 @lru_cache(maxsize=4096)
 def clearing_account(bank: str, currency: str) -> str:
-    """Return the name of the account that tracks what is owed to ``bank``."""
+    """Return the name of the clearing account that tracks what is owed to ``bank``."""
     return f"@{bank}/{currency}"
 
 
@@ -332,7 +360,10 @@ def counterparty_bank(account: str) -> str:
 
 
 class JournalSums(dict[str, Account]):
-    """The accounts as a journal alone gives them, by name. They have no currency, and nothing held."""
+    """The account balances that result from replaying a journal, by account name.
+
+    These accounts have no currency and no held amount.
+    """
 
     def __missing__(self, name: str) -> Account:
         self[name] = account = Account(name, "")
@@ -352,10 +383,10 @@ def check_accounts(
     journal: JournalSums | None,
     omitted_totals: Mapping[str, int] = MappingProxyType({}),
 ) -> Iterator[str]:
-    """Yield each discrepancy between a bank's accounts, its holds and its journal.
+    """Yield a message for each discrepancy between a bank's accounts, its holds and its journal.
 
-    Without ``journal``, that comparison is skipped. Accounts without holds may be omitted if ``omitted_totals``
-    holds their sum, by currency.
+    If ``journal`` is None, the comparison with the journal is skipped. Accounts that have no holds may be left out
+    of ``accounts``, provided that ``omitted_totals`` contains the sum of their balances in each currency.
     """
     held, missing, opening = Counter[str](), set(journal or ()), set[str]()
     for hold in holds:
@@ -375,17 +406,18 @@ def check_accounts(
             yield f"account {name} is in {account.currency}"
         summed = account if journal is None else journal.get(name) or Account(name, "")
         if account.reserved != summed.reserved:
-            found, due = (format_amount(each.reserved, account.currency) for each in (account, summed))
+            found, due = (format_amount(version.reserved, account.currency) for version in (account, summed))
             yield f"account {name} has reserved {found}; the journal gives {due}"
         if account.status != summed.status:
             yield f"account {name} is not {summed.status.name.lower()}, as the journal has it"
         actual, expected = (account.posted, account.held), (summed.posted, held[name])
         if actual != expected:
             found, due = (
-                " / ".join(format_amount(n, account.currency) for n in each) for each in (actual, expected)
+                " / ".join(format_amount(minor, account.currency) for minor in pair) for pair in (actual, expected)
             )
             yield f"account {name} has posted / held {found}; journal and holds give {due}"
-    if len(first_customers) > 1:  # The mark is in no hash chain, and would allow any overdraft.
+    # No hash chain covers the is_external flag, and setting it would allow an unlimited overdraft.
+    if len(first_customers) > 1:
         yield f"account {first_customers[True]} is marked as external, but account {first_customers[False]} is not"
     for name in sorted(missing):
         yield f"account {name} is missing, but the journal or a hold names it"

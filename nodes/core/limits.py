@@ -1,18 +1,25 @@
-"""Limits on what a user pays, and the net debit cap of a bank. The gateway checks them when a transaction starts.
+"""Users' spending limits and banks' net debit caps, which the gateway checks when a transaction starts.
 
-    per payment     the amount of a payment, a charge or an authorization
-    per day         the user's payments, charges and captures of the calendar day + open authorizations
-                    + those in flight
-    API key         the payments and authorizations that it has ordered in the calendar day + those in flight
-    net debit cap   the bank's net debit in each closed window + outgoing - incoming in the open window
-                    + open outgoing authorizations + outgoing in flight
+A *net debit cap* limits how much a bank may owe the other banks before it settles. The following amounts count
+towards each limit:
 
-A refund counts only towards the cap. A capture is never declined, because its authorization has been counted.
-Transfers within one bank are exempt from the cap, and incoming money counts only once it has committed.
+    per payment     the amount of one payment, charge or authorization
+    per day         the user's payments, charges and captures in the calendar day
+                    + the user's open authorizations + the user's transactions in flight
+    API key         the payments and authorizations that the key has ordered in the calendar day
+                    + the key's transactions in flight
+    net debit cap   the bank's net debit in each closed settlement window
+                    + outgoing - incoming transfers in the open window
+                    + open outgoing authorizations + outgoing transactions in flight
 
-A net credit is paid out when its window is settled, so it covers only transfers that commit in the same window.
-It therefore does not count once the window has closed, and never for an authorization, which can be captured in
-any later window. For the same reason, a transfer that is in flight when a window closes is checked again.
+A refund counts only towards the net debit cap. A capture is never declined because of a limit, since its
+authorization has already been counted. Transfers within one bank are exempt from the cap, and incoming money
+counts only once it has committed.
+
+If a bank receives more than it sends in a window, it has a *net credit*, which is paid out when that window is
+settled. A net credit can therefore offset only transfers that commit in the same window. It stops counting once
+the window has closed, and it never counts for an authorization, which can be captured in any later window. For the
+same reason, a transfer that is in flight when a window closes is checked again.
 
 Source: Principles for Financial Market Infrastructures (2012), principle 4; Mojaloop's net debit cap.
 """
@@ -25,60 +32,85 @@ from nodes.core.settlement import Windows
 from nodes.core.totals import Totals, api_key_spender
 
 CAP_WARNING = 0.8
-"""The share of a net debit cap from which the gateway's status warns."""
+"""The fraction of a net debit cap at which the gateway's status starts to show a warning."""
 
 _AUTHORIZATION, _NO_REASON = Kind.AUTHORIZATION, Reason.NONE
 _LIMITED_TRANSFERS = NEW_DEBITS & TRANSFERS
 
 
 class UserLimits(Record, frozen=True):
-    """A user's limits across all banks, in minor units. None is unlimited."""
+    """A user's spending limits across all banks, in minor units. None means unlimited."""
 
     per_payment_minor: int | None = None
     per_day_minor: int | None = None
 
 
 class Limiter:
-    """Applies the limits. ``users`` and ``caps`` (minor units by bank) may be replaced at any time."""
+    """Enforces the spending limits and the net debit caps.
+
+    ``users`` contains each user's limits, and ``caps`` contains each bank's cap in minor units. Both may be
+    replaced at any time.
+    """
 
     def __init__(self, totals: Totals, windows: Windows) -> None:
         self.users: Mapping[str, UserLimits] = {}
         self.caps: Mapping[str, int] = {}
         self.disabled: set[str] = set()
-        """The users who cannot log in as customers, and so could not revoke a mandate. They are not charged."""
+        """The users who cannot log in as customers.
+
+        Charges to them are declined, because they would be unable to revoke the mandate.
+        """
         self.api_keys: Mapping[str, Mapping[str, int]] = {}
-        """The daily limits, by user and by the id of the key. A key that is missing may pay nothing."""
+        """The daily limit of each API key, by user and then by key ID.
+
+        A key that is not listed has a limit of 0.
+        """
         self._totals = totals
         self._windows = windows
         self._paying: dict[str, int] = {}
         self._sending: dict[str, int] = {}
-        """The amounts in flight, by user or `api_key_spender`, and by bank."""
+        """The amounts in flight.
+
+        ``_paying`` is keyed by user or `api_key_spender`, and ``_sending`` by the payer's bank.
+        """
         self._authorizing: dict[str, int] = {}
-        """The part of ``_sending`` that is authorizations."""
+        """The part of ``_sending`` that consists of authorizations."""
 
     def used_today_minor(self, user: str) -> int:
-        """Return what counts towards a user's daily limit."""
+        """Return the amount that currently counts towards a user's daily limit."""
         totals = self._totals
         return totals.spent.get(user, 0) + totals.reserved.get(user, 0) + self._paying.get(user, 0)
 
     def api_key_left_minor(self, user: str, api_key_id: str) -> int:
-        """Return how much of an API key's daily limit is left. It may be negative after a clock was corrected."""
+        """Return how much of an API key's daily limit is left.
+
+        The result may be negative after a wrong clock has been corrected.
+        """
         limit_minor = self.api_keys.get(user, {}).get(api_key_id, 0)
         return limit_minor - self.used_today_minor(api_key_spender(user, api_key_id))
 
     def net_debit_minor(self, bank: str) -> int:
-        """Return what counts towards a bank's cap. It is negative if the open window owes it more."""
+        """Return the amount that currently counts towards a bank's net debit cap.
+
+        The result is negative if the bank's net credit in the open window exceeds everything that it owes.
+        """
         closed_credit_minor = self._windows.credit_minor.get(bank, 0)
         return self._totals.net_debit.get(bank, 0) + closed_credit_minor + self._sending.get(bank, 0)
 
     def is_still_covered(self, transaction: Transaction) -> bool:
-        """Return whether an admitted transaction may still commit, after a window has closed since it started."""
+        """Return whether an admitted transaction is still within its bank's net debit cap.
+
+        Call this before committing a transaction if a settlement window has closed since it started.
+        """
         bank = transaction.payer_bank
         is_capped = bank in self.caps and bank != transaction.payee_bank and transaction.kind in _LIMITED_TRANSFERS
         return not is_capped or self.net_debit_minor(bank) <= self.caps[bank]
 
     def admit(self, transaction: Transaction) -> Reason:  # noqa: PLR0911 - one for each limit
-        """Return the limit that a transaction exceeds. Otherwise count it as in flight until `release`."""
+        """Check a transaction against all limits, and return the reason to decline it, or `Reason.NONE`.
+
+        A transaction that passes counts as in flight until `release` is called.
+        """
         if transaction.kind not in NEW_DEBITS:
             return _NO_REASON
         amount_minor, payer, bank = transaction.amount_minor, transaction.payer, transaction.payer_bank
@@ -124,7 +156,10 @@ class Limiter:
         return transaction.amount_minor > self.api_key_left_minor(transaction.payer, transaction.api_key_id)
 
     def _needed_minor(self, transaction: Transaction) -> int:
-        """Return how much of the cap must be free. An authorization may not use the open window's net credit."""
+        """Return how much room the transaction needs under its bank's cap.
+
+        An authorization may need more than its amount, because it cannot use the net credit of the open window.
+        """
         if transaction.kind is not _AUTHORIZATION:
             return transaction.amount_minor
         bank = transaction.payer_bank

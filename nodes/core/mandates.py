@@ -1,19 +1,24 @@
-"""Mandates: a payer lets a merchant charge an account, within a limit for each charge and for each period.
+"""Mandates, with which a payer allows a merchant to charge an account, up to a limit per charge and per period.
 
-A mandate is granted by the approval of a payment request that asks for one, and is identified by that approval's
-key. The banks have its terms in their journals, and check each charge as the gateway does.
+A payer grants a mandate by approving a payment request that asks for one. That approval is called the *grant*, and
+its idempotency key identifies the mandate. The banks store the mandate's terms in their journals, and check each
+charge in the same way as the gateway.
 
-What is known about a mandate is kept as the follow-ups (`nodes.core.followups`) of two kinds of derived key:
+The state of a mandate is not stored separately. It consists of the follow-ups (`nodes.core.followups`) that refer
+to two kinds of key, which are derived from the key of the grant:
 
-    `allowance_key`   The charges of one period refer to it. Their sum, with those in flight, is limited.
-    `end_key`         The revocation refers to it, and so does the termination.
+    `allowance_key`   The charges of one period refer to this key. Their total, including the charges in flight,
+                      must stay within the limit for the period.
+    `end_key`         The revocation and the termination refer to this key.
 
-A *revocation* needs no bank. The gateway records it at once, declines the charges in flight, and starts no more.
-It then orders a *termination* until one commits, after which the banks decline charges too.
+A *revocation* does not involve the banks. The gateway records it immediately, declines the charges in flight, and
+starts no new charges. The gateway then informs the banks with a *termination*, which it retries until one commits.
+From then on, the banks decline charges too.
 
-Periods begin at midnight in the mandate's time zone. They are counted from an *anchor*, which is either a Monday
-that is also 1 January, or the day of the grant. Each boundary is computed from the anchor, and never from the
-previous boundary, so a short month does not shift the later periods.
+Periods begin at midnight in the mandate's time zone, and are counted from a date called the *anchor*. For calendar
+periods, the anchor is a 1 January that fell on a Monday. For anchored periods, it is the day of the grant. Each
+boundary is calculated from the anchor and never from the previous boundary, so a short month does not shift the
+later periods.
 
 Source: Open Banking (UK), Variable Recurring Payments: control parameters, aligned to the calendar or the consent.
 """
@@ -41,7 +46,7 @@ from nodes.core.models import (
 )
 
 ENDS_AT_MAX_US = 253_370_764_800_000_000
-"""The start of the year 9999."""
+"""The exclusive upper limit for the times in a mandate, which is the start of the year 9999."""
 MANDATE_PREFIX = "mdt_"
 
 _PERIODS_OF_1_1 = frozenset({Period.DAY, Period.WEEK, Period.MONTH})
@@ -56,11 +61,11 @@ _LENGTH_MONTHS = {
     Period.ANCHORED_YEAR: 12,
 }
 _CALENDAR_ANCHOR = date(1, 1, 1)
-"""A Monday."""
+"""The anchor of calendar periods. It is a Monday, so it begins a week as well as a month, a quarter and a year."""
 
 
 def are_valid_terms(terms: MandateTerms) -> bool:
-    """Return whether the terms of a grant from another node are such as the gateway produces."""
+    """Return whether mandate terms that came from another node are terms that the gateway could have produced."""
     try:
         parse_time_zone(terms.time_zone)
     except ValueError:
@@ -74,17 +79,20 @@ def are_valid_terms(terms: MandateTerms) -> bool:
 
 
 def is_known_period(period: Period, known_periods: Container[int]) -> bool:
-    """Return whether a bank or a client that has listed ``known_periods`` understands ``period``."""
+    """Return whether a bank or a client that reported ``known_periods`` supports ``period``.
+
+    The periods that existed in release 1.1 are always supported.
+    """
     return period in _PERIODS_OF_1_1 or period in known_periods
 
 
 def started_at(terms: MandateTerms, at_us: int) -> MandateTerms:
-    """Return the terms of a mandate that is granted at ``at_us``. Only an anchored period records that time."""
+    """Return the terms for a mandate that is granted at ``at_us``. Only an anchored period records that time."""
     return replace(terms, starts_at_us=at_us if terms.period in _ANCHORED else 0)
 
 
 def without_start(approval: Transaction) -> Transaction:
-    """Return an approval with its mandate's terms as they were requested, which is what the payer has seen."""
+    """Return an approval without its mandate's start time, so that the terms are the ones that the payer saw."""
     terms = approval.mandate_terms
     return replace(approval, mandate_terms=started_at(terms, 0)) if terms else approval
 
@@ -92,7 +100,8 @@ def without_start(approval: Transaction) -> Transaction:
 def period_of(terms: MandateTerms, at_us: int) -> tuple[date, date]:
     """Return the first day of the period that contains ``at_us``, and the first day of the next."""
     anchor = _local_day(terms, terms.starts_at_us) if terms.period in _ANCHORED else _CALENDAR_ANCHOR
-    day = max(anchor, _local_day(terms, at_us))  # A clock that is set back must not open an earlier period.
+    # A clock that was set back must not open a period before the anchor.
+    day = max(anchor, _local_day(terms, at_us))
     if length_days := _LENGTH_DAYS.get(terms.period):
         first = day - timedelta(days=(day - anchor).days % length_days)
         return first, first + timedelta(days=length_days)
@@ -108,7 +117,7 @@ def _local_day(terms: MandateTerms, at_us: int) -> date:
 
 
 def _add_months(anchor: date, months: int) -> date:
-    """Return the same day of a later month, or the last day of that month if it is too short."""
+    """Add months to a date. If the resulting month is too short, return its last day."""
     year, month_index = divmod(anchor.year * 12 + anchor.month - 1 + months, 12)
     if year > MAXYEAR:
         return date.max
@@ -117,41 +126,47 @@ def _add_months(anchor: date, months: int) -> date:
 
 
 def period_bounds_us(terms: MandateTerms, at_us: int) -> tuple[int, int]:
-    """Return when the period that contains ``at_us`` begins, and when the next one begins."""
+    """Return the start of the period that contains ``at_us`` and the start of the next period, in microseconds."""
     zone = parse_time_zone(terms.time_zone)
     start_s, end_s = (int(datetime.combine(day, time(), zone).timestamp()) for day in period_of(terms, at_us))
     return start_s * 1_000_000, end_s * 1_000_000
 
 
 def has_expired(terms: MandateTerms, now_us: int) -> bool:
-    """Return whether a mandate has reached its end."""
+    """Return whether a mandate has an end time and has reached it."""
     return 0 < terms.ends_at_us <= now_us
 
 
 def allowance_key(mandate: IdempotencyKey, terms: MandateTerms, at_us: int) -> IdempotencyKey:
-    """Return the reference of the charges that the gateway accepts in the period that has ``at_us``."""
+    """Return the key that a charge refers to if the gateway accepts it in the period that contains ``at_us``."""
     first, _ = period_of(terms, at_us)
     return _derive_key(mandate, first.isoformat())
 
 
 def end_key(mandate: IdempotencyKey) -> IdempotencyKey:
-    """Return the reference of a mandate's revocation and termination."""
+    """Return the key that a mandate's revocation and termination refer to."""
     return _derive_key(mandate, "end")
 
 
 def _derive_key(mandate: IdempotencyKey, purpose: str) -> IdempotencyKey:
-    """No user can order a transaction under the result, or refer to it, because it is a key of the gateway."""
+    """Derive a key from a mandate's key.
+
+    The initiator in the result is the gateway, so no user can order a transaction with this key or refer to it.
+    """
     payment_id, payer = mandate
     return sha256(payment_id + f"{payer} {purpose}".encode()).digest()[:PAYMENT_ID_BYTES], BY_GATEWAY
 
 
 def mandate_of(transaction: Transaction) -> IdempotencyKey | None:
-    """Return the mandate that a transaction uses, or that it grants if it commits."""
+    """Return the key of the mandate that a transaction uses, or will grant if it commits, or else None."""
     return transaction.key if transaction.request_key and transaction.mandate_terms else transaction.mandate
 
 
 def check_charge(amount_minor: int, terms: MandateTerms, charged_minor: int) -> Reason:
-    """Return the limit that a charge exceeds, given the sum of the other charges of its period."""
+    """Return the reason to decline a charge that exceeds a limit of its mandate, or `Reason.NONE`.
+
+    ``charged_minor`` is the total of the other charges in the same period.
+    """
     if amount_minor > terms.per_charge_minor:
         return Reason.MANDATE_CHARGE_LIMIT_EXCEEDED
     if charged_minor + amount_minor > terms.per_period_minor:
@@ -163,7 +178,10 @@ def check_charge(amount_minor: int, terms: MandateTerms, charged_minor: int) -> 
 
 
 def charge_of(grant: Transaction, payment_id: bytes, amount_minor: int, now_us: int) -> Transaction:
-    """Return the payee's order for a charge. Its consent must have the time ``now_us``, which sets its period."""
+    """Build the transaction with which the payee charges the mandate of ``grant``.
+
+    ``now_us`` determines the period of the charge, and the charge's consent must carry the same time.
+    """
     assert grant.mandate_terms is not None
     accounts = grant.payer, grant.payer_bank, grant.payee, grant.payee_bank
     allowance = allowance_key(grant.key, grant.mandate_terms, now_us)
@@ -172,7 +190,10 @@ def charge_of(grant: Transaction, payment_id: bytes, amount_minor: int, now_us: 
 
 
 def revocation_of(grant: Transaction, user: str, now_us: int) -> Transaction:
-    """Return the order of the payer, the payee or `BY_OPERATOR` to revoke the mandate of ``grant``."""
+    """Build the transaction that revokes the mandate of ``grant``.
+
+    ``user`` is the payer, the payee or `BY_OPERATOR`.
+    """
     accounts = grant.payer, grant.payer_bank, grant.payee, grant.payee_bank
     payment_id, reference = new_gateway_id(grant.key, now_us), end_key(grant.key)
     revocation = Transaction(payment_id, *accounts, 0, grant.currency, "", Kind.REVOCATION, reference)
@@ -180,7 +201,10 @@ def revocation_of(grant: Transaction, user: str, now_us: int) -> Transaction:
 
 
 def termination_of(revocation: Transaction, now_us: int) -> Transaction:
-    """Return the gateway's order to tell the banks of ``revocation``. Each has a new id, as a decline is final."""
+    """Build the transaction with which the gateway informs the banks of ``revocation``.
+
+    Each try uses a new payment ID, because a declined ID stays declined.
+    """
     assert revocation.reference is not None
     payment_id = new_gateway_id(revocation.reference, now_us)
     termination = replace(revocation, payment_id=payment_id, kind=Kind.TERMINATION, other_initiator=BY_GATEWAY)
@@ -188,6 +212,6 @@ def termination_of(revocation: Transaction, now_us: int) -> Transaction:
 
 
 def format_mandate_id(mandate: IdempotencyKey) -> str:
-    """Return the public id of a mandate. It encodes the key of the grant, and so needs no index."""
+    """Return the public ID of a mandate. The ID encodes the key of the grant, so looking it up needs no index."""
     payment_id, payer = mandate
     return MANDATE_PREFIX + urlsafe_b64encode(payment_id + payer.encode()).decode().rstrip("=")

@@ -1,4 +1,6 @@
-"""Which names and origins a merchant may have. Payers trust both, so nothing is corrected silently.
+"""Validation of a merchant's display name and web origins.
+
+Payers rely on both, so an invalid value is always rejected and never silently corrected.
 
 Sources: WHATWG URL Standard (host parsing, the serialization of an origin); W3C Secure Contexts (loopback hosts);
 Unicode's property Default_Ignorable_Code_Point; RFC 5892, appendix A, and The Unicode Standard, chapters 12 and 13
@@ -15,18 +17,21 @@ from idna import valid_contextj
 from nodes.core.registry import Merchant
 
 NAME_MAX = 64
-"""In code points."""
+"""The maximum length of a merchant's name, in Unicode code points."""
 ORIGINS_MAX = 16
 
 _INVISIBLE = re.compile(
     r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\ufffc\U0001d159"
     r"\U000e0100-\U000e01ef]"
 )
-"""The characters that show nothing, although `str.isprintable` accepts them."""
+"""Matches the characters that are invisible even though `str.isprintable` accepts them."""
 _ZWNJ, _ZWJ = "\u200c", "\u200d"
 _VIRAMA_CLASS = 9
 _JOINER_BEFORE_VIRAMA = re.compile(r"[\u09b0\u09f0]\u200d\u09cd|\u0cb0\u200d\u0ccd|[\u0d9a-\u0dc6]\u200d\u0dca")
-"""Spellings that IDNA lacks: the full form of ra in Bengali and Kannada, and Sinhala's touching letters."""
+"""Matches valid uses of a joiner that IDNA does not allow.
+
+These are the full form of the letter ra in Bengali and Kannada, and touching letters in Sinhala.
+"""
 _URL = re.compile(
     r"(?P<scheme>https?)://(?P<host>[a-z0-9.-]{1,253}|\[[0-9a-f:]{2,39}\])(:(?P<port>[0-9]{1,5}))?([/?#].*)?",
     re.ASCII | re.IGNORECASE,
@@ -41,7 +46,10 @@ _ORIGIN_RULE = (
 
 
 def parse_merchant(name: str, origins: Sequence[str]) -> Merchant:
-    """Return a merchant. Raises `ValueError`, whose message names the part that is wrong."""
+    """Validate a merchant's name and origins, and return the `Merchant`.
+
+    Raises `ValueError` with a message that identifies the invalid part.
+    """
     part = "the merchant's name"
     try:
         validate_merchant_name(name)
@@ -56,7 +64,7 @@ def parse_merchant(name: str, origins: Sequence[str]) -> Merchant:
 
 
 def validate_merchant_name(name: str) -> str:
-    """Return ``name`` if payers can be shown it. Raises `ValueError`."""
+    """Return ``name`` if it is safe to show to payers, and otherwise raise `ValueError`."""
     if len(name) > NAME_MAX or not any(map(str.isalnum, name)):
         raise ValueError(f"must be up to {NAME_MAX} characters, with at least one letter or digit")
     for character in name:
@@ -74,11 +82,14 @@ def validate_merchant_name(name: str) -> str:
 
 
 def _shapes_letters(name: str, index: int) -> bool:
-    """Return whether the joiner at ``index`` is part of a spelling. Elsewhere it would only disguise a name."""
+    """Return whether the zero-width joiner or non-joiner at ``index`` affects how the word is written.
+
+    Anywhere else, it could only serve to disguise a name.
+    """
     if index == 0 or not unicodedata.name(name[index - 1], ""):
         return False
     if unicodedata.combining(name[index - 1]) == _VIRAMA_CLASS:
-        # IDNA also accepts a virama that is attached to a letter of another script.
+        # This is stricter than IDNA, which even accepts a virama that is attached to a letter of another script.
         return index > 1 and _script(name[index - 2]) == _script(name[index - 1])
     return bool(_JOINER_BEFORE_VIRAMA.match(name, index - 1)) or valid_contextj(name, index)
 
@@ -88,7 +99,11 @@ def _script(character: str) -> str:
 
 
 def validate_origin(origin: str) -> str:
-    """Return ``origin`` if a browser serializes it so, and it is https or on loopback. Raises `ValueError`."""
+    """Return ``origin`` if it is valid, and otherwise raise `ValueError`.
+
+    A valid origin is written exactly as a browser serializes it, and uses https unless its host is a loopback
+    host.
+    """
     if not (url := _URL.fullmatch(origin)):
         raise ValueError(_ORIGIN_RULE)
     scheme = url["scheme"].lower()
@@ -108,14 +123,19 @@ def validate_origin(origin: str) -> str:
 
 
 def _parse_host(host: str) -> tuple[str, bool]:
-    """Return the host as a browser writes it, and whether it is loopback. Raises `ValueError`."""
+    """Return the host as a browser serializes it, and whether it is a loopback host.
+
+    Raises `ValueError` if the host is invalid.
+    """
     if host.startswith("["):
         address = IPv6Address(host[1:-1])
-        if address.ipv4_mapped:  # Python's versions disagree on how to write it, and on whether it is loopback
+        # Python versions disagree on how to write an IPv4-mapped address, and on whether it is a loopback address.
+        if address.ipv4_mapped:
             raise ValueError(host)
         return f"[{address}]", address.is_loopback
     labels = host.split(".")
-    if _NUMBER.fullmatch(labels[-1]):  # a browser takes 127.1 and 0x7f000001 for addresses too
+    # Browsers also interpret hosts such as 127.1 and 0x7f000001 as IP addresses.
+    if _NUMBER.fullmatch(labels[-1]):
         return host, IPv4Address(host).is_loopback
     if not all(map(_LABEL.fullmatch, labels)):
         raise ValueError(host)

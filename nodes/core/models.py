@@ -1,10 +1,11 @@
 """The messages and records that the gateway and the banks exchange.
 
-A *transaction* is what somebody requested: a payment, a refund, a freeze or any other `Kind`. Whoever requested it
-is its *initiator*. An *attempt* is one try of the gateway to execute a transaction, in one epoch. The glossary in
-docs/explanation/architecture.md has all terms.
+A *transaction* is a requested operation: a payment, a refund, a freeze or any other `Kind`. The party that
+requested it is its *initiator*. An *attempt* is one round of two-phase commit for a transaction, within one epoch
+(one term of a gateway process). The glossary in docs/explanation/architecture.md defines the other terms.
 
-A field that is declared with ``field(name=...)`` has that name in the hash chains, the databases and the files.
+A field that is declared with ``field(name=...)`` is stored under that name in the hash chains, the databases and
+the files.
 
 To add a field to a payment, follow docs/contributing/adding-a-field.md.
 """
@@ -20,35 +21,47 @@ from nodes.core.kinds import Kind as Kind  # noqa: PLC0414 - it is imported with
 PAYMENT_ID_BYTES = 16
 
 IdempotencyKey = tuple[bytes, str]
-"""(payment id, initiator), which identifies a transaction. A payment id is unique only for its initiator.
+"""The pair (payment ID, initiator), which identifies a transaction. A payment ID is unique only per initiator.
 
-Unpack it to read its parts. It is a plain tuple because every payment builds about twenty of them.
+Unpack the key to read its parts. It is a plain tuple for speed, because every payment builds about twenty keys.
 """
 
 BY_OPERATOR = "@operator"
 BY_GATEWAY = "@gateway"
-"""The initiators that are not users."""
+"""`BY_OPERATOR` and `BY_GATEWAY` are the two initiators that are not users."""
 
 THE_BANK = ""
-"""The payer or payee that stands for the bank itself, whose side is posted to its paid-in account."""
+"""The payer or payee name that represents the bank itself.
+
+The bank's side of such a transaction is posted to its paid-in account.
+"""
 
 LOST_MEMO = "\x7f"
-"""The memo of a transaction recovered from the banks' ledgers, which store no memos. It is not a valid memo."""
+"""The placeholder memo of a transaction that was recovered from the banks' ledgers, which do not store memos.
+
+It is not a valid memo, so no client can send it.
+"""
 
 UNKNOWN_USER = "?"
-"""The payee of a recovered decline whose payee no ledger names. It is not a valid user name."""
+"""The placeholder payee of a recovered decline, used when no bank's ledger identifies the payee.
+
+It is not a valid user name.
+"""
 
 
 class Record(Struct, frozen=True, gc=False, omit_defaults=True):
-    """An immutable value with named fields. Copy one with `msgspec.structs.replace`.
+    """The base class for immutable values with named fields.
 
-    A record cannot be part of a reference cycle, so the garbage collector need not track it. Its encoding omits
-    fields that have their default, which is how a new field leaves old hashes valid (`nodes.core.hash_chain`).
+    Use `msgspec.structs.replace` to make a modified copy.
+
+    A record cannot be part of a reference cycle, so the garbage collector does not need to track it. Fields that
+    have their default value are omitted when a record is encoded. Adding a field therefore leaves existing hashes
+    valid (see `nodes.core.hash_chain`).
     """
 
 
 class Outcome(IntEnum):
-    """The state of a transaction. The values are those of interbank.v1.Outcome."""
+    """The state of a transaction. The values match interbank.v1.Outcome."""
 
     PENDING = 1
     COMMITTED = 2
@@ -56,7 +69,7 @@ class Outcome(IntEnum):
 
 
 class Reason(IntEnum):
-    """Why a transaction was declined. The values are those of interbank.v1.DeclineReason."""
+    """The reason why a transaction was declined. The values match interbank.v1.DeclineReason."""
 
     NONE = 0
     INSUFFICIENT_FUNDS = 1
@@ -98,7 +111,7 @@ class Reason(IntEnum):
 
 
 class VoteKind(IntEnum):
-    """A bank's response to a prepare. The values are those of interbank.v1.VoteKind."""
+    """A bank's response to a prepare. The values match interbank.v1.VoteKind."""
 
     YES = 1
     NO = 2
@@ -107,7 +120,7 @@ class VoteKind(IntEnum):
 
 
 class Period(IntEnum):
-    """How often a mandate's allowance is renewed. The values are those of interbank.v1.Period."""
+    """How often a mandate's allowance is renewed. The values match interbank.v1.Period."""
 
     DAY = 1
     WEEK = 2
@@ -121,31 +134,40 @@ class Period(IntEnum):
 
 
 class MandateTerms(Record, frozen=True):
-    """What a mandate allows (`nodes.core.mandates`). ``time_zone`` is the IANA name of that of its periods."""
+    """The limits on the charges that a mandate allows (see `nodes.core.mandates`).
+
+    ``time_zone`` is the IANA name of the time zone in which the mandate's periods begin and end.
+    """
 
     per_charge_minor: int
     per_period_minor: int
     period: Period
     time_zone: str
     ends_at_us: int = 0
-    """0 if it lasts until it is revoked."""
+    """When the mandate expires, or 0 if it lasts until it is revoked."""
     starts_at_us: int = 0
-    """When the gateway accepted the grant, if the period is anchored. Otherwise, and in a request, it is 0."""
+    """When the gateway accepted the grant, if the period is anchored to that time.
+
+    It is 0 for a calendar period, and in a payment request.
+    """
 
 
 class RequestTerms(Record, frozen=True):
-    """What only a payment request has (`nodes.core.payment_requests`)."""
+    """The fields that are specific to a payment request (see `nodes.core.payment_requests`)."""
 
     secret: bytes
-    """The random part of its link."""
+    """The random part of the link with which a payer approves the request."""
     payer: str = ""
-    """The only user who may approve it, or empty."""
+    """The only user who may approve the request, or empty if any user may."""
     is_manual_capture: bool = False
     return_url: str = ""
 
 
 class Transaction(Record, frozen=True):
-    """A validated request of any `Kind`. A retry must repeat every field that was requested."""
+    """A validated request to execute a transaction of any `Kind`.
+
+    A retry must repeat every field that the initiator supplied.
+    """
 
     payment_id: bytes
     payer: str
@@ -157,58 +179,65 @@ class Transaction(Record, frozen=True):
     memo: str
     kind: Kind = Kind.PAYMENT
     reference: IdempotencyKey | None = None
-    """The earlier transaction that this one refers to."""
+    """The idempotency key of the earlier transaction that this transaction refers to, if any."""
     other_initiator: str = field(default="", name="initiator")
-    """The `initiator` if that is the payee, `BY_OPERATOR` or `BY_GATEWAY`. Empty if it is the payer."""
+    """The `initiator` if it is the payee, `BY_OPERATOR` or `BY_GATEWAY`. Empty if the payer is the initiator."""
     expires_at_us: int = 0
-    """The deadline of an authorization or a request: ``duration_s`` after the gateway accepted it."""
+    """When an authorization or a payment request expires: ``duration_s`` after the gateway accepted it."""
     released_minor: int = 0
-    """The part of an authorization that a capture leaves to the payer."""
+    """For a partial capture, the part of the authorized amount that is released back to the payer."""
     is_remainder: bool = False
-    """Whether a refund was requested without an amount. The amount is 0 until the coordinator determines it."""
+    """Whether this is a refund of everything that has not yet been refunded.
+
+    Such a refund is requested without an amount, so ``amount_minor`` is 0 until the coordinator calculates it.
+    """
     duration_s: int = 0
     actor: str = ""
-    """The person who acted as the operator. The memo has the reason."""
+    """For an operator's transaction, the person who ordered it. The memo contains the reason that they gave."""
     end_to_end_id: str = ""
     """The payer's reference for a payment."""
     creditor_reference: str = ""
     """The payee's reference for a payment."""
     mandate: IdempotencyKey | None = None
-    """The transaction that granted the mandate which this one charges or ends."""
+    """For a transaction that charges or ends a mandate, the key of the transaction that granted the mandate."""
     mandate_terms: MandateTerms | None = None
-    """Those of the mandate that it grants or, for a request, asks for."""
+    """The terms of the mandate that this transaction grants or, for a payment request, asks for."""
     request_terms: RequestTerms | None = None
     metadata: str = ""
-    """The initiator's own keys and values, as a JSON object with sorted keys. Empty if there are none."""
+    """The initiator's custom key-value pairs, as a JSON object with sorted keys. Empty if there are none."""
     key_text: str = ""
-    """The text from which the payment id derives, if the initiator sent it."""
+    """The text from which the payment ID was derived, if the initiator sent that text."""
     api_key_id: str = ""
-    """The API key that ordered a payment or an authorization. A retry may come with other credentials."""
+    """The ID of the API key that ordered a payment or an authorization. A retry may use other credentials."""
 
     @property
     def initiator(self) -> str:
-        """Who ordered it: a user, `BY_OPERATOR` or `BY_GATEWAY`."""
+        """The party that ordered the transaction: a user, `BY_OPERATOR` or `BY_GATEWAY`."""
         return self.other_initiator or self.payer
 
     @property
     def key(self) -> IdempotencyKey:
-        """Its payment id and its initiator."""
+        """The idempotency key, which consists of the payment ID and the initiator."""
         return self.payment_id, self.other_initiator or self.payer
 
     @property
     def original_id(self) -> bytes:
-        """The payment id in its ``reference``. It is empty if there is no reference."""
+        """The payment ID of the transaction in ``reference``, or empty bytes if there is no reference."""
         payment_id, _ = self.reference or (b"", "")
         return payment_id
 
     @property
     def request_key(self) -> IdempotencyKey | None:
-        """The payment request that it approves, if any."""
+        """The key of the payment request that this transaction approves, or None."""
         return self.reference if self.kind in APPROVALS else None
 
     @property
     def banks(self) -> tuple[str, ...]:
-        """The participants: two banks, one if it has both accounts, and none for `GATEWAY_ONLY`."""
+        """The banks that take part in the transaction.
+
+        There is only one if both accounts are at the same bank, and there are none for the kinds in
+        `GATEWAY_ONLY`.
+        """
         if self.kind in GATEWAY_ONLY:
             return ()
         if self.payer_bank == self.payee_bank:
@@ -216,14 +245,18 @@ class Transaction(Record, frozen=True):
         return self.payer_bank, self.payee_bank
 
     def may_involve(self, bank: str) -> bool:
-        """Return whether ``bank`` may have a hold for the transaction. A recovered decline may omit a bank."""
+        """Return whether ``bank`` may have a hold for the transaction.
+
+        A recovered decline with an unknown payee may not list all of its banks, so it may involve any bank.
+        """
         return bank in self.banks or self.payee == UNKNOWN_USER
 
 
 class Decision(Record, frozen=True):
-    """The gateway's record of a transaction's outcome, written once.
+    """The gateway's record of a transaction's outcome. It is written once and never changed.
 
-    ``sequence`` increases without gaps. Times are in microseconds since 1970, by the gateway's clock.
+    ``sequence`` numbers the decisions consecutively, without gaps. Times are in microseconds since 1970, according
+    to the gateway's clock.
     """
 
     sequence: int
@@ -234,9 +267,9 @@ class Decision(Record, frozen=True):
     created_at_us: int
     decided_at_us: int
     payer_voted_at_us: int = 0
-    """When the vote of the payer's bank arrived, or 0 if it had not arrived by the decision."""
+    """When the vote of the payer's bank arrived, or 0 if it did not arrive before the decision."""
     payee_voted_at_us: int = 0
-    """The same for the payee's bank."""
+    """When the vote of the payee's bank arrived, or 0 if it did not arrive before the decision."""
 
     @property
     def is_committed(self) -> bool:
@@ -244,9 +277,10 @@ class Decision(Record, frozen=True):
         return self.outcome is Outcome.COMMITTED
 
     def is_visible_to(self, user: str) -> bool:
-        """Return whether ``user`` sees it. Its initiator always does, and its payer and payee if it committed.
+        """Return whether ``user`` is allowed to see the transaction.
 
-        The payer and the payee do not see a kind that is `HIDDEN`.
+        The initiator can always see it. The payer and the payee can see it only if it committed and its kind is
+        not in `HIDDEN`.
         """
         transaction = self.transaction
         return user == transaction.initiator or (
@@ -264,9 +298,10 @@ class Consent(Record, frozen=True):
 
 
 class Prepare(Record, frozen=True):
-    """Phase one, gateway to bank: place a hold and vote. A bank votes no if ``consent`` is missing.
+    """The message of phase one, in which the gateway asks a bank to place a hold and vote.
 
-    Only what a bank checks is sent (`nodes.wire.codec`), so at a bank the memo and the metadata are empty.
+    The bank votes no if ``consent`` is missing. The gateway sends only the fields that a bank checks (see
+    `nodes.wire.codec`), so the memo and the metadata are empty when the bank receives the transaction.
     """
 
     transaction: Transaction
@@ -275,7 +310,7 @@ class Prepare(Record, frozen=True):
 
 
 class AttemptRecord(Record, frozen=True):
-    """The base of the records about one attempt."""
+    """The base class for records and messages that concern one attempt."""
 
     payment_id: bytes
     initiator: str = field(name="payer")
@@ -283,7 +318,7 @@ class AttemptRecord(Record, frozen=True):
 
     @property
     def key(self) -> IdempotencyKey:
-        """The idempotency key of its transaction."""
+        """The idempotency key of the attempt's transaction."""
         return self.payment_id, self.initiator
 
     @property
@@ -293,30 +328,36 @@ class AttemptRecord(Record, frozen=True):
 
 
 class AttemptKey(AttemptRecord, frozen=True, order=True):
-    """Identifies an attempt by the idempotency key of its transaction, and the epoch."""
+    """The identity of an attempt: the idempotency key of its transaction, plus the epoch."""
 
 
 class Vote(AttemptRecord, frozen=True):
-    """Bank to gateway: the durable response to a prepare."""
+    """A bank's response to a prepare. The bank makes the vote durable before sending it to the gateway."""
 
     kind: VoteKind
     reason: Reason
 
 
 class DecisionMessage(AttemptRecord, frozen=True):
-    """Phase two, gateway to bank: commit or abort the attempt."""
+    """The message of phase two, in which the gateway tells a bank to commit or abort an attempt."""
 
     commit: bool
 
 
 class Contradiction(AttemptRecord, frozen=True):
-    """A warning for the operator: what was ``received`` from a peer conflicts with what is ``recorded``."""
+    """A warning for the operator that a message from a peer conflicts with a node's own records.
+
+    ``received`` describes the message, and ``recorded`` describes what the node has on record.
+    """
 
     received: str
     recorded: str
 
 
 def new_gateway_id(about: IdempotencyKey, now_us: int) -> bytes:
-    """Return an id for a transaction that ends the one under ``about``. Ids are ordered by time, like UUIDv7."""
+    """Return a new payment ID for a transaction that ends the transaction with the key ``about``.
+
+    Like a UUIDv7, the ID starts with a timestamp, so the IDs sort by time.
+    """
     payment_id, initiator = about
     return ((now_us // 1000).to_bytes(6) + sha256(payment_id + initiator.encode()).digest())[:PAYMENT_ID_BYTES]

@@ -1,16 +1,23 @@
-"""The outbox of a bank with its own ledger: the transfers that the node has ordered and has not yet seen listed.
+"""The outbox of a bank with its own ledger, which tracks each transfer until that ledger lists it as applied.
 
-    (none)       add                        -> UNANSWERED, in the same commit as its cause, and only then sent
-    UNANSWERED   an error or a timeout      it is sent again, under the same id
-    UNANSWERED   applied                    -> APPLIED
-    UNANSWERED   refused                    -> (none), in the same commit as whatever follows from that
-    either       listed by the ledger       -> (none); the cursor moves past it
+    ==========  ==========================  ==================================================================
+    state       event                       result
+    ==========  ==========================  ==================================================================
+    (none)      the transfer is added       -> UNANSWERED; it is committed with its cause, and only then sent
+    UNANSWERED  an error or a timeout       the transfer is sent again with the same ID
+    UNANSWERED  the ledger applies it       -> APPLIED
+    UNANSWERED  the ledger refuses it       -> (none), in the same commit as the consequences of the refusal
+    either      the ledger lists it         -> (none); the cursor moves past the transfer
+    ==========  ==========================  ==================================================================
 
-The node keeps following the ledger's list of transfers. Each must be in the outbox, and each applied one must
-appear. That is a reconciliation of every id, and it notices a restore of either side. If it fails, the node
-*stops*: it votes no and orders nothing until an operator has reconciled. After a start and after every failed
-call, the node reads the list to its end before it orders anything, because reversing a debit that a restored
-ledger has forgotten would pay out other people's money.
+The node continuously polls, or *follows*, the ledger's list of applied transfers. Every listed transfer must be in
+the outbox, and every transfer that the ledger reported as applied must appear in the list. This reconciles every
+transfer ID, and detects when either side has been restored from a backup. If the check fails, the node *stops*: it
+votes no and orders no transfers until an operator has reconciled it with the ledger.
+
+After startup and after every failed call, the node reads the list to its end before it orders any transfer. The
+ledger may have been restored in the meantime, and reversing a debit that the ledger has forgotten would pay out
+other customers' money.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,31 +31,44 @@ from nodes.core.models import Record
 from nodes.core.transfers import refills_suspense
 
 PAGE = 1000
-"""The most items in a call, or in its answer."""
+"""The maximum number of items in one call to the ledger, or in its response."""
 
 _LINK = ""
-"""The key under which the `Link` is stored, beside the rows under the ids of their transfers."""
+"""The storage key of the `Link`. The rows are stored next to it, each under the ID of its transfer."""
 _FOLLOW_INTERVAL_US = 200_000
 _BACKOFF_US = 10_000, 1_000_000
 _ERROR_KEPT_US = 60_000_000
-"""An idle bank may not repeat the call that has failed, and must not report it for ever."""
+"""How long the error of a failed call is reported.
+
+An idle bank may never repeat the call, and should not report the error indefinitely.
+"""
 _NO_LINK = "the node's database was restored or recovered, so the ledger may have other transfers than it knows"
 
 
 class Link(Record, frozen=True):
-    """How far the node has followed the ledger: the position and the id of the last transfer that it has seen."""
+    """The node's cursor in the ledger's list of transfers.
+
+    ``position`` and ``last_id`` identify the last transfer that the node has seen in the list.
+    """
 
     generation: str
     position: int = 0
     last_id: str = ""
     stopped: str = ""
-    """Why an operator must reconcile. Empty if the node works."""
+    """The reason why the node has stopped and an operator must reconcile it. Empty during normal operation."""
     redirected: int = 0
-    """How many transfers a customer's account has refused, and `interbank.connector.UNAPPLIED` has taken."""
+    """The number of transfers that a customer's account refused.
+
+    They were redirected to `interbank.connector.UNAPPLIED`.
+    """
 
 
 class Row(Struct, omit_defaults=True, gc=False):
-    """A transfer in the outbox. Rows are sent in order of ``number``. A debit has the ``hold`` that it is for."""
+    """A transfer in the outbox.
+
+    Rows are sent in order of ``number``. If the transfer is a debit that precedes a vote, ``hold`` is the hold
+    that the debit pays for.
+    """
 
     number: int
     transfer: Transfer
@@ -58,7 +78,10 @@ class Row(Struct, omit_defaults=True, gc=False):
 
 
 class Follow(Record, frozen=True):
-    """A call for the transfers above ``after``. Pass it back with its result."""
+    """A call that lists the ledger's transfers after the position ``after``.
+
+    Pass it to `Outbox.follow` together with its result.
+    """
 
     after: int
     generation: str
@@ -71,15 +94,21 @@ _decode_row = json.Decoder(Row).decode
 
 
 def detach(stored: Iterable[str] = ()) -> dict[str, str | None]:
-    """Return the changes that empty an outbox with the keys ``stored``, and stop it until it is reconciled."""
+    """Return the changes that empty an outbox and stop the node until it is reconciled.
+
+    ``stored`` lists the keys that the outbox currently contains.
+    """
     return {**dict.fromkeys(stored), _LINK: _encode(Link("", stopped=_NO_LINK)).decode()}
 
 
 class Outbox:
-    """The state that `stored` had at the start. Commit `take_changes` before making any call.
+    """The in-memory outbox, initialized from the ``stored`` keys and values.
 
-    ``generation`` is random, and is used if the bank is new, which it is unless it ``has_journal``. Raises
-    `msgspec.DecodeError` if a row is damaged.
+    Commit the result of `take_changes` before making any call to the ledger.
+
+    ``generation`` is a random string, which is used only if no `Link` is stored yet. That is normal for a new
+    bank. If ``has_journal`` is true, however, the bank is not new, so the node stops until it is reconciled.
+    Raises `msgspec.DecodeError` if a stored row is damaged.
     """
 
     def __init__(self, stored: Mapping[str, str], generation: str, *, has_journal: bool) -> None:
@@ -87,13 +116,19 @@ class Outbox:
             (_decode_row(text) for key, text in stored.items() if key != _LINK), key=lambda row: row.number
         )
         self.unanswered = {row.transfer.id: row for row in rows if not row.is_applied}
-        """Oldest first."""
+        """The rows that the ledger has not yet answered, by transfer ID, oldest first."""
         self.is_verified = False
-        """Whether the ledger's list has been read to its end since the start, and since the last failure."""
+        """Whether the ledger's list has been read to its end since startup and since the last failed call."""
         self.error = ""
-        """Why the latest call that failed did, for a minute, or until one of its kind succeeds."""
+        """The error of the most recent failed call.
+
+        It is cleared after a minute, or when a call of the same kind succeeds.
+        """
         self._applied = {row.transfer.id: (0, row) for row in rows if row.is_applied}
-        """Each with the value of ``_applied_count`` at its answer, oldest first."""
+        """The rows that are applied but not yet listed, oldest first.
+
+        Each row is paired with the value that ``_applied_count`` had when its answer arrived.
+        """
         self._applied_count = 0
         self._credits: dict[str, dict[str, Row]] = {}
         """The unanswered rows, by the account that they credit."""
@@ -112,40 +147,46 @@ class Outbox:
 
     @property
     def may_call(self) -> bool:
-        """Whether transfers may be ordered and accounts looked up."""
+        """Whether the node may currently order transfers and look up accounts."""
         return self.is_verified and not self.link.stopped
 
     @property
     def is_refilling(self) -> bool:
-        """Whether a correction has yet to bring money into suspense. Those come before all other rows."""
+        """Whether a correction that pays money into the suspense account is still unanswered.
+
+        Such corrections must be applied before any other row is sent.
+        """
         first = next(iter(self.unanswered.values()), None)
         return first is not None and refills_suspense(first.transfer)
 
     def transfers(self) -> list[Transfer]:
-        """Return the transfers beyond the cursor that the node's accounts include. An unanswered debit is none."""
+        """Return the transfers after the cursor that are already reflected in the node's accounts.
+
+        Unanswered debits are left out, because they have no hold yet.
+        """
         rows = *self.unanswered.values(), *(row for _, row in self._applied.values())
         return [row.transfer for row in rows if row.hold is None]
 
     def take_changes(self) -> dict[str, str | None]:
-        """End the batch, and return what to store under each key. None deletes."""
+        """End the batch, and return the values to store, by key. A value of None deletes the key."""
         changes, self._changes = self._changes, {}
-        return {key: None if each is None else _encode(each).decode() for key, each in changes.items()}
+        return {key: None if value is None else _encode(value).decode() for key, value in changes.items()}
 
     # -- transfers --------------------------------------------------------------
 
     def add(self, transfer: Transfer, now_us: int, hold: Hold | None = None) -> Row:
-        """Order a transfer after all earlier ones."""
+        """Add a transfer to the end of the outbox, and return its row."""
         self.last_number += 1
         return self._put(Row(self.last_number, transfer, now_us, hold))
 
     def replace_refused(self, refused: Row, transfer: Transfer) -> None:
-        """Order ``transfer`` in the place of a row that `answer` has just removed."""
+        """Put ``transfer`` in the place of a refused row that `answer` has just removed."""
         self._put(replace(refused, transfer=transfer))
         self._sort()
         self._set_link(replace(self.link, redirected=self.link.redirected + 1))
 
     def unsent(self) -> list[Row]:
-        """Return up to a `PAGE` of the rows to send next."""
+        """Return the rows to send next, up to a maximum of `PAGE`."""
         rows, is_refilling = list[Row](), self.is_refilling
         for row in self.unanswered.values():
             if len(rows) == PAGE or (is_refilling and not refills_suspense(row.transfer)):
@@ -155,16 +196,24 @@ class Outbox:
         return rows
 
     def mark_sent(self, transfers: Iterable[Transfer], is_sent: bool) -> None:
-        """Note that a call has begun, or has ended in any way."""
-        (self._in_flight.update if is_sent else self._in_flight.difference_update)(each.id for each in transfers)
+        """Record that the call which sends ``transfers`` has begun, or has ended (successfully or not)."""
+        (self._in_flight.update if is_sent else self._in_flight.difference_update)(
+            transfer.id for transfer in transfers
+        )
 
     def has_credit(self, account: str, up_to: int, *, in_flight: bool = False) -> bool:
-        """Return whether a credit to ``account`` with a number ``up_to`` is unanswered, or even in flight."""
+        """Return whether a credit to ``account`` is unanswered, among the rows numbered ``up_to`` or lower.
+
+        If ``in_flight`` is true, only the credits that are currently being sent count.
+        """
         rows = self._credits.get(account, {}).items()
         return any(row.number <= up_to and (not in_flight or key in self._in_flight) for key, row in rows)
 
     def answer(self, transfer_id: str, *, is_applied: bool) -> Row | None:
-        """Record an answer, and return its row. Return None if the transfer has had an answer."""
+        """Record the ledger's answer to a transfer, and return the transfer's row.
+
+        Return None if the transfer was already answered.
+        """
         if (row := self.unanswered.pop(transfer_id, None)) is None:
             return None
         del self._credits[row.transfer.credit][transfer_id]
@@ -184,14 +233,16 @@ class Outbox:
         return row
 
     def _sort(self) -> None:
-        self.unanswered = dict(sorted(self.unanswered.items(), key=lambda each: each[1].number))
+        self.unanswered = dict(sorted(self.unanswered.items(), key=lambda id_and_row: id_and_row[1].number))
 
     # -- following the ledger ---------------------------------------------------
 
     def note_result(self, call: str, error: str, now_us: int) -> None:
-        """Note that a call with this name has failed or, if ``error`` is empty, has succeeded."""
+        """Record the result of a call with the name ``call``. An empty ``error`` means that the call succeeded."""
         self._errors = {
-            name: each for name, each in self._errors.items() if name != call and now_us - each[1] < _ERROR_KEPT_US
+            name: failure
+            for name, failure in self._errors.items()
+            if name != call and now_us - failure[1] < _ERROR_KEPT_US
         }
         if error:
             self._errors[call] = error, now_us
@@ -204,20 +255,24 @@ class Outbox:
         self.error, _ = next(reversed(self._errors.values()), ("", 0))
 
     def take_follow(self, now_us: int) -> Follow | None:
-        """Return the next call for the ledger's list, if one is due."""
+        """Return the next call that polls the ledger's list, or None if no poll is due."""
         is_early = 0 <= now_us - self._followed_at_us < self._follow_after_us
         if self._is_following or self.link.stopped or is_early:
             return None
         self._is_following = True
-        # From the last transfer that was seen, to find out whether it is still there.
+        # Start at the last transfer that was already seen, to check that the ledger still has it.
         return Follow(max(0, self.link.position - 1), self.link.generation, self._failures, self._applied_count)
 
     def follow(self, call: Follow, page: Sequence[Posting] | None, now_us: int) -> list[Row]:
-        """Take a page of the list, or None after a failure. Return the rows for which it is the answer."""
+        """Process a page of the ledger's list.
+
+        ``page`` is None if the call failed. Return the rows that were unanswered until now, and that the page
+        shows to be applied.
+        """
         self._is_following, link, answered = False, self.link, list[Row]()
         if page is None or call.generation != link.generation or link.stopped:
             return answered
-        if link.position and [(each.position, each.transfer.id) for each in page[:1]] != [
+        if link.position and [(first.position, first.transfer.id) for first in page[:1]] != [
             (link.position, link.last_id)
         ]:
             self.stop(f"the ledger no longer has transfer {link.last_id}: it may have been restored from a backup")
@@ -254,18 +309,24 @@ class Outbox:
     # -- reconciling ------------------------------------------------------------
 
     def stop(self, reason: str) -> None:
-        """Order nothing more until an operator has reconciled."""
+        """Stop ordering transfers until an operator has reconciled the node with the ledger."""
         self._set_link(replace(self.link, stopped=self.link.stopped or reason))
 
     def begin_generation(self, generation: str) -> None:
-        """Stop, and forget all rows. From now on the node's accounts say what the ledger must have done."""
+        """Begin a reconciliation by stopping the node and discarding all rows.
+
+        From now on, the node's accounts define what the ledger should have applied.
+        """
         self._changes |= dict.fromkeys([*self.unanswered, *self._applied])
         self.unanswered, self._applied, self._credits, self.is_verified = {}, {}, {}, False
         self._set_link(replace(self.link, generation=generation))
         self.stop("a reconciliation has begun, but has not been completed")
 
     def resume(self, last: Posting | None, corrections: Sequence[Transfer], now_us: int) -> None:
-        """Continue after the ``last`` transfer that the ledger lists, with ``corrections`` before all rows."""
+        """Resume after a reconciliation, with ``corrections`` queued ahead of all other rows.
+
+        The cursor moves to ``last``, which is the last transfer in the ledger's list.
+        """
         first = min((row.number for row in self.unanswered.values()), default=self.last_number + 1)
         for number, transfer in enumerate(corrections, first - len(corrections)):
             self._put(Row(number, transfer, now_us))

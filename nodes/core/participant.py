@@ -1,30 +1,36 @@
 """A bank's side of two-phase commit.
 
-The table shows how a bank handles each message, by the state of the transaction. ``e`` is the epoch of that
-state, and ``m`` the epoch of the message.
+The table shows how a bank handles a prepare or a decision, depending on what it has recorded about the
+transaction. ``e`` is the epoch of the bank's hold or journal entry, and ``m`` is the epoch of the message.
 
-    ================  =====================  ====================================================
-    state             prepare                decision
-    ================  =====================  ====================================================
-    none              check; hold and YES,   abort: recorded as a tombstone for a late prepare;
-                      or record it and NO    commit: a contradiction
-    held, m = e       YES again              commit: post; abort: release; recorded
-    held, m > e       release the old hold,  abort: release and record; commit: a contradiction
-                      then as for none
-    held, m < e       no vote                abort: ignored; commit: a contradiction
-    aborted, m = e    the recorded vote      abort: ignored; commit: a contradiction
-    aborted, m > e    as for none            abort: recorded; commit: a contradiction
-    aborted, m < e    the recorded vote      abort: ignored; commit: a contradiction
-    committed, m = e  COMMITTED              commit: ignored; abort: a contradiction
-    committed, m > e  COMMITTED              a contradiction
-    committed, m < e  COMMITTED              abort: ignored; commit: a contradiction
-    ================  =====================  ====================================================
+    ================  ================================  ======================  ==========================
+    state             on prepare                        on commit               on abort
+    ================  ================================  ======================  ==========================
+    none              run the checks; place a hold and  contradiction           record a tombstone
+                      vote YES, or record a decline
+                      and vote NO
+    held, m = e       vote YES again                    post the hold, and      release the hold, and
+                                                        record the commit       record a tombstone
+    held, m > e       release the old hold, then        contradiction           release the hold, and
+                      proceed as for "none"                                     record a tombstone
+    held, m < e       do not vote                       contradiction           ignore
+    aborted, m = e    repeat the recorded vote          contradiction           ignore
+    aborted, m > e    proceed as for "none"             contradiction           record a tombstone
+    aborted, m < e    repeat the recorded vote          contradiction           ignore
+    committed, m = e  vote COMMITTED                    ignore                  contradiction
+    committed, m > e  vote COMMITTED                    contradiction           contradiction
+    committed, m < e  vote COMMITTED                    contradiction           ignore
+    ================  ================================  ======================  ==========================
 
-Once its YES is durable, a bank never ends the attempt unilaterally. It keeps asking the gateway about
-it (`in_doubt`). Every check that could decline a transaction precedes YES, so a commit cannot fail. A
-contradiction changes nothing and is reported.
+A *tombstone* is a journal entry that records an abort, so that a prepare which arrives late cannot place a hold. A
+*contradiction* is a message that conflicts with the bank's records. The bank reports it and changes nothing.
 
-A bank checks a follow-up (`nodes.core.followups`) against its own journal, although the gateway has checked it.
+Once its YES vote is durable, a bank never ends the attempt on its own. The attempt is *in doubt* (`in_doubt`), and
+the bank keeps asking the gateway for the decision. Every check that could decline a transaction runs before the
+YES vote, so a commit cannot fail.
+
+A bank checks each follow-up, such as a refund (`nodes.core.followups`), against its own journal, even though the
+gateway has already checked it.
 
 tests/unit/core/test_participant.py tests the table row by row.
 """
@@ -70,18 +76,21 @@ from nodes.core.models import (
     VoteKind,
 )
 
-# In Python 3.11 looking up an enum member costs as much as a function call, and every payment needs these.
+# These aliases speed up the path that every payment takes. In Python 3.11, looking up an enum member costs as much
+# as a function call.
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
 _PAYMENT, _OPEN, _ACTIVE = Kind.PAYMENT, Kind.OPEN, AccountStatus.ACTIVE
 
 
 class Participant:
-    """Votes on prepares and applies decisions to one bank's `Ledger`.
+    """A bank's state machine, which votes on prepares and applies decisions to the bank's `Ledger`.
 
-    For each batch, cache the `missing_accounts` in the ledger and call `start_batch`. Then pass in the messages in
-    order of arrival, and call ``ledger.take_changes``. Handle the result as `nodes.core` describes.
+    For each batch, load the `missing_accounts` into the ledger's cache and call `start_batch`. Then pass in the
+    messages in order of arrival, and call ``ledger.take_changes``. Commit the changes and send the votes as
+    described in `nodes.core`.
 
-    If the bank ``has_own_ledger``, this only posts net flows. `nodes.core.own_ledger` asks that ledger first.
+    If ``has_own_ledger`` is true, the balances are in the institution's own ledger, and this class records only
+    the net flow of each account. The subclass in `nodes.core.own_ledger` consults that ledger before it votes.
     """
 
     def __init__(self, bank: str, ledger: Ledger, *, has_own_ledger: bool = False) -> None:
@@ -105,10 +114,14 @@ class Participant:
         now_us: int,
         followups: Mapping[IdempotencyKey, Followups] = MappingProxyType({}),
     ) -> None:
-        """Begin a batch with the newest entry of each key and reference, the time, and the stored follow-ups.
+        """Begin a batch, given the current time and the stored records that its messages need.
 
-        For a charge or a termination, they also have the mandate's entry and the follow-ups of its end.
-        For an OPEN, ``recorded`` also has the account's opening balance without a payment id, if there is one.
+        ``recorded`` must contain the newest journal entry for each idempotency key and each reference in the
+        batch, and ``followups`` must contain the stored follow-ups of each reference.
+
+        For a charge or a termination, also include the entry that granted the mandate and the follow-ups of the
+        mandate's `end_key`. For an OPEN, also include the account's opening balance if it was recorded without a
+        payment ID, as release 1.0 did.
         """
         self._recorded, self._followups = dict(recorded), dict(followups)
         self._now_us = now_us
@@ -120,11 +133,16 @@ class Participant:
     def prepare(
         self, prepare: Prepare, *, has_consent: bool, is_replay: bool = False
     ) -> Vote | Contradiction | None:
-        """Vote on a prepare. Return None if a newer epoch already has a hold for the transaction.
+        """Handle a prepare (phase one), and return the bank's vote.
 
-        ``has_consent`` is the result of `nodes.bank.consent`. Without it, no hold is placed.
-        ``is_replay`` is for `nodes.recovery`, which repeats a committed transaction. Only its funds are checked,
-        because an account may have been frozen between its vote and its decision.
+        The result is None if a newer epoch already has a hold for the transaction, and a `Contradiction` if the
+        prepare repeats a held attempt with different fields.
+
+        ``has_consent`` is the result of the check in `nodes.bank.consent`. If it is false, no hold is placed.
+
+        `nodes.recovery` sets ``is_replay`` when it replays a transaction that has already committed. Only the
+        funds are checked in that case, because an account may have been frozen between the original vote and the
+        decision.
         """
         key = prepare.transaction.key
         hold = self.ledger.holds.get(key)
@@ -143,7 +161,11 @@ class Participant:
         return self._vote_first(prepare, has_consent, is_replay)
 
     def decide(self, message: DecisionMessage) -> Contradiction | None:
-        """Apply a decision, or return the contradiction that prevents it. A duplicate is ignored."""
+        """Handle a decision (phase two).
+
+        A duplicate is ignored. If the decision conflicts with the bank's records, it is not applied, and the
+        contradiction is returned.
+        """
         key = message.payment_id, message.initiator
         hold = self.ledger.holds.get(key)
         if hold is not None:
@@ -164,7 +186,7 @@ class Participant:
         return _vote(prepare, VoteKind.YES)
 
     def _vote_first(self, prepare: Prepare, has_consent: bool, is_replay: bool) -> Vote | None:  # noqa: PLR0911
-        # Check this first, so that a caller without consent learns nothing about the accounts.
+        # Check consent first, so that a caller without consent learns nothing about the accounts.
         if not has_consent:
             return self._vote_no(prepare, Reason.NOT_AUTHORIZED)
         transaction, hold, ledger = prepare.transaction, self._hold_for(prepare), self.ledger
@@ -189,7 +211,10 @@ class Participant:
         return self._place(prepare, hold, debit, credit)
 
     def _new_account(self, name: str, currency: str) -> Account | None:
-        """Return an account that its first hold creates: the bank's own, or one in the institution's ledger."""
+        """Return a new account if ``name`` is created automatically by its first hold, and otherwise None.
+
+        That applies to the bank's internal accounts, and to customers' accounts in an institution's own ledger.
+        """
         if name[:1] == "@":
             return Account(name, currency)
         return Account(name, currency, is_external=True) if self._has_own_ledger else None
@@ -203,11 +228,13 @@ class Participant:
         if ledger.currency not in ("", hold.currency):
             return Reason.CURRENCY_MISMATCH
         if existing is not None:
-            # This tells the gateway whether an account that release 1.0 opened is the one that it wants.
+            # The reason tells the gateway whether the existing account, which release 1.0 may have opened, has the
+            # opening balance that the gateway wants.
             entry = self._recorded.get((b"", existing.name))
             is_same = hold.amount_minor == (entry.amount_minor if entry else 0)
             return Reason.ACCOUNT_EXISTS if is_same else Reason.OPENING_BALANCE_DIFFERS
-        # The OPEN in the way may still abort. All that are held have one currency, which becomes the ledger's.
+        # An OPEN that is already held may still abort, so a conflict with it is only a temporary failure. All held
+        # OPENs must use the same currency, because it becomes the currency of the ledger.
         if (
             hold.credit_account in ledger.opening
             or next(iter(ledger.opening.values()), hold.currency) != hold.currency
@@ -224,7 +251,7 @@ class Participant:
             accounts = [hold.debit_account, hold.credit_account]
             if hold.kind is Kind.REFUND:
                 accounts.reverse()
-            # The entry of a declined attempt has no accounts.
+            # If the original was declined, its entry has no accounts, so it fails this check too.
             if original is None or accounts != [original.debit_account, original.credit_account]:
                 return Reason.NOT_AUTHORIZED
         accepted_at_us = prepare.consent.accepted_at_us if prepare.consent else 0
@@ -234,14 +261,19 @@ class Participant:
             transaction, original, earlier
         ):
             return reason
-        # The gateway waits for the follow-ups in flight, so these holds are in doubt from an earlier epoch.
+        # The gateway holds back a follow-up that could conflict with others in flight. Any conflicting holds must
+        # therefore belong to attempts that are still in doubt from an earlier epoch.
         held_minor = self.ledger.referring.get(reference)
         if held_minor and check_followup(transaction, original, add_followup(earlier, hold.kind, held_minor)):
             return Reason.ABORTED_BY_BANK
         return Reason.NONE
 
     def _check_mandate(self, hold: Hold, grant: Entry | None, accepted_at_us: int) -> Reason:
-        """Require that a mandate starts when it is approved, and is charged in force and in the right period."""
+        """Check the times in a transaction that grants or charges a mandate.
+
+        A new mandate must start at the time of its approval. A charge must be made while its mandate is in force,
+        and must refer to the allowance of the current period.
+        """
         if hold.mandate_terms and hold.mandate_terms != started_at(hold.mandate_terms, accepted_at_us):
             return Reason.NOT_AUTHORIZED
         if hold.kind is not Kind.CHARGE:
@@ -264,7 +296,7 @@ class Participant:
             return Reason.ACCOUNT_FROZEN
         if credit.status is not AccountStatus.ACTIVE or credit.name in ledger.closing:
             return Reason.PAYEE_CANNOT_RECEIVE
-        # Holds and reservations are part of the posted balance.
+        # The posted balance includes held and reserved money, so those need no separate check.
         if kind is Kind.CLOSE and (debit.posted or debit.name in ledger.incoming):
             return Reason.ACCOUNT_NOT_EMPTY
         return Reason.NONE
@@ -334,7 +366,7 @@ class Participant:
         return None
 
     def _record_abort(self, message: DecisionMessage) -> None:
-        """Write a tombstone, so that a late prepare is answered with the abort."""
+        """Write a tombstone, so that a prepare which arrives after the abort is answered with ABORTED."""
         self._record_decline(message, Reason.NONE)
 
     def _record_decline(self, about: AttemptRecord, reason: Reason) -> None:
@@ -354,22 +386,28 @@ class Participant:
     def _record(self, entry: Entry) -> None:
         key = entry.payment_id, entry.initiator
         assert key not in self.ledger.holds, "a hold ends before its outcome is recorded"
-        # An earlier entry proves no bug: a deposed leader reads its successor's entries until its commit fails.
+        # Do not assert that the transaction has no earlier entry. A deposed leader can read its successor's
+        # entries until its own commit fails, so an earlier entry does not indicate a bug.
         self._recorded[key] = entry
         self.ledger.record(entry)
 
 
 def _check_managed(hold: Hold) -> Reason:
-    """Decline what an institution does in its own ledger. There, every account exists without an opening."""
+    """Decline the account operations that an institution performs directly in its own ledger.
+
+    Accounts in such a ledger do not need to be opened by the gateway, so an OPEN without an amount is told that
+    the account exists.
+    """
     if hold.kind is _OPEN:
         return Reason.MANAGED_BY_BANK if hold.amount_minor else Reason.ACCOUNT_EXISTS
     return Reason.MANAGED_BY_BANK if hold.kind in ACCOUNT_OPERATIONS else _NO_REASON
 
 
 def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: int) -> Reason:
-    """Return why the hold cannot be placed, or `Reason.NONE` if it can.
+    """Return the reason why the hold cannot be placed, or `Reason.NONE` if it can.
 
-    A transaction that once committed must pass again: `nodes.recovery` replays it to rebuild a lost ledger.
+    A transaction that has committed once must pass this check again when `nodes.recovery` replays it to rebuild a
+    lost ledger.
     """
     if debit.currency != hold.currency or credit.currency != hold.currency:
         return Reason.CURRENCY_MISMATCH
@@ -384,7 +422,8 @@ def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: in
 
 
 def _posted_entry(hold: Hold, sequence: int, now_us: int) -> Entry:
-    # Some are positional because CPython passes many keywords through a dict, which is several times slower.
+    # Some arguments are positional for speed. CPython passes a long list of keyword arguments through a dict,
+    # which is several times slower.
     return Entry(
         hold.payment_id,
         hold.initiator,

@@ -1,17 +1,19 @@
-"""Partial partitions: when a follower takes the lease from a leader that cannot reach all of its peers.
+"""Partial network partitions: when a follower takes the lease from a leader that cannot reach all of its peers.
 
-The peers of a gateway are the banks, and the only peer of a bank is the gateway's leader. A leader names the peers
-that it cannot reach in an `Offer`. Each follower probes the peers itself, and accepts only if it reaches more of
-them than the leader. A peer that is down is unreachable for every replica, and so causes no failover.
+The gateway's peers are the banks, and a bank's only peer is the gateway's leader. A leader lists the peers that it
+cannot reach in an `Offer`. Each follower probes the peers itself, and accepts the offer only if it can reach more
+peers than the leader can. A peer that is down is unreachable for every replica, so it does not cause a failover.
 
-    only the follower reaches                      the follower accepts after
-    ---------------------------------------------  ------------------------------------------------
-    the gateway                                    `SHORT_WAIT_MS`, unless the gateway is suspended
-    several banks, and most of those that respond  `SHORT_WAIT_MS`
-    fewer banks                                    `LONG_WAIT_MS`, unless all of them are suspended
+    peers that only the follower can reach         how long the follower waits before it accepts
+    ---------------------------------------------  ------------------------------------------------------
+    the gateway                                    `SHORT_WAIT_MS`; never while the gateway is suspended
+    several banks, which are also a majority of    `SHORT_WAIT_MS`
+    the banks that respond
+    fewer banks than that                          `LONG_WAIT_MS`; never while all of them are suspended
 
-A bank can drop the packets of whichever replica leads. A peer that has caused a failover is therefore suspended:
-it cannot cause another for `SUSPENSION_MS`. The new leader passes the suspension on in its own offers.
+A faulty bank could force one failover after another by dropping the packets of whichever replica is the leader. To
+prevent this, a peer that has caused a failover is *suspended*, which means that it cannot cause another failover
+for `SUSPENSION_MS`. The new leader passes the suspension on in its own offers.
 """
 
 from collections.abc import Set
@@ -20,27 +22,40 @@ from nodes.core.lease import Offer
 from nodes.core.records import GATEWAY
 
 SHORT_WAIT_MS = 2000
-"""A peer that comes back is noticed by the leader and by a follower less than this time apart."""
+"""The shorter wait before a failover.
+
+When a peer comes back, the leader and a follower both notice within this time of each other, so a restart does not
+cause a failover.
+"""
 LONG_WAIT_MS = 5000
-"""This leaves a bank the time to fail over itself, which interrupts no other bank's payments."""
+"""The longer wait before a failover.
+
+It gives a bank time to fail over itself, which does not interrupt the payments of other banks.
+"""
 SUSPENSION_MS = 3_600_000
 _OFFER_GAP_MS = 1000
-"""A leader that has made no offer for this long has reached its peers meanwhile."""
+"""If a leader has made no offer for this long, it is assumed to have reached all its peers in the meantime."""
 _NAMES_MAX = 64
-"""An offer must fit into a notification of PostgreSQL."""
+"""The maximum number of peers in an offer, which must fit into a PostgreSQL notification."""
 
 
 class PartitionRule:
-    """The offers that one replica makes and accepts. It outlasts terms. Times are of a monotonic clock."""
+    """Decides which offers one replica makes and accepts.
+
+    The object is kept across changes of leadership. All times come from a monotonic clock.
+    """
 
     def __init__(self) -> None:
         self._suspended_until_ms: dict[str, int] = {}
         self._gained_at_ms: dict[str, int] = {}
-        """Since when this follower has reached each peer that the leader does not reach."""
+        """The peers that this follower can reach and the leader cannot, with the time when that began."""
         self._offered_at_ms = 0
 
     def make_offer(self, peers: Set[str], reached: Set[str], now_ms: int) -> Offer:
-        """Return the offer of a leader that has ``reached`` some of its ``peers``; empty if it reaches all."""
+        """Return the offer that a leader makes when it can reach only the peers in ``reached``.
+
+        The offer is empty if the leader can reach all of its ``peers``.
+        """
         unreachable = tuple(sorted(peers - reached)[:_NAMES_MAX])
         if not unreachable:
             return Offer()
@@ -48,7 +63,10 @@ class PartitionRule:
         return Offer(unreachable=unreachable, suspended=suspended, reached_count=len(peers & reached))
 
     def should_accept(self, offer: Offer, reached: Set[str], now_ms: int) -> bool:
-        """Record an offer that has just arrived, and return whether a follower that has ``reached`` accepts."""
+        """Record an offer that has just arrived, and return whether this follower should accept it.
+
+        ``reached`` contains the peers that this follower can reach.
+        """
         earlier = self._gained_at_ms if now_ms - self._offered_at_ms <= _OFFER_GAP_MS else {}
         gained = reached & set(offer.unreachable) if len(reached) > offer.reached_count else set()
         self._gained_at_ms = {peer: earlier.get(peer, now_ms) for peer in gained}
@@ -63,13 +81,16 @@ class PartitionRule:
         )
 
     def record_takeover(self, offer: Offer, reached: Set[str], now_ms: int) -> None:
-        """Record that this follower has taken the lease, after `should_accept` with the same arguments."""
+        """Record that this follower has taken the lease.
+
+        Call this after `should_accept`, with the same arguments.
+        """
         if not self._is_majority(offer, reached):
             self._suspended_until_ms |= dict.fromkeys(self._gained_at_ms, now_ms + SUSPENSION_MS)
         self._gained_at_ms = {}
 
     def record_gateway_connected(self) -> None:
-        """End the gateway's suspension, because the failover of this bank has helped."""
+        """Lift the gateway's suspension, because this bank's failover has restored the connection."""
         self._suspended_until_ms.pop(GATEWAY, None)
 
     def _is_majority(self, offer: Offer, reached: Set[str]) -> bool:

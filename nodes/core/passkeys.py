@@ -1,4 +1,4 @@
-"""Passkeys, which are stored in a user's record (`nodes.core.registry`), and what a confirmation covers."""
+"""Passkeys, as stored in a user's record (`nodes.core.registry`), and the transaction digest that they sign."""
 
 from collections.abc import Sequence
 from hashlib import sha256
@@ -12,29 +12,35 @@ from nodes.core.mandates import without_start
 from nodes.core.models import Record, Transaction
 
 PASSKEYS_MAX = 10
-"""The limit for each user. Every change of a user stores all of the user's passkeys again."""
+"""The maximum number of passkeys per user. Every change to a user stores all of the user's passkeys again."""
 CREDENTIAL_CHARACTERS_MAX = 8192
-"""The limit for a browser's answer. The longest credential id with an RSA key fits, and metadata can carry it."""
+"""The maximum length of a browser's WebAuthn response.
+
+It is large enough for the longest credential ID with an RSA key, and small enough to be sent as gRPC metadata.
+"""
 
 
 class Passkey(Record, frozen=True):
     """The public part of a passkey. ``created_at_us`` is in microseconds since 1970."""
 
     credential: bytes
-    """The credential's id and public key, encoded as WebAuthn's attested credential data."""
+    """The credential's ID and public key, encoded as WebAuthn attested credential data."""
     host: str
-    """The relying party's id, which is the host name of the console at which the passkey was added."""
+    """The WebAuthn relying party ID, which is the host name of the console where the passkey was added."""
     name: str
     created_at_us: int
 
     @property
     def id(self) -> str:
-        """The name of the passkey in requests and in the audit log."""
+        """The ID that identifies the passkey in requests and in the audit log."""
         return f"pk_{sha256(self.credential).hexdigest()[:16]}"
 
 
 def passkey_host(origin: str) -> str:
-    """Return the `Passkey.host` of an origin such as ``https://pay.example.org``. An IP address has none."""
+    """Return the `Passkey.host` for an origin such as ``https://pay.example.org``.
+
+    The result is empty if the origin's host is an IP address, which cannot be used with passkeys.
+    """
     host = urlsplit(origin).hostname or ""
     try:
         ip_address(host)
@@ -44,11 +50,12 @@ def passkey_host(origin: str) -> str:
 
 
 def digest_transaction(transaction: Transaction) -> bytes:
-    """Return the SHA-256 of everything that the initiator has requested, which the initiator's passkey signs.
+    """Return the digest that the initiator's passkey signs: the SHA-256 of everything that was requested.
 
-    It covers the kind, the id, both accounts, the amount, the currency, the reference and a mandate's terms, and
-    any field that is added later. It omits an authorization's deadline and a mandate's start, which differ each
-    time that the gateway receives the request. The requested duration and period are covered instead.
+    The digest covers the kind, the payment ID, both accounts, the amount, the currency, the reference and a
+    mandate's terms, as well as any field that is added in the future. It omits an authorization's deadline and a
+    mandate's start time, because they differ each time the gateway receives the request. The requested duration
+    and period are covered instead.
 
     Source: Commission Delegated Regulation (EU) 2018/389, article 5, which calls this dynamic linking.
     """
@@ -58,10 +65,11 @@ def digest_transaction(transaction: Transaction) -> bytes:
 def keep_removals(
     passkeys: Sequence[Passkey], others: Sequence[Passkey], others_at_us: int
 ) -> tuple[Passkey, ...]:
-    """Return ``passkeys`` without those that another record of their user may have removed.
+    """Return ``passkeys``, without any passkey that may have been removed in another record of the same user.
 
-    That record has had ``others`` since ``others_at_us``. If it lacks an older passkey, it has either removed that
-    passkey or never known it. A removal leaves no trace, so the passkey is dropped in both cases.
+    ``others`` lists the passkeys in that other record, which were last changed at ``others_at_us``. If a passkey
+    was created before that time and is not in ``others``, it was either removed or never known there. A removal
+    leaves no trace, so the passkey is dropped in both cases.
     """
     other_ids = {passkey.id for passkey in others}
     return tuple(
@@ -70,7 +78,7 @@ def keep_removals(
 
 
 def describe_passkeys(old: Sequence[Passkey], new: Sequence[Passkey]) -> list[str]:
-    """Return what has happened to each passkey that differs, for people."""
+    """Return a human-readable description of each passkey that was added, renamed or removed."""
     old_ids, new_ids = ({passkey.id for passkey in passkeys} for passkeys in (old, new))
     return [
         *(f"passkey {passkey.id} removed" for passkey in old if passkey.id not in new_ids),

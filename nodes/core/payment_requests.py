@@ -1,14 +1,18 @@
-"""Payment requests: a merchant asks for money, and whoever has the link can approve it.
+"""Payment requests, with which a merchant asks for money. A payer who has the request's link can approve it.
 
-    open -> paid        by an approval: a payment, an authorization or a mandate that refers to the request
-    open -> cancelled   by the merchant, or by an operator who secures the merchant's account
-    open -> expired     by the gateway. From the deadline on, nothing else can start.
+A request is open until one of three things happens:
 
-A request is a decision in which no bank takes part, and these three are its follow-ups (`nodes.core.followups`).
-Exactly one of them commits, and each waits for the one in flight. The decision that commits an approval is
-therefore also the record that its request is paid. Banks store the reference of an approval, and decline a second.
+    open -> paid        A payer approves it with a payment, an authorization or a mandate that refers to it.
+    open -> cancelled   The merchant cancels it, or an operator does so by securing the merchant's account.
+    open -> expired     The gateway expires it. From the deadline on, no approval or cancellation can start.
 
-The merchant is both payer and payee of a request, so that it appears in nobody else's history.
+A request is stored as a decision in which no bank takes part. Its approval, cancellation and expiry are follow-ups
+(`nodes.core.followups`). Exactly one of them commits, because each waits while another is in flight. The decision
+that commits an approval is therefore also the record that the request is paid. The banks store which request an
+approval refers to, and decline a second approval of the same request.
+
+The merchant is recorded as both the payer and the payee of a request, so that the request does not appear in any
+other user's history.
 """
 
 from msgspec.structs import replace
@@ -25,15 +29,15 @@ _UNPAID = {Kind.CANCELLATION: Reason.REQUEST_CANCELLED, Kind.REQUEST_EXPIRY: Rea
 
 
 def closed_reason(ended_by: Kind) -> Reason:
-    """Return why nothing more can follow a request that a transaction of this kind has ended."""
+    """Return the reason to decline further follow-ups of a request that was ended by the kind ``ended_by``."""
     return _UNPAID.get(ended_by, Reason.REQUEST_ALREADY_PAID)
 
 
 def is_approval_of(approval: Transaction, request: Transaction | None) -> bool:
-    """Return whether ``approval`` gives exactly what ``request`` asks for, from a payer who may approve it."""
+    """Return whether ``approval`` matches ``request`` exactly, and comes from a payer who may approve it."""
     if request is None or request.kind is not Kind.REQUEST:
         return False
-    terms = request.request_terms  # A request that a recovery has restored has none, and no link either.
+    terms = request.request_terms  # A request that was rebuilt by a recovery has no terms, and therefore no link.
     return (
         (terms is None or (approval.kind is _approval_kind(request) and terms.payer in ("", approval.payer)))
         and (approval.payee, approval.payee_bank) == (request.payee, request.payee_bank)
@@ -43,9 +47,10 @@ def is_approval_of(approval: Transaction, request: Transaction | None) -> bool:
 
 
 def approval_of(request: Transaction, payment_id: bytes, account: tuple[str, str], now_us: int) -> Transaction:
-    """Return the transaction that pays ``request`` from ``account``, which is (user, bank).
+    """Build the transaction that approves ``request`` from ``account``, which is a (user, bank) pair.
 
-    Its consent must have the time ``now_us``, at which a mandate with an anchored period starts.
+    The approval's consent must carry the time ``now_us``, because a mandate with an anchored period starts at that
+    time.
     """
     payee, amount = (request.payee, request.payee_bank), (request.amount_minor, request.currency)
     approval = replace(
@@ -59,9 +64,10 @@ def approval_of(request: Transaction, payment_id: bytes, account: tuple[str, str
 
 
 def request_paid_by(approval: Transaction, secret: bytes) -> Transaction:
-    """Return what ``approval`` shows of its request, which a recovery has lost. `approval_of` is the inverse.
+    """Reconstruct a payment request that was lost in a recovery from its ``approval``.
 
-    The result has no deadline, and ``secret`` is taken on trust. It must never be shown to anybody but the payer.
+    This is the inverse of `approval_of`. The result has no deadline, and ``secret`` is not verified, so the result
+    must never be shown to anyone but the payer.
     """
     account, amount = (approval.payee, approval.payee_bank), (approval.amount_minor, approval.currency)
     return replace(
@@ -72,12 +78,12 @@ def request_paid_by(approval: Transaction, secret: bytes) -> Transaction:
 
 
 def cancellation_of(request: Transaction, now_us: int) -> Transaction:
-    """Return the merchant's order to cancel ``request``."""
+    """Build the transaction with which the merchant cancels ``request``."""
     return _ending(Kind.CANCELLATION, request, "", now_us)
 
 
 def request_expiry_of(request: Transaction, now_us: int) -> Transaction:
-    """Return the gateway's order to end ``request``, whose deadline has passed."""
+    """Build the transaction with which the gateway expires ``request`` after its deadline has passed."""
     return _ending(Kind.REQUEST_EXPIRY, request, BY_GATEWAY, now_us)
 
 

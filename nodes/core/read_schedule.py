@@ -1,20 +1,24 @@
-"""Decides which read runs next on an event loop that also serves payments, and when it may start.
+"""Fair scheduling of reads on an event loop that also serves payments.
 
-Times are in seconds of any monotonic clock.
+Each read runs in one or more *turns*. This module decides when a turn may start, and whose turn comes next. All
+times are in seconds, on any monotonic clock.
 
-*When.* The time that reads take is a debt, which is paid off at `SHARE_WHILE_PAYING` seconds per second while
-anybody pays, and otherwise at `SHARE_WHILE_IDLE`. Once the debt reaches `SLICE_S`, no turn starts until it is paid
-off. An occasional read therefore never waits, and a flood of reads gets exactly that share of the loop.
+*When a turn may start.* The time that reads consume is counted as a debt. The debt is paid off at
+`SHARE_WHILE_PAYING` seconds per second while payments are arriving, and at `SHARE_WHILE_IDLE` otherwise. Once the
+debt reaches `SLICE_S`, reads pause until it has been paid off. An occasional read therefore never waits, and a
+flood of reads gets exactly that share of the loop's time.
 
-*Which.* Each user's reads wait in a lane, in order of arrival. The lane that has used the least time goes next,
-and an idle lane saves up no credit. A light reader thus overtakes any number of heavy ones.
+*Whose turn comes next.* Each user's reads wait in a queue called a *lane*, in order of arrival. The lane that has
+used the least time goes next, and a lane does not accumulate credit while it is idle. A light reader therefore
+overtakes any number of heavy readers.
 
-*Overtaking.* The pause after an expensive turn is several times as long as that turn. Lanes with cheap turns need
-not wait for it: they continue, one turn at a time, until they have used as much as the expensive turn did. That
-adds to the debt, so the share stays the same.
+*Overtaking during a pause.* The pause after an expensive turn lasts several times as long as the turn itself.
+Lanes with cheap turns do not have to wait for it. They continue, one turn at a time, until they have used as much
+time as the expensive turn did. Their time is added to the debt, so the overall share stays the same.
 
-The cost of a turn is known only afterwards. A turn is charged the cost of its lane's previous turn when it starts,
-so that expensive turns do not start together, and the difference is settled when it ends.
+The cost of a turn is known only after it ends. When a turn starts, it is therefore charged the cost of the
+previous turn in its lane, which keeps several expensive turns from starting together. The difference is settled
+when the turn ends.
 
 Source: Goyal, Vin and Cheng, Start-time Fair Queuing (1996).
 """
@@ -27,17 +31,27 @@ from typing import Generic, NamedTuple, TypeVar
 
 SHARE_WHILE_PAYING = 0.2
 SHARE_WHILE_IDLE = 0.9
-"""The remainder is for accepting calls and sending responses, and lets the first payment after a lull in."""
+"""The share of the loop's time that reads may use while no payments are arriving.
+
+The remainder is left for accepting calls and sending responses, and lets in the first payment after a quiet
+period.
+"""
 PAYING_S = 0.5
-"""How long after a payment's arrival the next one is expected."""
+"""How long after a payment arrives the schedule continues to expect more payments."""
 SLICE_S = 0.005
-"""A turn that takes at least this long is expensive."""
+"""The debt at which reads pause. A turn that takes at least this long counts as expensive."""
 DEBT_MAX_S = 0.5
-"""Only a stall, such as that of a paused process, costs more. It must not stop all reads for minutes."""
+"""The maximum debt.
+
+Only a stall, such as a paused process, costs more than this, and a stall must not block all reads for minutes.
+"""
 WAIT_MAX_S = 3.0
-"""A call that would wait longer behind its own lane is refused, because it could miss a client's deadline."""
+"""The longest expected wait behind other reads in the same lane.
+
+A call that would wait longer is rejected, because it could miss the client's deadline.
+"""
 DEPTH_MIN = 16
-"""So many items may wait in a lane however expensive they are."""
+"""The number of items that may always wait in a lane, however expensive they are."""
 _FIRST_ESTIMATE_S = SLICE_S / 2
 _IDLE_LANES_MAX = 10_000
 
@@ -45,14 +59,14 @@ Item = TypeVar("Item", bound=Hashable)
 
 
 class Lane(NamedTuple):
-    """Identifies a queue of ``owner``, of which at most ``width`` turns run at once."""
+    """The identity of a queue of reads that belongs to ``owner``. At most ``width`` of its turns run at once."""
 
     owner: str
     width: int
 
 
 class Turn(NamedTuple):
-    """A turn that has started, and what it was charged in advance."""
+    """A turn that has started. ``estimate_s`` is the cost that it was charged in advance."""
 
     lane: Lane
     estimate_s: float
@@ -64,55 +78,63 @@ class _LaneState(Generic[Item]):
         self.waiting = OrderedDict[Item, None]()
         self.running = 0
         self.used_s = 0.0
-        """The virtual time at which its next turn starts."""
+        """The virtual time at which the lane's next turn starts."""
         self.estimate_s = _FIRST_ESTIMATE_S
         self.is_listed = False
-        """Whether it has an entry in one of the heaps."""
+        """Whether the lane has an entry in one of the two heaps."""
 
 
 class ReadSchedule(Generic[Item]):
-    """The waiting reads. After each change, call `start` until it returns None, and again after `delay_s`."""
+    """The schedule of the reads that are waiting for a turn.
+
+    After each change, call `start` until it returns None. Call it again when the time that `delay_s` returns has
+    passed.
+    """
 
     def __init__(self) -> None:
         self._lanes: dict[Lane, _LaneState[Item]] = {}
         self._idle = OrderedDict[Lane, None]()
-        """The lanes in which nothing waits or runs, longest idle first."""
+        """The lanes with no waiting or running reads, starting with the lane that has been idle longest."""
         self._cheap: list[tuple[float, int, Lane]] = []
         self._expensive: list[tuple[float, int, Lane]] = []
-        """These two are heaps of the lanes whose next turn could start, by virtual time."""
+        """``_cheap`` and ``_expensive`` are heaps of the lanes that are ready for a turn, by virtual time."""
         self._arrivals = count()
         self._virtual_s = 0.0
         self._debt_s = self._now_s = self._paying_until_s = 0.0
         self._is_paused = self._is_overtaking = False
         self._allowance_s = 0.0
-        """What overtaking turns may still use during this pause."""
+        """The time that overtaking turns may still use during the current pause."""
 
     def add(self, lane: Lane, item: Item) -> None:
-        """Queue an item behind the others of its lane."""
+        """Add an item to the end of its lane."""
         if lane not in self._lanes:
             self._lanes[lane] = _LaneState()
         self._lanes[lane].waiting[item] = None
         self._update(lane)
 
     def remove(self, lane: Lane, item: Item) -> None:
-        """Withdraw an item, unless its turn has started."""
+        """Remove an item from its lane, unless its turn has already started."""
         if lane in self._lanes:
             self._lanes[lane].waiting.pop(item, None)
             self._update(lane)
 
     def count_waiting(self, lane: Lane) -> int:
-        """Return how many items of a lane wait for their turn."""
+        """Return the number of items in a lane that are waiting for their turn."""
         return len(self._lanes[lane].waiting) if lane in self._lanes else 0
 
     def is_full(self, lane: Lane, depth: int, now_s: float) -> bool:
-        """Return whether a lane has ``depth`` waiting items, or enough work to keep one more waiting too long."""
+        """Return whether a lane should reject further items.
+
+        A lane is full if ``depth`` items are waiting, or if a new item would have to wait for `WAIT_MAX_S` or
+        longer. A lane with fewer than `DEPTH_MIN` waiting items is never full.
+        """
         if (waiting := self.count_waiting(lane)) < DEPTH_MIN:
             return False
         share = SHARE_WHILE_PAYING if self.is_paying(now_s) else SHARE_WHILE_IDLE
         return waiting >= depth or waiting * self._lanes[lane].estimate_s / share >= WAIT_MAX_S
 
     def note_payment(self, now_s: float) -> None:
-        """Note that a payment has arrived."""
+        """Record that a payment has arrived."""
         self._advance(now_s)
         self._paying_until_s = now_s + PAYING_S
 
@@ -121,14 +143,17 @@ class ReadSchedule(Generic[Item]):
         return now_s < self._paying_until_s
 
     def start(self, now_s: float) -> tuple[Item, Turn] | None:
-        """Start the next turn, or return None if none may start now. Pass each turn to `finish`."""
+        """Start the next turn and return it with its item, or return None if no turn may start now.
+
+        Pass each turn to `finish` when it ends.
+        """
         self._advance(now_s)
         while candidates := self._find_candidates():
             listed_s, _, lane = heappop(candidates)
             state, is_overtaking = self._lanes[lane], self._is_paused
             state.is_listed = False
             if not state.waiting or state.used_s > listed_s or (is_overtaking and state.estimate_s >= SLICE_S):
-                self._update(lane)  # It has changed since it was listed.
+                self._update(lane)  # The lane has changed since it was added to the heap.
                 continue
             if is_overtaking:
                 self._is_overtaking = True
@@ -142,7 +167,7 @@ class ReadSchedule(Generic[Item]):
         return None
 
     def finish(self, turn: Turn, cost_s: float, now_s: float) -> None:
-        """End a turn that has kept the loop, or the payments, for ``cost_s``."""
+        """End a turn that occupied the event loop, or blocked payments, for ``cost_s`` seconds."""
         self._advance(now_s)
         state = self._lanes[turn.lane]
         state.running -= 1
@@ -155,14 +180,17 @@ class ReadSchedule(Generic[Item]):
         self._update(turn.lane)
 
     def charge(self, lane: Lane | None, cost_s: float, now_s: float) -> None:
-        """Add time that was spent outside a turn, for ``lane`` or for all readers together."""
+        """Charge ``lane`` for time that was spent outside a turn.
+
+        If ``lane`` is None, the time is added only to the debt that all readers share.
+        """
         self._advance(now_s)
         if lane in self._lanes:
             self._lanes[lane].used_s += min(cost_s, DEBT_MAX_S)
         self._set_debt(self._debt_s + cost_s)
 
     def delay_s(self, now_s: float) -> float | None:
-        """Return when to call `start` again, or None if only another change can let a turn start."""
+        """Return how long to wait before calling `start` again, or None if no lane is ready for a turn."""
         self._advance(now_s)
         if not (self._cheap or self._expensive):
             return None
@@ -171,7 +199,7 @@ class ReadSchedule(Generic[Item]):
         return self._debt_s / SHARE_WHILE_IDLE
 
     def _find_candidates(self) -> list[tuple[float, int, Lane]]:
-        """Return the heap whose first lane is next, or an empty list if no turn may start."""
+        """Return the heap whose first lane goes next, or an empty list if no turn may start."""
         if self._is_paused:
             return self._cheap if self._allowance_s > 0 and not self._is_overtaking else []
         return min(filter(None, [self._cheap, self._expensive]), key=lambda heap: heap[0], default=[])
@@ -191,7 +219,10 @@ class ReadSchedule(Generic[Item]):
             self._allowance_s = 0.0
 
     def _update(self, lane: Lane) -> None:
-        """List a lane whose next turn could start, and forget the lanes that have been idle longest."""
+        """Add a lane to a heap if it is ready for a turn.
+
+        If too many lanes are idle, discard the lane that has been idle longest.
+        """
         state = self._lanes[lane]
         if state.waiting and state.running < lane.width and not state.is_listed:
             state.used_s, state.is_listed = max(state.used_s, self._virtual_s), True

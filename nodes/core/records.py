@@ -1,7 +1,10 @@
 """A node's records in the form that audit and recovery use, whether read from a file or over the network.
 
-A node has millions of records, and they are read several times, so each stream is a function that starts again
-when called, and yields pages. A tampered record can hold any value, such as a plain number in place of an enum.
+A node can have millions of records, and they are read several times. Each stream of records is therefore a
+function that yields pages, and that starts from the beginning whenever it is called.
+
+Do not rely on the declared types. A record that was tampered with can contain any value, such as a plain number in
+place of an enum.
 """
 
 import json
@@ -23,28 +26,39 @@ GATEWAY = "gateway"
 """The node name of the gateway. It is not a valid bank name."""
 
 RECORDS_LOST = "nothing: the gateway's records of it were lost"
-"""The ``recorded`` text of a `Contradiction` that marks an attempt as needing a heuristic decision."""
+"""The ``recorded`` text of a `Contradiction` that marks an attempt as needing a heuristic decision.
+
+The text is stored and later compared, so it must not change.
+"""
 
 RECORDS_PAGE = 4000
-"""The number of records that an auditor requests, and a node returns, at a time."""
+"""The number of records that an auditor requests, and a node returns, in one page."""
 
 CHAIN_PAGE = 500
-"""The same for chain entries. Each may come with a checkpoint of every bank, and a page must fit in a message."""
+"""The number of chain entries in one page.
+
+It is smaller than `RECORDS_PAGE` because each entry may include a checkpoint of every bank, and a page must fit in
+one message.
+"""
 
 Item = TypeVar("Item", Decision, Entry)
 
 Pages = Callable[[], Iterator[Sequence[Item]]]
-"""Yields all records in order of sequence, one to a few thousand at a time, from the beginning on each call."""
+"""A function that yields all records in sequence order, in pages of up to a few thousand.
+
+Each call starts again from the first record.
+"""
 
 
 # -- recovery -------------------------------------------------------------------
 
 
 class LogPosition(Record, frozen=True):
-    """How far the gateway's database, or its commit log (`nodes.storage.commit_log`), has come.
+    """A position in the history of the gateway's database or its commit log (`nodes.storage.commit_log`).
 
-    ``timeline`` is 0 until a gateway with a commit log has served the database. ``head`` is the end of the hash
-    chain, and ``serial`` counts the commits of the timeline that have changed anything outside that chain.
+    ``timeline`` is 0 until the database has been served by a gateway that keeps a commit log. ``head`` is the
+    newest entry of the hash chain. ``serial`` counts the commits on this timeline that changed data outside the
+    hash chain.
     """
 
     timeline: int = 0
@@ -60,13 +74,15 @@ class LogPosition(Record, frozen=True):
 
 
 class Recovery(Record, frozen=True):
-    """The operator action that lets ``node`` serve again after its database was rebuilt (`nodes.recovery`).
+    """The operator action that allows ``node`` to serve again after its database was rebuilt (`nodes.recovery`).
 
-    ``entry`` is the number of its entry in the gateway's hash chain, and ``follows`` that of the entry before. It
-    supersedes the peer checkpoints of the node's old chain, which ``heads`` lists as `encode_checkpoints` does.
+    ``entry`` is the number of the recovery's entry in the gateway's hash chain, and ``follows`` is the number of
+    the preceding entry. The recovery supersedes the checkpoints that peers have of the node's old chain. ``heads``
+    lists those checkpoints, in the format of `encode_checkpoints`.
 
-    For the gateway, ``entry`` is above every checkpoint that a bank has. For a bank, the same chain entry
-    checkpoints its new chain: the gateway trusts a rebuilt ledger on an operator's word, never on the bank's.
+    When the gateway is recovered, ``entry`` is higher than every checkpoint that a bank has stored. When a bank is
+    recovered, the same chain entry includes a checkpoint of the bank's new chain. The gateway thus trusts a
+    rebuilt ledger because an operator vouched for it, and never because the bank says so.
     """
 
     entry: int
@@ -79,14 +95,14 @@ class Recovery(Record, frozen=True):
 
     @property
     def action(self) -> str:
-        """The operator action that the gateway's hash chain covers, as one line of JSON."""
+        """The recovery as one line of JSON, which the gateway's hash chain records as an operator action."""
         return json.dumps(
             ["recover", self.entry, self.follows, self.actor, self.reason, self.at_us, self.heads, self.node]
         )
 
     @property
     def summary(self) -> str:
-        """What was rebuilt, and from what."""
+        """A sentence that describes what was rebuilt, and from which source."""
         if self.node == GATEWAY:
             return "the gateway's database was rebuilt from its commit log and the banks' ledgers"
         return f"{self.node}'s ledger was rebuilt from the gateway's decisions"
@@ -97,7 +113,10 @@ class Recovery(Record, frozen=True):
         return {node: PeerCheckpoint(node, number, bytes.fromhex(hash_)) for node, number, hash_ in heads}
 
     def check_checkpoint(self, bank: str, checkpoint: PeerCheckpoint) -> str | None:
-        """Return an error if this recovery did not supersede a checkpoint that ``bank`` has of the old chain."""
+        """Check that this recovery superseded the checkpoint that ``bank`` has of the old chain.
+
+        Return an error message if it did not, and otherwise None.
+        """
         newest = self.superseded().get(bank)
         if newest is not None and (checkpoint.number < newest.number or checkpoint.hash == newest.hash):
             return None
@@ -108,31 +127,36 @@ class Recovery(Record, frozen=True):
 
 
 def last_gateway_recovery(recoveries: Sequence[Recovery]) -> Recovery | None:
-    """Return the newest recovery of the gateway's database, or None. ``recoveries`` are oldest first."""
+    """Return the newest recovery of the gateway's database, or None. Pass ``recoveries`` oldest first."""
     return next((recovery for recovery in reversed(recoveries) if recovery.node == GATEWAY), None)
 
 
 def encode_checkpoints(checkpoints: Iterable[PeerCheckpoint]) -> str:
     """Encode checkpoints as one line of JSON, for `Recovery.heads`."""
-    return json.dumps([[each.node, each.number, each.hash.hex()] for each in sorted(checkpoints)])
+    return json.dumps(
+        [[checkpoint.node, checkpoint.number, checkpoint.hash.hex()] for checkpoint in sorted(checkpoints)]
+    )
 
 
 # -- the records of each node ---------------------------------------------------
 
 
 class Chain(Struct, frozen=True):
-    """A node's hash chain, oldest entry first. Each checkpoint and action comes with its entry's number."""
+    """A node's hash chain, oldest entry first.
+
+    Each checkpoint and each operator action is paired with the number of the chain entry that covers it.
+    """
 
     entries: Callable[[], Iterator[ChainHead]]
     checkpoints: Callable[[], Iterator[tuple[int, PeerCheckpoint]]]
-    """A stream, because a node stores one for each peer every five seconds."""
+    """The peer checkpoints. They are streamed, because a node stores one for each peer every five seconds."""
     actions: Sequence[tuple[int, str]] = ()
     jumps: Mapping[int, int] = {}
-    """For the chain entry of each recovery, the number of the entry that it follows."""
+    """Maps the number of each recovery's chain entry to the number of the entry that precedes it."""
     start: ChainHead | None = None
-    """If only the end of the history was read, the entry after which the streams and the node's records begin.
+    """The last chain entry that was skipped, if only the recent part of the history was read.
 
-    ``actions`` are complete even then.
+    The streams and the node's records then begin after this entry, but ``actions`` is still complete.
     """
 
     def newest(self) -> ChainHead | None:
@@ -143,12 +167,12 @@ class Chain(Struct, frozen=True):
         self, recoveries: Sequence[Recovery], *others: Sequence[Resolution | Window | RegistryChange]
     ) -> Self:
         """Return the chain with the gateway's operator actions added."""
-        actions = [(each.entry, each.action) for kind in (recoveries, *others) for each in kind]
+        actions = [(record.entry, record.action) for kind in (recoveries, *others) for record in kind]
         return replace(self, actions=actions, jumps={recovery.entry: recovery.follows for recovery in recoveries})
 
 
 class RegistryRecords(Struct, frozen=True):
-    """The contents of the registry. ``passwords`` is empty if they were not read."""
+    """The contents of the registry. ``passwords`` is empty if the password hashes were not read."""
 
     changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
@@ -161,13 +185,16 @@ class RegistryRecords(Struct, frozen=True):
 
 
 class RegisteredFile(Record, frozen=True):
-    """The hash of a payment file, under the name that ``user`` gave it. No hash chain covers it."""
+    """The hashes of a payment file that ``user`` registered under ``name``. No hash chain covers this record."""
 
     user: str
     name: str
     sha256: bytes
     payments_sha256: bytes = b""
-    """As in file.proto, or ``sha256`` if the client sent none. Release 1.0.0 did not record this or the rest."""
+    """The hash of the file's payments as defined in file.proto, or ``sha256`` if the client did not send one.
+
+    Release 1.0.0 did not record this field or the following fields.
+    """
     dates_sha256: bytes = b""
     registered_at_us: int = 0
 
@@ -183,16 +210,22 @@ class GatewayRecords(Struct, frozen=True):
     recoveries: Sequence[Recovery] = ()
     registry: RegistryRecords = RegistryRecords()
     file_errors: Sequence[str] = ()
-    """Damage found in the file that the records were read from."""
+    """Descriptions of any damage found in the file from which the records were read."""
     windows: Sequence[Window] = ()
     files: Sequence[RegisteredFile] = ()
     position: LogPosition = LogPosition()
-    """It is known only if the records were read from the database of a stopped node."""
+    """The database's position in the commit log.
+
+    It is known only if the records were read from the database of a stopped node.
+    """
     count: int = 0
-    """The number of ``decisions`` that the node claims, for showing progress."""
+    """The number of decisions that the node claims to have. It is used to show progress."""
     find_earlier: Callable[[Collection[bytes]], Iterable[Decision]] = lambda _: ()
-    """Takes up to `RECORDS_PAGE` payment ids. Returns the decisions up to ``chain.start`` that have one of the
-    ids, and the committed decisions up to there that refer to one of them."""
+    """A function that looks up decisions in the skipped part of the history, up to ``chain.start``.
+
+    It accepts up to `RECORDS_PAGE` payment IDs. It returns the decisions that have one of those IDs, and the
+    committed decisions that refer to one of them.
+    """
 
 
 class BankRecords(Struct, frozen=True):
@@ -204,21 +237,28 @@ class BankRecords(Struct, frozen=True):
     entries: Pages[Entry]
     chain: Chain
     file_errors: Sequence[str] = ()
-    """Damage found in the file that the records were read from."""
+    """Descriptions of any damage found in the file from which the records were read."""
     has_outbox: bool = False
-    """Whether the node has ever run with a connector (`nodes.core.outbox`)."""
+    """Whether the node has ever run with a connector to an institution's own ledger (see `nodes.core.outbox`)."""
     count: int = 0
-    """The number of ``entries`` that the node claims, for showing progress."""
+    """The number of journal entries that the node claims to have. It is used to show progress."""
 
     @property
     def has_own_ledger(self) -> bool:
-        """Whether the balances are in the institution's ledger. Until it has a customer, a bank can change."""
-        kinds = {each.is_external for each in self.accounts if each.is_customer}
+        """Whether the balances are kept in the institution's own ledger.
+
+        The customers' accounts take precedence over ``has_outbox``, because a bank can switch modes until it has
+        its first customer.
+        """
+        kinds = {account.is_external for account in self.accounts if account.is_customer}
         return True in kinds if kinds else self.has_outbox
 
 
 class ClientReceipt(Record, frozen=True):
-    """The outcome that a client received. It is None if the transaction was never sent or never accepted."""
+    """A client's record of a transaction and of the outcome that the client received.
+
+    ``outcome`` is None if the transaction was never sent or never accepted.
+    """
 
     key: IdempotencyKey
     payer_account: str

@@ -1,18 +1,20 @@
-"""The registry: the users, with their roles, limits and accounts, and the banks that the gateway admits.
+"""The registry, which contains the users (with their roles, limits and accounts) and the admitted banks.
 
-Nothing in it is overwritten. A `RegistryChange` is an operator action in the gateway's hash chain, and adds a new
-`User` record for each user whom it changes. Password hashes are stored apart, so that an audit need not
-read them. A record has only a digest of its hash.
+The registry is append-only. Each `RegistryChange` is recorded as an operator action in the gateway's hash chain,
+and adds a new `User` record for every user that it changes. Password hashes are stored separately, so that an
+audit does not need to read them. A user's record contains only a digest of the password hash.
 
-users.json declares users, and `merge` applies it as ``kubectl apply`` does:
+Users can be declared in users.json. `merge` applies that file in the same way as ``kubectl apply``, by comparing
+it with the version that was last applied:
 
-    in the file, since it was last applied    result
-    a new user or account                     created
-    a changed field                           set
-    an unchanged field                        left as the registry has it
-    a removed user                            disabled; the name is never given to somebody else
-    a user who was never in the file          left alone
-    a new password of a user with a passkey   ignored
+    change in the file                         result in the registry
+    -----------------------------------------  -------------------------------------------------------
+    a user or an account was added             it is created
+    a field was changed                        the field is set to the new value
+    a field is unchanged                       the field keeps its current value in the registry
+    a user was removed                         the user is disabled, and the name is never reassigned
+    a user was never in the file               the user is not changed
+    a user with a passkey has a new password   the password is ignored
 
 Source: Kubernetes, Declarative Management of Kubernetes Objects (the three-way merge).
 """
@@ -51,14 +53,14 @@ ACCESS_FIELDS = (
 
 
 class RegistryError(Exception):
-    """A change conflicts with the registry. The message gives the cause and the remedy."""
+    """A change conflicts with the current contents of the registry. The message gives the cause and the remedy."""
 
 
 # -- records --------------------------------------------------------------------
 
 
 class UserAccount(Record, frozen=True):
-    """An account that the gateway has ordered or will order to be opened."""
+    """A user's account at one bank. The gateway has already asked the bank to open it, or will do so."""
 
     bank: str
     opening_minor: int = 0
@@ -67,9 +69,10 @@ class UserAccount(Record, frozen=True):
 
 
 class Merchant(Record, frozen=True):
-    """What lets a user ask for money. Payers see ``name``, and return only to one of the ``origins``.
+    """The settings that allow a user to request payments as a merchant.
 
-    An origin is written as a browser serializes it, such as ``https://shop.example``, without a final slash.
+    Payers see ``name``, and can be redirected back only to one of the ``origins``. An origin is written as a
+    browser serializes it, such as ``https://shop.example``, without a trailing slash.
     """
 
     name: str
@@ -77,22 +80,25 @@ class Merchant(Record, frozen=True):
 
 
 class ProviderIdentity(Record, frozen=True):
-    """Who a user is at the `Provider` with the name ``provider``. Two providers may have one issuer."""
+    """A user's identity at the OpenID Connect `Provider` with the name ``provider``.
+
+    The provider's name is included because two providers may share an issuer.
+    """
 
     provider: str
     issuer: str
     subject: str
     claim: str = DEFAULT_CLAIM
-    """The claim that ``subject`` is a value of. The same value in another claim may be somebody else's."""
+    """The claim that contains ``subject``. The same value in a different claim may identify a different person."""
 
 
 def identity_at(provider: Provider, subject: str) -> ProviderIdentity:
-    """Return the identity of a subject under the provider's present settings."""
+    """Return the identity of ``subject`` under the provider's current settings."""
     return ProviderIdentity(provider.name, provider.issuer, subject, provider.subject_claim)
 
 
 def is_relinked(old: ProviderIdentity, new: ProviderIdentity) -> bool:
-    """Return whether two identities of one user differ in more than the issuer."""
+    """Return whether two identities of the same user differ in their claim or subject. The issuer is ignored."""
     return (old.claim, old.subject) != (new.claim, new.subject)
 
 
@@ -109,39 +115,57 @@ class Declaration(Record, frozen=True):
 
 
 class User(Record, frozen=True):
-    """A user as of one change. A user who is not enabled cannot log in, but keeps the accounts."""
+    """A user's record as of one change to the registry.
+
+    A user who is not enabled cannot log in, but keeps their accounts.
+    """
 
     name: str
     role: Role
     password_digest: str
     credential_digest: str
-    """Changes with the password, the role and the status, and never returns. Sessions, keys and grants end too."""
+    """A value that changes whenever the user's password, role or status changes, and never repeats.
+
+    When it changes, the user's sessions, API keys and webhook grants become invalid.
+    """
     credential_version: int = 0
-    """Release 1.0.1 counted those changes instead. A webhook endpoint's grant with a lower count has ended."""
+    """The counter that release 1.0.1 used instead of ``credential_digest``.
+
+    A webhook endpoint's grant is invalid if it has a lower count.
+    """
     is_disabled: bool = False
     limits: UserLimits | None = None
     accounts: tuple[UserAccount, ...] = ()
     declared: Declaration | None = None
     changed_at_us: int = 0
-    """Increases with every change of the user, even if the clock is set back."""
+    """When the user was last changed. It increases with every change, even if the clock is set back."""
     changed_by: str = ""
     set_at_us: Mapping[str, int] = {}
-    """When each of `ACCESS_FIELDS` and ``credential_digest`` was last changed, for those that ever were."""
+    """When each of `ACCESS_FIELDS` and ``credential_digest`` last changed.
+
+    Fields that never changed are omitted.
+    """
     idempotency_key: str = ""
     merchant: Merchant | None = None
     api_keys: tuple[ApiKey, ...] = ()
     identity: ProviderIdentity | None = None
-    """In place of a password."""
+    """The user's identity at an OpenID Connect provider, which replaces a password."""
     is_unenrolled: bool = False
     """Whether the bank that enrolled the user has removed them (`nodes.core.enrolment`)."""
     secured_at_us: int = 0
-    """When an operator last secured the user (`secure`), or 0. No older webhook endpoint can be confirmed."""
+    """When an operator last secured the user (see `secure`), or 0 if that never happened.
+
+    A webhook endpoint that was created before this time cannot be confirmed.
+    """
     passkeys: tuple[Passkey, ...] = ()
-    """In place of a password, oldest first."""
+    """The user's passkeys, oldest first. They replace a password."""
 
     @property
     def enrolled_by(self) -> str:
-        """The only bank at which the user can have an account; empty unless a bank has enrolled the user."""
+        """The bank that enrolled the user, or an empty string if no bank did.
+
+        An enrolled user can have an account only at that bank.
+        """
         return self.identity.provider if self.identity and self.identity.provider != STAFF else ""
 
     @property
@@ -164,7 +188,11 @@ class User(Record, frozen=True):
 
 
 class Bank(Record, frozen=True):
-    """An admitted bank. ``addresses`` is as in admin.proto."""
+    """A bank that the gateway admits to the cluster.
+
+    ``addresses`` is a comma-separated list of the addresses at which the gateway may connect to the bank, as
+    defined in admin.proto.
+    """
 
     name: str
     addresses: str = ""
@@ -173,31 +201,31 @@ class Bank(Record, frozen=True):
 
 
 class RegistryChange(Record, frozen=True):
-    """Who changed the registry, and why. ``entry`` is the number of its chain entry."""
+    """A change to the registry, including who made it and why. ``entry`` is the number of its chain entry."""
 
     entry: int
     actor: str
     reason: str
     at_us: int
     users_digest: str = ""
-    """The `digest_users` of the records that it adds."""
+    """The result of `digest_users` for the user records that this change adds."""
     banks: tuple[Bank, ...] | None = None
-    """All admitted banks from now on; None if they stay."""
+    """The complete new list of admitted banks, or None if the list is unchanged."""
     currency: str = ""
-    """Of all amounts in the registry. It is set together with ``banks``."""
+    """The currency of all amounts in the registry. It is set together with ``banks``."""
     providers: tuple[Provider, ...] = ()
-    """All OpenID providers from now on. They are set together with ``banks``."""
+    """The complete new list of OpenID Connect providers. It is set together with ``banks``."""
     second_approver: bool = False
     """Whether operators at the console need a second approver from now on. It is set together with ``banks``."""
 
     @property
     def action(self) -> str:
-        """The operator action that the gateway's hash chain covers, as one line of JSON."""
+        """The change as one line of JSON, which the gateway's hash chain records as an operator action."""
         return json.encode(self).decode()
 
 
 class UserRow(Record, frozen=True):
-    """A `User` as JSON, and the chain entry of the change that added it."""
+    """A stored `User` record as JSON, with the number of the chain entry of the change that added it."""
 
     name: str
     entry: int
@@ -205,14 +233,15 @@ class UserRow(Record, frozen=True):
 
     @property
     def user(self) -> User:
-        """The decoded record. Raises `msgspec.DecodeError`."""
+        """The decoded record. Raises `msgspec.DecodeError` if the JSON is damaged."""
         return _decode_user(self.record)
 
 
 class StoredPassword(Record, frozen=True):
     """The hash of a user's password.
 
-    Release 1.0 stored only those that users had chosen, each with the hash in users.json that it replaced.
+    Release 1.0 stored only the passwords that users had chosen themselves. With each of them, it stored the hash
+    from users.json that the new password replaced, as ``replaced_hash``.
     """
 
     password_hash: str
@@ -223,23 +252,26 @@ _decode_user = json.Decoder(User).decode
 
 
 def user_rows(users: Iterable[User], entry: int) -> list[UserRow]:
-    """Encode the users of the change with this chain entry."""
+    """Encode user records as rows that belong to the change with the chain entry ``entry``."""
     return [UserRow(user.name, entry, json.encode(user).decode()) for user in users]
 
 
 def digest_users(rows: Iterable[UserRow]) -> str:
-    """Return a hash of the rows of one change, in any order. It is empty if there are none."""
+    """Return a hash of the rows of one change, regardless of their order. It is empty if there are no rows."""
     pairs = sorted((row.name, row.record) for row in rows)
     return sha256(json.encode(pairs)).hexdigest() if pairs else ""
 
 
 def digest_password(password_hash: str) -> str:
-    """Return a value that identifies a hash. Without the hash's salt, it does not help to guess the password."""
+    """Return a digest that identifies a password hash.
+
+    The digest does not reveal the hash's salt, so it does not help an attacker to guess the password.
+    """
     return sha256(password_hash.encode()).hexdigest()[:32]
 
 
 def current_users(rows: Iterable[UserRow]) -> Iterator[User]:
-    """Yield the newest record of each user. Raises `msgspec.DecodeError`."""
+    """Yield the newest record of each user. Raises `msgspec.DecodeError` if a record is damaged."""
     newest: dict[str, UserRow] = {}
     for row in rows:
         if row.name not in newest or newest[row.name].entry < row.entry:
@@ -248,7 +280,10 @@ def current_users(rows: Iterable[UserRow]) -> Iterator[User]:
 
 
 def decode_changes(texts: Iterable[str]) -> tuple[list[RegistryChange], list[str]]:
-    """Return the changes with these actions, and an error for each that is damaged."""
+    """Decode registry changes from the text of their operator actions.
+
+    Return the changes, and an error message for each text that is damaged.
+    """
     changes, errors = [], []
     for text in texts:
         try:
@@ -259,7 +294,7 @@ def decode_changes(texts: Iterable[str]) -> tuple[list[RegistryChange], list[str
 
 
 def check_users(changes: Iterable[RegistryChange], rows: Iterable[UserRow]) -> Iterator[str]:
-    """Yield an error for each change whose users are not those that the hash chain covers."""
+    """Yield an error message wherever the stored user records do not match the digests in the hash chain."""
     by_entry: dict[int, list[UserRow]] = {}
     for row in rows:
         by_entry.setdefault(row.entry, []).append(row)
@@ -284,16 +319,22 @@ class DeclaredUser:
     """The opening balance at each bank, in minor units."""
     is_disabled: bool = False
     disabled_at: str = ""
-    """When a command last wrote the status into the file. A new value sets the status again."""
+    """When a command last wrote the user's status to the file.
+
+    If this value changes, the status is applied again even if it is the same as before.
+    """
     limits: UserLimits | None = None
     ibans: Mapping[str, str] = field(default_factory=dict)
-    """By bank."""
+    """The IBAN of each account, by bank."""
     merchant: Merchant | None = None
 
 
 def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
-    """Return the first record of a user, whose password has ``password_hash``. Raises `RegistryError`."""
-    # As release 1.0 computed it, so that sessions and webhook endpoints outlast the upgrade.
+    """Return the first record of a new user whose password has the hash ``password_hash``.
+
+    Raises `RegistryError` if the declared fields are incompatible.
+    """
+    # Calculate the digest as release 1.0 did, so that sessions and webhook endpoints survive the upgrade.
     credentials = f"{declared.role:d} {password_hash}{declared.disabled_at}"
     user = User(
         declared.name,
@@ -313,9 +354,10 @@ def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
 def import_user(
     declared: DeclaredUser, stored: StoredPassword, counted: tuple[str, int] | None, actor: str
 ) -> User:
-    """Return the first record of a user from the file, with what the gateway of release 1.0 may have stored.
+    """Return the first record of a user from users.json, including any state that release 1.0 stored for them.
 
-    That is a password which the user chose, and the digest and version of the user's webhook endpoints.
+    ``stored`` may contain a password that the user chose. ``counted`` is the credential digest and version that
+    were stored with the user's webhook endpoints, if any.
     """
     is_chosen = stored.replaced_hash == declared.password_hash
     user = new_user(declared, stored.password_hash if is_chosen else declared.password_hash, actor)
@@ -330,16 +372,17 @@ def import_user(
 
 
 def declaration_of(declared: DeclaredUser) -> Declaration:
-    """Return what the registry keeps of an entry, to compare the next file with."""
+    """Return the part of a users.json entry that the registry stores for comparison with the next file."""
     digest = digest_password(declared.password_hash)
     status = declared.is_disabled, declared.disabled_at
     return Declaration(declared.role, digest, *status, declared.limits, merchant=declared.merchant)
 
 
 def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str, currency: str) -> User:
-    """Return ``user`` with the changes that the file has had since it was last applied. Raises `RegistryError`.
+    """Return ``user``, updated with the changes made to users.json since the file was last applied.
 
-    ``pending`` are the banks that have yet to open the user's account.
+    ``pending`` lists the banks that have not yet opened the user's account. Raises `RegistryError` if the file
+    conflicts with the registry.
     """
     new = declaration_of(declared)
     if user.declared is None and new.password_digest != user.password_digest:
@@ -354,7 +397,7 @@ def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str
             f"{user.name} is the name of a user who was removed from this file, and whose accounts a new user"
             " would get: choose another name, or put the entry back with the password hash that it had"
         )
-    had, was, now = (each.limits or NO_LIMITS for each in (user, old, new))
+    had, was, now = (version.limits or NO_LIMITS for version in (user, old, new))
     limits = UserLimits(
         _merge_field(had.per_payment_minor, was.per_payment_minor, now.per_payment_minor),
         _merge_field(had.per_day_minor, was.per_day_minor, now.per_day_minor),
@@ -381,7 +424,10 @@ def _merge_field(current: _Value, applied: _Value, declared: _Value) -> _Value:
 def _merge_accounts(
     user: User, declared: DeclaredUser, pending: Sequence[str], actor: str, currency: str
 ) -> tuple[UserAccount, ...]:
-    """Keep an account that has left the file, because only a transaction can close it."""
+    """Merge the declared accounts into the user's accounts.
+
+    An account that was removed from the file is kept, because only a transaction can close an account.
+    """
     accounts = {account.bank: account for account in user.accounts}
     for bank, opening_minor in declared.accounts.items():
         known = accounts.get(bank)
@@ -398,7 +444,10 @@ def _merge_accounts(
 
 
 def remove(user: User) -> User:
-    """Return a user who is not in the file, as an apply leaves them."""
+    """Return the record of a user after applying a users.json that does not list them.
+
+    A user who came from the file is marked as removed. Any other user is unchanged.
+    """
     if user.declared is None:
         return user
     accounts = tuple(replace(account, iban="") for account in user.accounts)
@@ -406,16 +455,20 @@ def remove(user: User) -> User:
 
 
 def set_disabled(user: User, is_disabled: bool) -> User:
-    """Return the user with this status. A removed user who is enabled no longer belongs to the file."""
+    """Return the user, disabled or enabled.
+
+    If a user who was removed from users.json is enabled again, the file no longer manages that user.
+    """
     return replace(
         user, is_disabled=is_disabled, declared=None if user.is_removed and not is_disabled else user.declared
     )
 
 
 def secure(user: User, now_us: int) -> User:
-    """Return the user without any way to log in, until an operator sets a password or enables the user.
+    """Return the user with every means of logging in removed, for example after the account was compromised.
 
-    The cluster cannot change a login at a provider, so a user who has one is disabled instead.
+    The user cannot log in until an operator sets a password or enables the user. The cluster cannot change
+    credentials at an OpenID Connect provider, so a user who logs in there is disabled instead.
     """
     return replace(
         user,
@@ -427,7 +480,7 @@ def secure(user: User, now_us: int) -> User:
 
 
 def bypasses_staff_provider(old: User | None, new: User) -> bool:
-    """Return whether a change gives or restores access to an operator or an auditor who has no subject."""
+    """Return whether a change gives or restores access to an operator or auditor who has no OIDC subject."""
     if new.role == Role.CUSTOMER or new.identity:
         return False
     return (
@@ -438,15 +491,19 @@ def bypasses_staff_provider(old: User | None, new: User) -> bool:
 
 
 def set_limits(user: User, changed: Mapping[str, int | None]) -> User:
-    """Return the user with some fields of `UserLimits` changed."""
+    """Return the user with the `UserLimits` fields in ``changed`` set to their new values."""
     limits = replace(user.limits or NO_LIMITS, **changed)
     return replace(user, limits=None if limits == NO_LIMITS else limits)
 
 
 def check_user(user: User) -> User:
-    """Return ``user``. Raises `RegistryError` if the fields do not go together."""
+    """Return ``user`` if its fields are compatible with each other, and otherwise raise `RegistryError`."""
     if bank := user.enrolled_by:
-        if user.role != Role.CUSTOMER or user.password_digest or any(each.bank != bank for each in user.accounts):
+        if (
+            user.role != Role.CUSTOMER
+            or user.password_digest
+            or any(account.bank != bank for account in user.accounts)
+        ):
             raise RegistryError(
                 f"{user.name} was enrolled by {bank}, which can log in as this user, and so can have no password,"
                 " no other role and no account at another bank: add another user"
@@ -471,15 +528,22 @@ def check_user(user: User) -> User:
 
 
 def check_subjects(users: Iterable[User], holders: Iterable[User]) -> None:
-    """Raise `RegistryError` if a user would get the subject of another of ``holders``, at the same provider."""
-    names = {each.identity.subject: each.name for each in holders if each.identity}
+    """Raise `RegistryError` if one of ``users`` would get a subject that belongs to a different user.
+
+    ``holders`` lists the existing users of the same provider.
+    """
+    names = {other.identity.subject: other.name for other in holders if other.identity}
     for user in users:
         if user.identity and (holder := names.get(user.identity.subject, user.name)) != user.name:
             raise RegistryError(f"the subject of {user.name} is already that of {holder}: use that user")
 
 
 def add_accounts(user: User, accounts: Iterable[UserAccount]) -> User:
-    """Return the user with further accounts. Raises `RegistryError` if one exists with another opening balance."""
+    """Return the user with ``accounts`` added.
+
+    Raises `RegistryError` if the user already has an account at one of the banks, with a different opening
+    balance.
+    """
     for account in accounts:
         if (known := user.account_at(account.bank)) is None:
             user = replace(user, accounts=(*user.accounts, account))
@@ -489,7 +553,11 @@ def add_accounts(user: User, accounts: Iterable[UserAccount]) -> User:
 
 
 def stamp(old: User | None, new: User, actor: str, now_us: int) -> User:
-    """Return the record to store for a change from ``old`` to ``new``. It ends the credentials that changed."""
+    """Return the record to store for a change from ``old`` to ``new``, stamped with the actor and the time.
+
+    If the user's credentials changed, the record gets a new ``credential_digest``, which invalidates everything
+    that was issued under the old digest.
+    """
     if old is None:
         return replace(new, changed_at_us=now_us, changed_by=actor)
     at_us = max(now_us, old.changed_at_us + 1)
@@ -501,15 +569,17 @@ def stamp(old: User | None, new: User, actor: str, now_us: int) -> User:
 
 
 def reconcile(one: User, other: User) -> User:
-    """Return a user of whom a restored database and a log, or two logs, have different records.
+    """Merge two different records of one user, from a restored database and a log, or from two logs.
 
-    The newer record need not be right: a gateway may have been started without its database, and have
-    created the user from users.json. So each field comes from the record that changed it last.
-    An API key that either has as revoked stays so, and a passkey that either has removed stays removed.
+    The newer record is not necessarily correct, because a gateway may have started without its database and
+    recreated the user from users.json. Each field is therefore taken from the record in which it changed last. An
+    API key that is revoked in either record stays revoked, and a passkey that was removed in either record stays
+    removed.
     """
     older, newer = sorted((one, other), key=lambda user: (bool(user.set_at_us), user.changed_at_us))
     if older.enrolled_by != newer.enrolled_by:
-        # One got the name while the gateway had lost the other, to whom its history and its accounts belong.
+        # These are two different users. The second was given the name while the gateway had lost its record of the
+        # first. Keep the first user, who owns the name's history and accounts.
         return min(one, other, key=lambda user: user.changed_at_us)
     later = {name: at_us for name, at_us in older.set_at_us.items() if at_us > newer.set_at_us.get(name, 0)}
     fields = {name: getattr(older, name) for name in (*ACCESS_FIELDS, "credential_digest") if name in later}
@@ -517,29 +587,36 @@ def reconcile(one: User, other: User) -> User:
     fields["api_keys"] = keep_revocations(last.api_keys, earlier.api_keys)
     last, earlier = (older, newer) if "passkeys" in later else (newer, older)
     fields["passkeys"] = keep_removals(last.passkeys, earlier.passkeys, earlier.set_at_us.get("passkeys", 0))
-    accounts = (*newer.accounts, *(each for each in older.accounts if not newer.account_at(each.bank)))
+    accounts = (*newer.accounts, *(account for account in older.accounts if not newer.account_at(account.bank)))
     user = replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
-    # The identity, the passkeys and the password may come from different records, and so may the role and the
-    # merchant.
+    # The identity, the passkeys and the password may have come from different records, as may the role and the
+    # merchant. Remove any combination that is not allowed.
     user = replace(user, passkeys=()) if user.identity else user
     user = replace(user, password_digest="") if user.identity or user.passkeys else user
     return user if user.role == Role.CUSTOMER else replace(user, merchant=None)
 
 
 def declare_as(user: User, declared: Declaration | None) -> User:
-    """Return the user as if an earlier users.json had been applied last, so that applying it undoes nothing."""
+    """Return the user as if ``declared``, from an earlier users.json, were the last declaration applied.
+
+    Applying that earlier file again then does not undo any later change.
+    """
     return replace(user, declared=declared, is_disabled=user.is_disabled or user.is_removed)
 
 
 def _credentials(user: User) -> tuple[object, ...]:
-    # A new ``disabled_at`` is all that shows a user was disabled and enabled while the cluster was down.
+    # If a user was disabled and enabled again while the cluster was down, the only evidence is a new value of
+    # ``disabled_at``.
     disabled_at = user.declared.disabled_at if user.declared else ""
     login = user.password_digest, user.identity, bool(user.passkeys)
     return user.role, login, user.is_enabled, disabled_at, user.secured_at_us
 
 
 def describe_change(old: User | None, new: User) -> str:
-    """Return what differs, for people. It is empty if only the declaration does."""
+    """Return a human-readable description of a change to a user.
+
+    The result is empty if only the stored declaration changed.
+    """
     if old is None:
         return "enrolled" if new.enrolled_by else "created"
     if old.secured_at_us != new.secured_at_us:
@@ -560,21 +637,23 @@ def describe_change(old: User | None, new: User) -> str:
 
 
 def describe_banks(old: Mapping[str, Bank], new: Mapping[str, Bank]) -> dict[str, str]:
-    """Return what differs about each bank that does, for people."""
+    """Return a human-readable description of the change to each bank that was admitted, removed or modified."""
     fields = {"address": "addresses", "net debit cap": "net_debit_cap_minor", "BIC": "bic"}
     descriptions = dict.fromkeys(old.keys() - new.keys(), "removed") | dict.fromkeys(
         new.keys() - old.keys(), "admitted"
     )
     for name in old.keys() & new.keys():
         if changed := [
-            text for text, each in fields.items() if getattr(old[name], each) != getattr(new[name], each)
+            text
+            for text, attribute in fields.items()
+            if getattr(old[name], attribute) != getattr(new[name], attribute)
         ]:
             descriptions[name] = ", ".join(f"{text} changed" for text in changed)
     return dict(sorted(descriptions.items()))
 
 
 def describe_providers(old: Mapping[str, Provider], new: Mapping[str, Provider]) -> dict[str, str]:
-    """Return what differs about each provider that does, for people."""
+    """Return a human-readable description of the change to each provider that was added, removed or modified."""
     return {
         name: f"login provider {'removed' if name not in new else 'changed' if name in old else 'added'}"
         for name in sorted(old.keys() | new.keys())

@@ -4,7 +4,7 @@ from enum import IntEnum
 
 
 class Role(IntEnum):
-    """What a user may do. The values are those of interbank.v1.Role."""
+    """A user's role, which determines what the user may do. The values match interbank.v1.Role."""
 
     CUSTOMER = 1
     OPERATOR = 2
@@ -12,7 +12,7 @@ class Role(IntEnum):
 
 
 class Scope(IntEnum):
-    """What an API key may do. The values are those of interbank.v1.Scope."""
+    """A permission that can be granted to an API key. The values match interbank.v1.Scope."""
 
     READ = 1
     REQUESTS = 2

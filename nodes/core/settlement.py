@@ -1,12 +1,17 @@
-"""Settlement: what the banks owe each other, by window at the gateway and in total in their clearing accounts.
+"""Settlement: the calculation of what the banks owe each other.
 
-A *window* is a range of the decision log: OPEN -> CLOSED -> SETTLED. Its report is the difference between the
-running totals at its two ends, so closing it costs the same for any number of payments and needs no bank. To
-settle it, the operator confirms the transfers that the banks made outside the cluster, and each `Debt` is then
-cancelled by one transaction. Windows are settled in order.
+The gateway tracks these debts per settlement window, and each bank tracks the total in its clearing accounts.
 
-Once all banks have applied the same decisions, what one bank owes another equals what the other is owed,
-so the positions sum to zero. Otherwise a transaction was posted at only one of its banks.
+A *window* is a range of the decision log. It is first open, then closed, and finally settled. Its report is the
+difference between the running totals at its two ends. Closing a window therefore takes the same time for any
+number of payments, and does not involve the banks.
+
+To settle a window, the operator confirms that the banks have paid each other outside the cluster. Each `Debt` of
+the window is then cancelled by one transaction. Windows are settled in order.
+
+Once all banks have applied the same decisions, the amount that one bank records as owing to another equals the
+amount that the other bank records as being owed, so the positions sum to zero. If they do not, a transaction was
+posted at only one of its banks.
 """
 
 from collections import Counter
@@ -26,7 +31,7 @@ from nodes.core.totals import Flow, Flows, Totals
 
 
 class Debt(Record, frozen=True):
-    """What one bank owes another for a window, net."""
+    """The net amount that one bank owes another for one settlement window."""
 
     window: int
     debtor: str
@@ -36,12 +41,18 @@ class Debt(Record, frozen=True):
 
     @property
     def reference(self) -> IdempotencyKey:
-        """What its settlement refers to: the window's number in eight bytes, then a hash of the pair."""
+        """The key that the debt's settlement refers to.
+
+        Its payment ID consists of the window's number in eight bytes, followed by a hash of the two banks' names.
+        """
         pair = sha256(f"{self.debtor}/{self.creditor}".encode()).digest()
         return self.window.to_bytes(8) + pair[:8], BY_OPERATOR
 
     def settlement(self, payment_id: bytes, actor: str, memo: str) -> Transaction:
-        """Return a request to cancel it. At most one commits, under whatever ids they are requested."""
+        """Build the transaction that cancels this debt.
+
+        At most one such transaction commits, even if several are requested with different payment IDs.
+        """
         accounts = THE_BANK, self.creditor, THE_BANK, self.debtor
         amount = self.amount_minor, self.currency
         return Transaction(
@@ -61,10 +72,11 @@ def debt_of(settlement: Transaction) -> Debt:
 
 
 class Window(Record, frozen=True):
-    """The decisions with sequences in (after, until]. Times are in microseconds since 1970, or 0 for not yet.
+    """A settlement window, which covers the decisions with sequence numbers in the range (after, until].
 
-    A window is stored when it closes and again when it is settled, each time as an operator action of the hash
-    chain with the number ``entry``.
+    Times are in microseconds since 1970, and are 0 if the event has not happened yet. A window is stored when it
+    closes and again when it is settled. Each time, it is recorded in the hash chain as an operator action, and
+    ``entry`` is the number of that chain entry.
     """
 
     number: int
@@ -77,18 +89,21 @@ class Window(Record, frozen=True):
     settled_at_us: int = 0
     settled_by: str = ""
     reference: str = ""
-    """The operator's reference to the transfers outside the cluster."""
+    """The operator's reference for the transfers that the banks made outside the cluster."""
     is_recovered: bool = False
-    """Whether it stands for windows lost with the gateway's database. Its flows are what they settled."""
+    """Whether this window replaces windows that were lost with the gateway's database.
+
+    If so, its flows are the amounts that the lost windows settled.
+    """
     entry: int = 0
 
     @property
     def action(self) -> str:
-        """The operator action that the gateway's hash chain covers, as one line of JSON."""
+        """The window as one line of JSON, which the gateway's hash chain records as an operator action."""
         return json.encode(["window", replace(self, entry=0)], order="deterministic").decode()
 
     def debts(self) -> Iterator[Debt]:
-        """Yield the net debt of each pair of banks that has one."""
+        """Yield the net debt between each pair of banks whose flows do not cancel out."""
         for debtor, flows in sorted(self.flows.items()):
             for creditor, flow in sorted(flows.items()):
                 back = self.flows.get(creditor, {}).get(debtor)
@@ -97,23 +112,24 @@ class Window(Record, frozen=True):
 
 
 class Windows:
-    """The closed windows by number, oldest first. ``stored`` are their records in order of ``entry``.
+    """The closed settlement windows by number, oldest first.
 
-    Call `cancel` for each debt of an unsettled window whose settlement has committed.
+    ``stored`` contains the stored records of the windows, ordered by ``entry``. For each window that is not yet
+    settled, call `cancel` with every debt whose settlement has committed.
     """
 
     def __init__(self, stored: Sequence[Window] = ()) -> None:
         self.closed: dict[int, Window] = {}
         self.credit_minor = Counter[str]()
-        """For each bank, the sum of its net credits in those closed windows in which it is still owed money."""
+        """For each bank, the sum of its net credits over the closed windows in which it is still owed money."""
         self._positions: dict[int, Counter[str]] = {}
-        """What each bank is still owed in each unsettled window, net. A debtor's position is negative."""
+        """The net amount that each bank is still owed in each unsettled window. It is negative for a debtor."""
         self._counts, self._gross = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
         for window in stored:
             self.record(window)
 
     def record(self, window: Window) -> None:
-        """Add a window that has closed, or replace one that has been settled."""
+        """Add a window that has just closed, or update a window that has been settled."""
         if window.number not in self.closed:
             for pair, flow in _pairs(window.flows):
                 self._counts[pair] += flow.count
@@ -126,7 +142,7 @@ class Windows:
         self.closed[window.number] = window
 
     def cancel(self, debt: Debt) -> None:
-        """Take a debt whose settlement has committed off the positions of its window."""
+        """Remove a debt from the positions of its window, after its settlement has committed."""
         if debt.window in self._positions:
             self._shift(debt, -debt.amount_minor)
 
@@ -137,7 +153,7 @@ class Windows:
             positions[bank] += change_minor
 
     def open_position_minor(self, bank: str, totals: Totals) -> int:
-        """Return what a bank has received in the open window, less what it has sent."""
+        """Return the amount that a bank has received in the open window, minus the amount that it has sent."""
         received_minor = sum(
             flows[bank].gross_minor - self._gross[other, bank]
             for other, flows in totals.flows.items()
@@ -147,7 +163,7 @@ class Windows:
         return received_minor - sum(flow.gross_minor - self._gross[bank, other] for other, flow in sent)
 
     def current(self, totals: Totals) -> Window:
-        """Return the open window as of ``totals``: everything that no closed window has."""
+        """Return the open window, which consists of everything in ``totals`` that is not in a closed window."""
         last = next(reversed(self.closed.values()), Window(0, 0, 0, {}, 0))
         flows: Flows = {}
         for pair, total in _pairs(totals.flows):
@@ -157,17 +173,19 @@ class Windows:
         return Window(last.number + 1, last.until, totals.sequence, flows, last.closed_at_us)
 
     def number_of(self, sequence: int) -> int:
-        """Return the number of the window, closed or open, that has the decision with this sequence."""
-        return 1 + next((each.number for each in reversed(self.closed.values()) if each.until < sequence), 0)
+        """Return the number of the window, closed or open, that contains the decision numbered ``sequence``."""
+        return 1 + next((window.number for window in reversed(self.closed.values()) if window.until < sequence), 0)
 
     def next_to_settle(self) -> Window | None:
-        """Return the oldest closed window that is not settled."""
+        """Return the oldest closed window that is not yet settled, or None."""
         return next((window for window in self.closed.values() if not window.settled_at_us), None)
 
 
 def _pairs(flows: Flows) -> Iterator[tuple[tuple[str, str], Flow]]:
     return (
-        ((payer_bank, payee_bank), flow) for payer_bank, each in flows.items() for payee_bank, flow in each.items()
+        ((payer_bank, payee_bank), flow)
+        for payer_bank, outgoing in flows.items()
+        for payee_bank, flow in outgoing.items()
     )
 
 
@@ -175,14 +193,18 @@ def _pairs(flows: Flows) -> Iterator[tuple[tuple[str, str], Flow]]:
 
 
 class Clearing(NamedTuple):
-    """One bank's position in one currency, in minor units: money paid in, and what it owes each other bank."""
+    """One bank's position in one currency, in minor units.
+
+    ``paid_in`` is the money that came from outside the cluster, and ``due_to`` is the amount that the bank owes
+    each other bank.
+    """
 
     paid_in: int
     due_to: Mapping[str, int]
 
 
 Positions = Mapping[str, Mapping[str, Clearing]]
-"""By bank, then by currency."""
+"""The positions of all banks, keyed by bank and then by currency."""
 
 
 def clearing_of(accounts: Iterable[Account]) -> dict[str, Clearing]:
@@ -199,7 +221,7 @@ def clearing_of(accounts: Iterable[Account]) -> dict[str, Clearing]:
 
 
 def check_positions(positions: Positions) -> list[str]:
-    """Return an error for each pair of banks whose clearing accounts do not mirror each other."""
+    """Return an error message for each pair of banks whose clearing accounts do not mirror each other."""
     owed: dict[tuple[str, str, str], int] = {}
     for bank, currencies in positions.items():
         for currency, clearing in currencies.items():
@@ -214,7 +236,7 @@ def check_positions(positions: Positions) -> list[str]:
 
 
 def sum_paid_in(positions: Positions) -> dict[str, int]:
-    """Return the money paid in at all banks, by currency."""
+    """Return the total amount that has been paid in at all banks, by currency."""
     paid_in: dict[str, int] = {}
     for currencies in positions.values():
         for currency, clearing in currencies.items():

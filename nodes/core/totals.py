@@ -1,7 +1,8 @@
-"""Running totals of the decision log, for limits and settlement windows.
+"""Running totals of the decision log, which are used for limits and settlement windows.
 
-They are a function of the decisions and the date. The gateway stores them now and then, and at startup adds the
-decisions that came after, so neither a restart nor the closing of a window reads more than the end of the log.
+The totals depend only on the decisions and the current date. The gateway stores them periodically, and at startup
+it adds the decisions that were made since. As a result, neither a restart nor the closing of a window has to read
+more than the end of the log.
 """
 
 from collections import Counter
@@ -15,11 +16,14 @@ from nodes.core.models import Decision, Kind, Transaction
 
 _PAYMENT = Kind.PAYMENT
 _DAY_MAX_US = 30 * 3600 * 1_000_000
-"""The longest that a day may still last. A clock that is set back over midnight by a few hours stays in it."""
+"""The longest that the current day can still last.
+
+It is more than 24 hours, so that a clock which is set back a few hours across midnight stays in the same day.
+"""
 
 
 class Flow(Struct):
-    """The number and the sum of the customers' transfers from one bank to another, or within one."""
+    """The number and total amount of customers' transfers from one bank to another, or within one bank."""
 
     currency: str
     count: int = 0
@@ -27,32 +31,45 @@ class Flow(Struct):
 
 
 Flows = dict[str, dict[str, Flow]]
-"""By the payer's bank, then by the payee's."""
+"""The flows, keyed by the payer's bank and then by the payee's bank."""
 
 
 class Totals(Struct):
-    """The sums over all committed decisions up to ``sequence``, in minor units. Store them as JSON."""
+    """The totals of all committed decisions up to ``sequence``, in minor units. They are stored as JSON."""
 
     sequence: int = 0
     flows: Flows = {}
     net_debit: dict[str, int] = {}
-    """What each bank owes the others and has not settled, net, plus its customers' open authorizations to them."""
-    reserved: dict[str, int] = {}
-    """The open authorizations of each user who has any."""
-    spent: dict[str, int] = {}
-    """What each user has paid, or has had captured, in the calendar day that ends at ``day_ends_at_us``.
+    """The net amount that each bank owes the other banks and has not settled.
 
-    Under `api_key_spender`, it also has what each API key has paid or authorized in that day.
+    It includes the open authorizations from the bank's customers to payees at other banks.
+    """
+    reserved: dict[str, int] = {}
+    """The total amount of each user's open authorizations. Users who have none are omitted."""
+    spent: dict[str, int] = {}
+    """The amount that each user has spent in the calendar day that ends at ``day_ends_at_us``.
+
+    This includes amounts that were captured from the user. The dict also contains the amount that each API key has
+    paid or authorized on that day, under the name from `api_key_spender`.
     """
     day_ends_at_us: int = 0
     previous_spent: dict[str, int] = {}
     previous_day_ends_at_us: int = 0
-    """The day that the clock showed before this one, to which it returns if it has jumped by mistake."""
+    """The end of the day that the clock showed before the current day.
+
+    Together with ``previous_spent``, it lets the totals return to that day if the clock jumped by mistake.
+    """
     has_checkout: bool = False
-    """Whether there has been a request or a revocation, and so may be one that the gateway has to follow up."""
+    """Whether a payment request or a revocation has ever committed.
+
+    If so, the gateway has to check for requests to expire and mandates to terminate.
+    """
 
     def set_clock(self, now_us: int, time_zone: tzinfo) -> None:
-        """Move to the day of ``now_us``. Only a clock that advances to a new day resets what users have spent."""
+        """Move to the calendar day that contains ``now_us``.
+
+        The amounts that users have spent are reset only when the clock advances to a new day.
+        """
         if 0 < self.day_ends_at_us - now_us <= _DAY_MAX_US:
             return
         tomorrow = datetime.fromtimestamp(now_us // 1_000_000, time_zone).date() + timedelta(days=1)
@@ -68,7 +85,7 @@ class Totals(Struct):
         self.day_ends_at_us = ends_at_us
 
     def replay(self, decisions: Iterable[Decision], time_zone: tzinfo) -> None:
-        """Add the stored decisions that follow ``sequence``."""
+        """Add the stored decisions that come after ``sequence`` to the totals."""
         for decision in decisions:
             self.sequence = decision.sequence
             if decision.is_committed:
@@ -76,7 +93,7 @@ class Totals(Struct):
                 self.add(decision.transaction)
 
     def add(self, transaction: Transaction) -> None:
-        """Add a transaction that has committed."""
+        """Add a committed transaction to the totals."""
         kind, amount_minor = transaction.kind, transaction.amount_minor
         if transaction.api_key_id:
             spender = api_key_spender(transaction.payer, transaction.api_key_id)
@@ -113,5 +130,5 @@ class Totals(Struct):
 
 
 def api_key_spender(user: str, api_key_id: str) -> str:
-    """Return the name under which the payments of an API key are counted. No user can have it."""
+    """Return the name under which an API key's spending is counted. It can never be a valid user name."""
     return f"{user}/{api_key_id}"

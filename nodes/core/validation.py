@@ -1,7 +1,7 @@
-"""Input validation, which runs before any rule sees a client's request or a peer's message.
+"""Input validation, which runs before a client's request or a peer's message reaches any rule.
 
-The rules assume valid names, 16-byte payment ids and positive amounts. Text is checked against an allowlist
-and never sanitized, so rejected text is never stored.
+The rules assume that names are valid, payment IDs are 16 bytes long, and amounts are positive. Text is checked
+against an allowlist. Invalid text is rejected instead of being sanitized, so it is never stored.
 """
 
 from binascii import unhexlify
@@ -53,13 +53,16 @@ EPOCH_MAX = 2**63 - 1
 """The largest epoch that a database can store."""
 
 IN_DOUBT_MAX = 20_000
-"""The most in-doubt attempts that a bank lists when its stream opens. It inquires about the rest later."""
+"""The maximum number of in-doubt attempts that a bank lists when its stream opens.
+
+The bank inquires about any others later.
+"""
 
 INQUIRY_MAX = 1000
-"""The most attempts in one inquiry."""
+"""The maximum number of attempts in one inquiry."""
 
 FieldViolation = tuple[str, str]
-"""(the field's name in the request, what it must be), as in google.rpc.BadRequest."""
+"""The name of an invalid request field and a description of the problem, as in google.rpc.BadRequest."""
 
 _REFERENCE_TEXT_MAX = 35
 _METADATA_KEYS_MAX, _METADATA_KEY_MAX, _METADATA_BYTES_MAX = 20, 40, 2048
@@ -70,7 +73,10 @@ _NO_TERMS = None, "", 0, 0, False, None, None
 _NOT_USERS = frozenset({BY_OPERATOR, BY_GATEWAY})
 _CACHED_USERS_MAX = 100_000
 _valid_users: set[str] = set()
-"""A cache of names that passed `is_user_name`. One set difference checks a whole column against it."""
+"""A cache of the names that have passed `is_user_name`.
+
+It allows all the names in a message to be checked with a single set difference.
+"""
 
 
 class ValidationError(Exception):
@@ -82,7 +88,7 @@ class ValidationError(Exception):
 
 
 class ProtocolError(ValueError):
-    """A faulty or compromised peer sent an invalid message. None of it is applied."""
+    """A faulty or compromised peer sent an invalid message. No part of the message is applied."""
 
 
 # -- client requests ------------------------------------------------------------
@@ -96,15 +102,17 @@ def parse_payment(
     memo: str,
     end_to_end_id: str = "",
 ) -> Transaction:
-    """Return the payment that a request describes. ``accounts`` are the payer's and the payee's, as user@BANK.
+    """Validate the fields of a payment order, and return the payment.
 
-    Raises `ValidationError`.
+    ``accounts`` contains the payer's account and the payee's account, each in the form user@BANK. Raises
+    `ValidationError` if any field is invalid.
     """
     payer = split_account(accounts[0])
     payee = split_account(accounts[1])
     if currency not in EXPONENTS and currency.isascii():
         currency = currency.upper()
-    # The fast path for valid requests. `_check_payment` applies the same rules, and explains them.
+    # This is the fast path for valid requests. `_check_payment` applies the same rules more slowly, and explains
+    # each violation.
     is_valid = (
         payer != payee
         and 0 < amount_minor <= PAYMENT_MAX
@@ -123,14 +131,20 @@ def parse_payment(
 
 
 def add_creditor_reference(payment: Transaction, reference: str) -> Transaction:
-    """Return the payment with the payee's reference. Raises `ValidationError`."""
+    """Return the payment with the payee's reference added.
+
+    Raises `ValidationError` if the reference is invalid.
+    """
     if violations := _check_reference_text("creditor_reference", reference):
         raise ValidationError(violations)
     return replace(payment, creditor_reference=reference)
 
 
 def annotate(transaction: Transaction, metadata: Mapping[str, str], key_text: str) -> Transaction:
-    """Return the transaction with its initiator's metadata, and its key as written. Raises `ValidationError`."""
+    """Return the transaction with the initiator's metadata and the original text of its idempotency key added.
+
+    Raises `ValidationError` if either is invalid.
+    """
     violations = _check_metadata(metadata)
     if key_text and not is_key_text(key_text):
         violations.append(("idempotency_key", KEY_TEXT_RULE))
@@ -154,14 +168,17 @@ def _check_metadata(metadata: Mapping[str, str]) -> list[FieldViolation]:
 
 
 def validate_followup(amount_minor: int | None, memo: str, end_to_end_id: str = "") -> None:
-    """Raise `ValidationError` unless the amount, if there is one, and the texts are as in a payment."""
+    """Raise `ValidationError` unless a follow-up's fields satisfy the same rules as a payment's fields.
+
+    The amount is not checked if it is None.
+    """
     violations = _check_memo(memo) + _check_reference_text("end_to_end_id", end_to_end_id)
     if violations := ([] if amount_minor is None else _check_amount(amount_minor)) + violations:
         raise ValidationError(violations)
 
 
 def parse_payment_id(text: str) -> bytes:
-    """Return the 16 bytes of a payment id. Raises `ValidationError`."""
+    """Parse a payment ID into its 16 bytes. Raises `ValidationError` if the text is not a valid payment ID."""
     if not is_payment_id(text):
         raise ValidationError([("payment_id", PAYMENT_ID_RULE)])
     return unhexlify(text.replace("-", ""))
@@ -218,28 +235,36 @@ def validate_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
     if not prepares:
         return
     transactions = [prepare.transaction for prepare in prepares]
-    ids = [each.payment_id for each in transactions]
-    initiators = [each.other_initiator or each.payer for each in transactions]
+    ids = [transaction.payment_id for transaction in transactions]
+    initiators = [transaction.other_initiator or transaction.payer for transaction in transactions]
     _validate_key_columns(ids, initiators, [prepare.epoch for prepare in prepares])
-    _validate_banks(bank, {(each.payer_bank, each.payee_bank) for each in transactions})
+    _validate_banks(bank, {(transaction.payer_bank, transaction.payee_bank) for transaction in transactions})
     plain, kind = transactions, Kind.PAYMENT
-    if others := [each for each in transactions if each.kind is not kind or _TERMS(each) != _NO_TERMS]:
-        plain = [each for each in transactions if each.kind is kind]
+    if others := [
+        transaction
+        for transaction in transactions
+        if transaction.kind is not kind or _TERMS(transaction) != _NO_TERMS
+    ]:
+        plain = [transaction for transaction in transactions if transaction.kind is kind]
         for transaction in others:
             _validate_terms(transaction)
-    _validate_users("payer", [each.payer for each in plain])
-    _validate_users("payee", [each.payee for each in plain])
-    amounts_minor = [each.amount_minor for each in plain] or [1]
+    _validate_users("payer", [payment.payer for payment in plain])
+    _validate_users("payee", [payment.payee for payment in plain])
+    amounts_minor = [payment.amount_minor for payment in plain] or [1]
     if min(amounts_minor) <= 0 or max(amounts_minor) > AMOUNT_MAX:
         raise ProtocolError(f"amount_minor: must be more than 0 and at most {AMOUNT_MAX}")
-    if not EXPONENTS.keys() >= {each.currency for each in transactions}:
+    if not EXPONENTS.keys() >= {transaction.currency for transaction in transactions}:
         raise ProtocolError("currency: must be an ISO 4217 code in upper case")
-    if [each for each in transactions if each.payer == each.payee and each.payer_bank == each.payee_bank]:
+    if [
+        transaction
+        for transaction in transactions
+        if transaction.payer == transaction.payee and transaction.payer_bank == transaction.payee_bank
+    ]:
         raise ProtocolError("payee: must not be the payer's account")
 
 
 def _validate_terms(transaction: Transaction) -> None:
-    """Require the fields of the transaction's kind, and no others."""
+    """Raise `ProtocolError` unless the transaction has exactly the fields that its kind requires or allows."""
     kind, amount_minor, released_minor = transaction.kind, transaction.amount_minor, transaction.released_minor
     is_from_bank, is_to_bank = kind in FROM_BANK, kind in TO_BANK
     is_valid = (
@@ -260,7 +285,7 @@ def _validate_terms(transaction: Transaction) -> None:
 
 
 def has_references_of_kind(record: Transaction | Hold | Entry) -> bool:
-    """Return whether a bank can take part in a record's kind, and its reference and mandate fit that kind."""
+    """Return whether a record's kind involves banks, and its reference and mandate are valid for that kind."""
     kind, reference, mandate, terms = record.kind, record.reference, record.mandate, record.mandate_terms
     is_approval = kind in APPROVALS and reference is not None
     return (
@@ -282,8 +307,8 @@ def validate_references(references: Iterable[IdempotencyKey]) -> None:
 def validate_keys(records: Sequence[AttemptRecord]) -> None:
     """Raise `ProtocolError` unless every record has a valid attempt key."""
     if records:
-        ids, initiators = [each.payment_id for each in records], [each.initiator for each in records]
-        _validate_key_columns(ids, initiators, [each.epoch for each in records])
+        ids, initiators = [record.payment_id for record in records], [record.initiator for record in records]
+        _validate_key_columns(ids, initiators, [record.epoch for record in records])
 
 
 def _validate_key_columns(ids: Iterable[bytes], initiators: Iterable[str], epochs: Iterable[int]) -> None:

@@ -1,12 +1,14 @@
-"""One step of the gateway: load the records, apply the rules, commit once (group commit), and send.
+"""One step of the gateway: load the records, apply the rules, commit once (group commit), and send the results.
 
-The store may suspend. Meanwhile the node keeps accepting events, and the coordinator is ahead of the database.
-Whatever reads either of them is therefore a `Query`, which runs between two batches.
+While a step awaits the store, the node keeps accepting events, and the coordinator's state is ahead of the
+database. Any other code that reads the coordinator or the store must therefore run as a `Query`, between two
+batches.
 
-Another replica may have taken the lease at any time. So a step that writes nothing is fenced too, after it has
-read and before it responds.
+Another replica may take over the lease at any time. Every write is *fenced*, which means that it fails if this
+replica no longer holds the lease. A step that writes nothing runs the same check explicitly, after it has read and
+before it responds.
 
-This module has no networking, so `nodes.gateway.engine` and the simulator run the same code.
+This module contains no networking code, so `nodes.gateway.engine` and the simulator can both run it.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -28,36 +30,45 @@ from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayChanges, GatewayStore
 
 TOTALS_INTERVAL = 20_000
-"""The decisions after which the totals are stored again. Adding as many at startup takes about 100 ms."""
+"""The number of decisions after which the running totals are stored again.
+
+Replaying this many decisions at startup takes about 100 ms.
+"""
 
 CLOCK_SKEW_MAX_US = 300_000_000
-"""How far a former leader's clock may have been ahead. A time further in the future came from a wrong clock."""
+"""The most by which a former leader's clock is assumed to have been ahead.
+
+A stored time that is further in the future must have come from a wrong clock.
+"""
 
 
 class ReadState(Protocol):
-    """What a function of `nodes.gateway.engine.PaymentEngine.read` may use. `GatewayState` provides it too."""
+    """The state that is available to a function passed to `nodes.gateway.engine.PaymentEngine.read`.
+
+    `GatewayState` also implements this protocol.
+    """
 
     @property
     def store(self) -> GatewayStore:
-        """The database, which does not change while the function runs. Only its reading methods may be called."""
+        """The database, which does not change while the function runs. Call only its read methods."""
 
     @property
     def last_sequence(self) -> int:
-        """The sequence of the newest decision in `store`."""
+        """The sequence number of the newest decision in `store`."""
 
     @property
     def may_lack_records(self) -> bool:
-        """Whether the banks have yet to confirm that the database is not stale."""
+        """Whether the database may be stale, because the banks have not yet confirmed that it is complete."""
 
 
 class GatewayState(Struct):
-    """The gateway in one epoch: its rules, the end of its hash chain, and its database."""
+    """The gateway's state during one epoch: its coordinator, its hash chain and its database."""
 
     coordinator: Coordinator
     chain: HashChain
     store: GatewayStore
     totals_stored_at: int = 0
-    """The sequence of the stored totals."""
+    """The sequence number of the last decision that the stored totals include."""
 
     @property
     def windows(self) -> Windows:
@@ -66,23 +77,23 @@ class GatewayState(Struct):
 
     @property
     def last_sequence(self) -> int:
-        """The sequence of the newest decision."""
+        """The sequence number of the newest decision."""
         return self.coordinator.last_sequence
 
     @property
     def may_lack_records(self) -> bool:
-        """Whether the banks have yet to confirm that the database is not stale."""
+        """Whether the database may be stale, because the banks have not yet confirmed that it is complete."""
         return self.coordinator.may_lack_records
 
 
 class Begin(Struct):
-    """A client requests transactions."""
+    """A client has requested one or more transactions."""
 
     requests: list[Request]
 
 
 class Voted(Struct):
-    """A bank sent its votes, and any contradictions with its ledger."""
+    """A bank has sent its votes, and any contradictions between the gateway's messages and its ledger."""
 
     bank: str
     votes: list[Vote]
@@ -91,7 +102,7 @@ class Voted(Struct):
 
 
 class Connected(Struct):
-    """A stream to a bank opened, and the bank listed its in-doubt attempts and the periods that it knows."""
+    """A stream to a bank has opened. The bank has reported its in-doubt attempts and supported mandate periods."""
 
     bank: str
     in_doubt: list[AttemptKey]
@@ -99,7 +110,7 @@ class Connected(Struct):
 
 
 class Disconnected(Struct):
-    """The stream to a bank closed."""
+    """The stream to a bank has closed."""
 
     bank: str
 
@@ -113,7 +124,7 @@ class Inquiry(Struct):
 
 
 class Resolve(Struct):
-    """An operator makes a heuristic decision. The fields are the arguments of `Coordinator.resolve`."""
+    """An operator makes a heuristic decision. The first three fields are passed to `Coordinator.resolve`."""
 
     resolution: Resolution
     decision: Decision
@@ -122,28 +133,37 @@ class Resolve(Struct):
 
 
 class Query(Struct):
-    """``run`` has the state to itself once all earlier events are durable. ``reply`` delivers its result."""
+    """A function that needs exclusive access to the gateway's state.
+
+    ``run`` is called once all earlier events are durable, and ``reply`` then delivers its result.
+    """
 
     run: Callable[[GatewayState], Awaitable[None]]
     reply: Callable[[], None]
 
 
 class Tick(Struct):
-    """Forces a batch, for a deadline or a snapshot barrier."""
+    """An empty event that forces a batch to run, for example at a deadline or to send a snapshot barrier."""
 
 
 Event = Begin | Voted | Connected | Disconnected | Inquiry | Resolve | Query | Tick
 
 
 class Now(Struct):
-    """The time of a batch: ``monotonic_ms`` for deadlines, ``wall_us`` for records."""
+    """The current time for a batch.
+
+    ``monotonic_ms`` is used for deadlines, and ``wall_us`` for the timestamps in records.
+    """
 
     monotonic_ms: int
     wall_us: int
 
 
 class BatchResult(Struct):
-    """Everything that a batch has to send. A resolution's error is None if it was accepted."""
+    """All the messages that a batch has to send.
+
+    Each item of ``resolutions`` pairs a request with its error, or with None if the request was accepted.
+    """
 
     effects: Effects
     inquiries: list[tuple[Inquiry, list[DecisionMessage]]]
@@ -151,7 +171,10 @@ class BatchResult(Struct):
 
 
 async def begin_epoch(store: GatewayStore, time_zone: tzinfo = UTC, **options: int) -> GatewayState:
-    """Increment the epoch durably, and return its initial state. ``options`` are those of `Coordinator`."""
+    """Increment the epoch durably, and return the initial state of the new epoch.
+
+    ``options`` are passed to `Coordinator`.
+    """
     epoch, head = await store.begin_epoch(), await store.chain_head()
     totals = await store.totals()
     stored_at = totals.sequence
@@ -168,17 +191,19 @@ async def begin_epoch(store: GatewayStore, time_zone: tzinfo = UTC, **options: i
         time_zone=time_zone,
         **options,
     )
-    coordinator.resolved |= {each.attempt: each.commit for each in await store.resolutions()}
+    coordinator.resolved |= {resolution.attempt: resolution.commit for resolution in await store.resolutions()}
     coordinator.restore_unresolved(
-        [each for each in await store.contradictions() if each.recorded == RECORDS_LOST]
+        [contradiction for contradiction in await store.contradictions() if contradiction.recorded == RECORDS_LOST]
     )
     return GatewayState(coordinator, HashChain(head), store, stored_at)
 
 
 async def cancelled_debts(store: GatewayStore, windows: Windows) -> list[Debt]:
-    """Return the debts that have a committed settlement, of the windows that are not recorded as settled."""
+    """Return the debts that have a committed settlement, in windows that are not yet recorded as settled."""
     cancelled: list[Debt] = []
-    for page in pages(debt for each in windows.closed.values() if not each.settled_at_us for debt in each.debts()):
+    for page in pages(
+        debt for window in windows.closed.values() if not window.settled_at_us for debt in window.debts()
+    ):
         debts = {debt.reference: debt for debt in page}
         cancelled += [debts[reference] for reference in await store.load_followups(debts)]
     return cancelled
@@ -187,17 +212,22 @@ async def cancelled_debts(store: GatewayStore, windows: Windows) -> list[Debt]:
 async def process_batch(
     state: GatewayState, events: list[Event], now: Now, send: Callable[[BatchResult], None]
 ) -> None:
-    """Process ``events``, and ``send`` the result once it is durable. After an exception the epoch must end."""
+    """Process ``events``, and call ``send`` with the result once it is durable.
+
+    If this function raises an exception, the epoch must end.
+    """
     totals = state.coordinator.totals
     day_ended_at_us = totals.day_ends_at_us
     recorded, followups = await _load(state.store, events)
     result = _apply(state.coordinator, events, recorded, followups, now)
     effects = result.effects
-    if totals.day_ends_at_us < day_ended_at_us:  # No decision would tell the next epoch of the corrected clock.
+    if totals.day_ends_at_us < day_ended_at_us:
+        # The clock was corrected to an earlier day. Store the totals, because no decision would reveal the
+        # correction to the next epoch.
         await _commit(state, effects, now, with_totals=True)
     elif effects.decisions or effects.contradictions or effects.resolutions:
         await _commit(state, effects, now)
-    # Prepares alone need no fence: those of a former leader can never be committed.
+    # A batch that sends only prepares needs no fence, because a former leader's attempts can never commit.
     elif effects.answers or effects.decision_messages or result.inquiries or result.resolutions:
         await state.store.fence()
     send(result)
@@ -212,9 +242,9 @@ async def process_batch(
 async def close_window(
     state: GatewayState, actor: str, now_us: int, log: Callable[[Window], None] = lambda _: None
 ) -> Window:
-    """Close the open settlement window after the newest decision, and return it. Call it in a `Query`.
+    """Close the open settlement window after the newest decision, and return the closed window.
 
-    ``log`` receives the window before it is stored.
+    Call this only from a `Query`. ``log`` is called with the window before it is stored.
     """
     current = state.windows.current(state.coordinator.totals)
     closed_at_us = current.opened_at_us if 0 < current.opened_at_us - now_us <= CLOCK_SKEW_MAX_US else now_us
@@ -224,7 +254,7 @@ async def close_window(
 
 
 async def store_window(state: GatewayState, window: Window, now_us: int) -> Window:
-    """Record that a window has closed, or that all its debts have been settled. Call it in a `Query`."""
+    """Record that a window has closed, or that all its debts have been settled. Call this only from a `Query`."""
     state.chain.append([], now_us, [window.action])
     window = replace(window, entry=state.chain.head.number)
     await state.store.commit(GatewayChanges(chain=state.chain.take_changes(), windows=[window]))
@@ -235,18 +265,18 @@ async def store_window(state: GatewayState, window: Window, now_us: int) -> Wind
 async def _load(
     store: GatewayStore, events: list[Event]
 ) -> tuple[dict[IdempotencyKey, Decision], dict[IdempotencyKey, Followups]]:
-    """Return the stored decisions on the transactions that the events name or refer to, and their follow-ups."""
+    """Load the stored decisions and follow-ups for all the transactions that the events mention or refer to."""
     keys: list[IdempotencyKey] = []
     references: set[IdempotencyKey] = set()
     for event in events:
         if isinstance(event, Begin):
             keys += [request.transaction.key for request in event.requests]
             others = [
-                each.transaction
-                for each in event.requests
-                if each.transaction.reference or each.transaction.expires_at_us
+                request.transaction
+                for request in event.requests
+                if request.transaction.reference or request.transaction.expires_at_us
             ]
-            references.update([each.key for each in others if each.kind is Kind.AUTHORIZATION])
+            references.update([other.key for other in others if other.kind is Kind.AUTHORIZATION])
             for followup in others:
                 references.update(
                     filter(None, [followup.reference, followup.mandate and end_key(followup.mandate)])
@@ -302,7 +332,7 @@ def _apply(
 
 
 async def _commit(state: GatewayState, effects: Effects, now: Now, *, with_totals: bool = False) -> None:
-    """Write the records of the whole batch with one fsync. Its decisions are durable when this returns."""
+    """Write all the records of the batch with one fsync. The decisions are durable when this function returns."""
     chain, decisions, resolutions = state.chain, list(effects.decisions.values()), []
     for resolution in effects.resolutions:
         chain.append([], resolution.at_us, [resolution.action])
@@ -311,7 +341,7 @@ async def _commit(state: GatewayState, effects: Effects, now: Now, *, with_total
         chain.append(decisions, now.wall_us)
     changes = GatewayChanges(decisions, effects.contradictions, resolutions, chain=chain.take_changes())
     totals = state.coordinator.totals
-    # The totals of many users take longer to write, so they are written less often.
+    # The totals take longer to write when they cover many users, so the interval grows with their size.
     interval = TOTALS_INTERVAL + len(totals.spent) + len(totals.reserved)
     if with_totals or totals.sequence - state.totals_stored_at >= interval:
         changes, state.totals_stored_at = replace(changes, totals=totals), totals.sequence

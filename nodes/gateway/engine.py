@@ -1,14 +1,16 @@
-"""The transaction engine: the single task that decides transactions, one batch at a time.
+"""The gateway's transaction engine: a single task that decides transactions, one batch at a time.
 
-Requests and votes wait in one queue. Each step takes everything that has arrived and runs four stages:
-load, apply and commit (`nodes.gateway.batch.process_batch`), then send. All transactions of a step share one
-fsync (group commit), and `CommitDelay` enlarges the batches when many clients send one payment each.
+Requests and votes wait in one queue. Each *step* takes all the events that have arrived and runs four stages:
+load, apply, commit and send (see `nodes.gateway.batch.process_batch`). All the transactions in a step share one
+fsync (group commit). When many clients send one payment each, `CommitDelay` waits briefly to make the batches
+larger.
 
-The store may suspend, and meanwhile the coordinator is ahead of the database. Nothing else therefore reads either
-of them except through `PaymentEngine.query`, which runs between two batches. `PaymentEngine.read` is for long
-reads of the database alone. In a call that only reads, both wait for a turn (`nodes.core.read_schedule`).
+The engine yields to other tasks while it awaits the store, and during that time the coordinator's state is ahead
+of the database. Other code must therefore access the coordinator and the store only through `PaymentEngine.query`,
+which runs between two batches. Use `PaymentEngine.read` for long reads that need only the database. In a read-only
+RPC, both methods first wait for the caller's turn (see `nodes.core.read_schedule`).
 
-A transaction does not depend on the call that brought it. It continues if the caller disconnects.
+A transaction is independent of the RPC that submitted it, and continues even if the caller disconnects.
 """
 
 import asyncio
@@ -69,20 +71,23 @@ from nodes.wire.codec import head_from_proto, keys_from_proto, votes_from_proto
 T = TypeVar("T")
 
 _BANK_TEXT_MAX = 200
-"""The number of characters kept from each text in a bank's report of a contradiction."""
+"""The maximum number of characters that are kept from each text in a bank's report of a contradiction."""
 _QUERIES_PER_STEP_MAX = 16
-"""Further queries wait for the next step, so that a flood of them cannot starve transactions."""
+"""The maximum number of queries in one step.
+
+Any others wait for the next step, so that a flood of queries cannot starve transactions.
+"""
 
 
 class RunQuery(Protocol):
     """The type of `PaymentEngine.query`."""
 
     def __call__(self, function: Callable[[GatewayState], Awaitable[T]], /) -> "asyncio.Future[T]":
-        """Queue ``function``."""
+        """Queue ``function`` to run between two batches, and return a future for its result."""
 
 
 class _Snapshot(NamedTuple):
-    """The `ReadState` of a read on a separate connection."""
+    """The `ReadState` for a read that runs on a separate database connection."""
 
     store: GatewayStore
     last_sequence: int
@@ -90,11 +95,14 @@ class _Snapshot(NamedTuple):
 
 
 class PaymentEngine(BankListener):
-    """Drives the coordinator, its store and the bank connections. ``counters`` are those of the store.
+    """Drives the coordinator, and connects it to the store and the banks.
 
-    ``record`` receives the decisions of each batch, and ``report`` each contradiction, once they are durable.
-    ``observe`` receives the banks and the requests that are about to be queued, in the context of their call.
-    ``reads`` is the scheduler that the server's calls use.
+    ``counters`` contains the initial counters, as loaded from the store. ``reads`` is the read scheduler that the
+    server's calls use.
+
+    ``record`` is called with the decisions of each batch, and ``report`` with each contradiction, once they are
+    durable. ``observe`` is called with the bank connections and the requests just before the requests are queued,
+    in the context of the RPC that submitted them.
     """
 
     def __init__(
@@ -126,27 +134,30 @@ class PaymentEngine(BankListener):
         self._observe = observe
         self._queue: BatchQueue[Event] = BatchQueue()
         self._queries: deque[Query] = deque()
-        """While any is waiting, the queue has a `Tick` for them."""
+        """The queries that are waiting to run. While there are any, the event queue contains a `Tick` for them."""
         self._pooled_reads: set[asyncio.Task[Any]] = set()
         self._unfenced: list[asyncio.Future[None]] = []
-        """The pooled reads that have ended, and wait for a step that commits or fences."""
+        """One future for each pooled read that has finished and is waiting for a step to commit or fence."""
         self._fence_started_s = 0.0
-        """When the current step began to keep payments waiting for the fence of its reads, or 0."""
+        """When the current step started to delay payments in order to fence its reads, or 0 if it has not."""
         self._commit_delay = CommitDelay(
             self._queue, state.coordinator.count_awaited_banks, has_distant_banks=self.banks.has_distant
         )
         self._deferred_inquiries: dict[str, list[AttemptKey]] = {}
-        """What each bank listed as in doubt while the gateway's database might have been stale."""
+        """The in-doubt attempts that each bank reported while the gateway's database might have been stale."""
         self._stream_changes: Counter[str] = Counter()
-        """The `Connected` and `Disconnected` events of each bank whose batch has not been sent."""
+        """For each bank, the number of `Connected` and `Disconnected` events whose batch has not been sent yet."""
         self._withheld: dict[str, list[DecisionMessage]] = {}
-        """The decisions that wait for those events."""
+        """For each bank, the decisions that are held back until its stream changes have been processed."""
         self._decided: Collection[Decision] = ()
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._is_stopping = False
 
     async def run(self) -> None:
-        """Process batches until `stop`, then close the store. After an exception the epoch must end."""
+        """Process batches until `stop` is called, and then close the store.
+
+        If this method raises an exception, the epoch must end.
+        """
         async for events in self._queue.batches(self._wait_for_more):
             await self._step(events)
             if self._is_stopping and not self._queue:
@@ -158,14 +169,17 @@ class PaymentEngine(BankListener):
         await store.close()
 
     def stop(self) -> None:
-        """Make `run` return once everything queued is durable. Cancelling it instead could interrupt a commit."""
+        """Make `run` return once all queued events are durable.
+
+        Use this instead of cancelling `run`, which could interrupt a commit.
+        """
         self._is_stopping = True
         self._tick()
 
     # -- requests ---------------------------------------------------------------
 
     async def pay(self, transaction: Transaction, consent: Consent) -> Answer:
-        """Queue one transaction, and return its answer once that is durable."""
+        """Queue one transaction, and return its answer once the answer is durable."""
         future: asyncio.Future[list[tuple[Request, Answer]]] = asyncio.get_running_loop().create_future()
         self.begin([Request(transaction, partial(_set_result, future), consent)])
         self._commit_delay.call_started()
@@ -176,7 +190,7 @@ class PaymentEngine(BankListener):
             self._commit_delay.call_ended()
 
     async def pay_all(self, orders: Sequence[tuple[Transaction, Consent]]) -> list[tuple[Request, Answer]]:
-        """Queue transactions that the gateway orders by itself, and return their answers in any order."""
+        """Queue transactions that the gateway itself initiates, and return their answers in any order."""
         batches: asyncio.Queue[list[tuple[Request, Answer]]] = asyncio.Queue()
         if orders:
             self.begin([Request(transaction, batches.put_nowait, consent) for transaction, consent in orders])
@@ -186,24 +200,31 @@ class PaymentEngine(BankListener):
         return answers
 
     def begin(self, requests: list[Request]) -> None:
-        """Queue the transactions of one message. Their ``reply`` gets the answers once they are durable."""
+        """Queue the requests from one message.
+
+        Each request's ``reply`` callback receives the answer once it is durable.
+        """
         if self._observe:
             self._observe(self.banks.connections, requests)
         self.reads.note_payment()
         self._queue.put(Begin(requests))
 
     def query(self, function: Callable[[GatewayState], Awaitable[T]]) -> "asyncio.Future[T]":
-        """Queue ``function``, to run between two batches once all earlier requests are durable.
+        """Queue ``function`` to run between two batches, once all earlier requests are durable.
 
-        It must await nothing but the store. In the context of a `Reader` it first waits for a turn, does not run
-        if it is cancelled meanwhile, and may raise `QueueFull`. In any other context this is `query_at_once`.
+        The function must not await anything but the store. If the current context has a `Reader`, the query first
+        waits for that reader's turn. It may then raise `QueueFull`, and it does not run if it is cancelled while
+        waiting. In any other context, this method is the same as `query_at_once`.
         """
         if reader := current_reader.get():
             return asyncio.ensure_future(self._query_in_turn(reader, LOOKUP, function))
         return self.query_at_once(function)
 
     def query_at_once(self, function: Callable[[GatewayState], Awaitable[T]]) -> "asyncio.Future[T]":
-        """Like `query`, but without a turn. Such queries run in order, and even if the future is cancelled."""
+        """Queue ``function`` as `query` does, but without waiting for a turn.
+
+        These queries run in the order in which they were queued, even if the returned future is cancelled.
+        """
         call = PendingQuery(function, STORE_FAILURES)
         if not self._queries:
             self._tick()
@@ -211,39 +232,47 @@ class PaymentEngine(BankListener):
         return call.result
 
     def query_as(self, job: str) -> RunQuery:
-        """Return a `query` for a background job, which takes turns with the readers and shares their budget."""
+        """Return a version of `query` for a background job.
+
+        The job takes turns with the other readers and shares their time budget.
+        """
         reader = Reader(self.reads, job)
         return lambda function: asyncio.ensure_future(self._query_in_turn(reader, PAGE, function))
 
     async def read(self, function: Callable[[ReadState], Awaitable[T]]) -> T:
-        """Run ``function`` on the database in one turn of the current caller, and return its result.
+        """Run ``function`` against the database in one of the current caller's turns, and return its result.
 
-        Use this method for every read whose cost a caller can choose. Users take turns, and reads get only a share
-        of the event loop while anybody pays. A turn cannot be interrupted, so it should read about one page (500
-        decisions, or 20 ms). A longer job calls this method repeatedly. The time that the call spends outside
-        ``function``, such as on building its response, counts towards the same share.
+        Use this method for every read whose cost depends on the caller's input. Users take turns, and while
+        payments are arriving, reads are limited to a share of the event loop's time. A turn cannot be interrupted,
+        so ``function`` should read about one page (500 decisions, or 20 ms). For a longer job, call this method
+        repeatedly. Time that the RPC spends outside ``function``, for example to build its response, counts
+        towards the same share.
 
-        ``function`` sees one consistent state, which contains everything that was acknowledged before this call.
-        The next call may see a later state. On PostgreSQL the function runs on a separate connection, while
-        batches are being committed. It must therefore use nothing but its `ReadState`: no coordinator, no cache
-        that a query maintains, and no writes. It must await nothing but the store. Use `query` for anything else.
+        ``function`` sees one consistent state, which includes everything that was acknowledged before this call.
+        The next call may see a later state. On PostgreSQL, the function runs on a separate connection while
+        batches are being committed. It must therefore use only its `ReadState`. It must not use the coordinator or
+        any cache that a query maintains, must not write, and must not await anything but the store. Use `query` if
+        you need any of those.
 
-        The result is returned only once all that it shows is durable and in the commit log, and the lease is
-        confirmed. Until then, the caller must not send or cache anything that ``function`` has read. If the caller
-        is cancelled before its turn, the function does not run.
+        The result is returned only after all the data that it reflects is durable and in the commit log, and the
+        lease has been confirmed. Until then, the caller must not send or cache anything that ``function`` has
+        read. If the caller is cancelled before its turn, the function does not run.
 
-        Raises `QueueFull`, which the server reports as RESOURCE_EXHAUSTED, only for the first read of a call, so a
-        stream that has begun is never refused. Raises `Unavailable` if a read connection fails.
+        Raises `QueueFull` if too many reads are waiting, which the server reports as RESOURCE_EXHAUSTED. This can
+        happen only on the first read of an RPC, so a stream is never refused once it has begun. Raises
+        `Unavailable` if a read connection fails.
         """
         reader, pool = current_reader.get() or Reader(self.reads, GATEWAY), self._state.store.read_pool
         if pool is None:
             return await self._query_in_turn(reader, PAGE, function)
-        # In a task that outlives a cancelled caller, because interrupting a statement would end its connection.
+        # Run the read in a separate task that survives if the caller is cancelled, because interrupting a
+        # statement would close its database connection.
         task = asyncio.create_task(self._read_pooled(pool, reader, await reader.wait_for_turn(PAGE), function))
         self._pooled_reads.add(task)
         task.add_done_callback(self._forget_read)
         await asyncio.wait([task])
-        # The next step follows every commit that the read may have seen, and an error can reveal as much.
+        # Wait for the next step, which comes after every commit that the read may have seen. Wait even if the read
+        # failed, because an error can reveal as much as a result.
         self._unfenced.append(fenced := asyncio.get_running_loop().create_future())
         if len(self._unfenced) == 1:
             self._tick()
@@ -255,11 +284,11 @@ class PaymentEngine(BankListener):
             raise Unavailable("the database did not complete a read; retry", retry_after_s=RETRY_AFTER_S) from None
 
     async def confirm_lease(self) -> None:
-        """Return once it is certain that no other replica has taken over before this call."""
+        """Return after confirming that no other replica took over the lease before this call."""
         await self.query_at_once(lambda _: asyncio.sleep(0))
 
     async def inquire(self, bank: str, attempts: list[AttemptKey]) -> list[DecisionMessage]:
-        """Return the decisions on a bank's in-doubt attempts, omitting the undecided ones."""
+        """Return the decisions on a bank's in-doubt attempts. Undecided attempts are omitted."""
         future: asyncio.Future[list[DecisionMessage]] = asyncio.get_running_loop().create_future()
         failpoint("gateway.inquiry.received")
         self._queue.put(Inquiry(bank, attempts, partial(_set_result, future)))
@@ -268,7 +297,10 @@ class PaymentEngine(BankListener):
     async def resolve(
         self, resolution: Resolution, decision: Decision, banks: dict[str, AttemptState | None]
     ) -> None:
-        """Apply a heuristic decision, and return once it is durable. Raises `ResolutionError`."""
+        """Apply an operator's heuristic decision, and return once it is durable.
+
+        Raises `ResolutionError` if the attempt cannot be resolved as requested.
+        """
         future: asyncio.Future[ResolutionError | None] = asyncio.get_running_loop().create_future()
         self._queue.put(Resolve(resolution, decision, banks, partial(_set_result, future)))
         if error := await future:
@@ -279,9 +311,14 @@ class PaymentEngine(BankListener):
     async def _query_in_turn(
         self, reader: Reader, kind: ReadKind, function: Callable[[GatewayState], Awaitable[T]]
     ) -> T:
-        """Charge the whole duration of ``function``, because payments also wait while it awaits the store."""
+        """Run ``function`` as a query in the reader's next turn.
+
+        The reader is charged for the function's whole duration, because payments are blocked even while it awaits
+        the store.
+        """
         turn = await reader.wait_for_turn(kind)
-        cost_s: float | None = None  # The function still runs if the caller is cancelled first.
+        # If the caller is cancelled first, the function still runs, but its cost is not known here.
+        cost_s: float | None = None
 
         async def timed(state: GatewayState) -> T:
             nonlocal cost_s
@@ -300,7 +337,11 @@ class PaymentEngine(BankListener):
     async def _read_pooled(
         self, pool: ReadPool, reader: Reader, turn: Turn, function: Callable[[ReadState], Awaitable[T]]
     ) -> T:
-        """Charge only the time on the loop, because payments continue while the server works."""
+        """Run ``function`` on a connection from the read pool.
+
+        The reader is charged only for its time on the event loop, because payments continue while the database
+        server works.
+        """
         costs_s: list[float] = []
 
         async def read() -> T:
@@ -315,10 +356,13 @@ class PaymentEngine(BankListener):
     def _forget_read(self, task: "asyncio.Task[Any]") -> None:
         self._pooled_reads.remove(task)
         if not task.cancelled():
-            task.exception()  # Otherwise asyncio would print it if the caller has left.
+            task.exception()  # Retrieve the exception, or asyncio would print it if the caller has gone.
 
     async def _release_reads(self, unfenced: "list[asyncio.Future[None]]", *, is_fenced: bool) -> None:
-        """End a step for the pooled reads that ended before it. Under load, its commit is their fence."""
+        """Release the results of the pooled reads that finished before this step began.
+
+        They need a fence first. Under load, the step's own commit serves as that fence.
+        """
         if unfenced and not is_fenced:
             self._fence_started_s = time.perf_counter()
             await self._state.store.fence()
@@ -344,7 +388,10 @@ class PaymentEngine(BankListener):
         self._stream_changes[bank] += 1
 
     def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
-        """Handle a bank's votes, chain head and snapshot. Raises `nodes.core.validation.ProtocolError`."""
+        """Handle a response from a bank, which may contain votes, its chain head and a snapshot.
+
+        Raises `nodes.core.validation.ProtocolError` if the response is invalid.
+        """
         if response.HasField("head"):
             self._state.chain.add_checkpoint(bank, head_from_proto(response.head))
         if response.HasField("snapshot"):
@@ -357,28 +404,29 @@ class PaymentEngine(BankListener):
     # -- clocks -----------------------------------------------------------------
 
     def record_bank_time(self, bank: str, sample: Sample | None) -> None:
-        """Handle the time of a bank, or None for a bank that sends no time."""
+        """Record a sample of a bank's clock. ``sample`` is None if the bank does not report its time."""
         self.clock.evidence.banks[bank] = sample
         self.judge_clocks()
 
     def judge_clocks(self) -> None:
-        """Decide again whose clock is wrong."""
+        """Re-evaluate which clocks are wrong, and trigger a step if the result has changed."""
         evidence = self.clock.evidence
         evidence.bank_count = len(self.coordinator.connected)
         evidence.awaited_count = len(self.banks.unattempted() - evidence.banks.keys())
-        # Only a step changes the coordinator's verdict, which must belong to the time that the step has read.
+        # Leave it to the next step to update the coordinator, because the verdict must match the time that the
+        # step reads.
         if _list_wrong_clocks(self.clock.judge()) != self.coordinator.wrong_clocks:
             self._tick()
 
     # -- one step ---------------------------------------------------------------
 
     async def _wait_for_more(self) -> None:
-        """Apply the commit delay, unless only reads are waiting: they have no commit to share."""
+        """Apply the commit delay, unless only reads are waiting. Reads have no commit to share."""
         if len(self._queue) > bool(self._queries) + bool(self._unfenced):
             await self._commit_delay.wait()
 
     async def _step(self, events: list[Event]) -> None:
-        """Load, apply, commit, send. Then run queries, and write the transaction log."""
+        """Process one batch: load, apply, commit and send. Then run the queries and write the transaction log."""
         failpoint("gateway.batch.collected")
         self._defer_inquiries_while_stale(events)
         if self._queries:
@@ -399,7 +447,11 @@ class PaymentEngine(BankListener):
         self._schedule_deadline()
 
     def _defer_inquiries_while_stale(self, events: list[Event]) -> None:
-        """Suspend presumed abort while records may be missing, and repeat the inquiries once that is ruled out."""
+        """Suspend presumed abort while the gateway's database may be missing records.
+
+        The banks' in-doubt attempts are saved during that time, and are answered once the database is known to be
+        complete.
+        """
         self.coordinator.may_lack_records = self.divergence.may_lack_records(self.coordinator.connected)
         if self.coordinator.may_lack_records:
             connected = (event for event in events if isinstance(event, Connected))
@@ -414,7 +466,7 @@ class PaymentEngine(BankListener):
         self._publish(effects.decisions.values())
         if effects.decisions:
             failpoint("gateway.decision.before-dispatch")
-        # Clients first: they are waiting, while phase two is off their path.
+        # Reply to the clients first. They are waiting for the outcome, and do not have to wait for phase two.
         for reply, answers in effects.answers.items():
             reply(answers)
         if effects.decisions:
@@ -423,11 +475,12 @@ class PaymentEngine(BankListener):
             failpoint("gateway.prepare.before-send")
         if self._stream_changes:
             self._stream_changes -= Counter(
-                each.bank for each in events if isinstance(each, Connected | Disconnected)
+                event.bank for event in events if isinstance(event, Connected | Disconnected)
             )
         for bank in {*effects.prepares, *effects.decision_messages, *self._withheld}:
             self._send_to_bank(bank, effects.prepares.get(bank, []), effects.decision_messages.get(bank, []))
-        # Otherwise the barrier would be lost with a stream, or precede the decisions that a new stream lacks.
+        # Hold back the snapshot barrier while a stream is changing. It could be lost with the old stream, or
+        # arrive on the new stream ahead of the decisions that the bank has missed.
         if not self._stream_changes:
             self.snapshots.send_barrier()
         for inquiry, decisions in result.inquiries:
@@ -439,10 +492,11 @@ class PaymentEngine(BankListener):
             self._report(contradiction)
 
     def _send_to_bank(self, bank: str, prepares: list[Prepare], decisions: list[DecisionMessage]) -> None:
-        """Send a batch, unless the bank's stream has changed since the batch began.
+        """Send prepares and decisions to a bank, unless its stream has changed since the batch began.
 
-        A new stream must start with the decisions on the bank's in-doubt attempts (`BankStream.flush`). The
-        batch that sends those also repeats the prepares. It may omit ``decisions``, which are therefore withheld.
+        A new stream must start with the decisions on the bank's in-doubt attempts (see `BankStream.flush`), which
+        a later batch will send. That batch also resends the prepares, so ``prepares`` can be dropped here. It may
+        not include ``decisions``, however, so they are held back and sent with it.
         """
         if bank in self._withheld:
             decisions = self._withheld.pop(bank) + decisions
@@ -452,14 +506,14 @@ class PaymentEngine(BankListener):
             self.banks.connections[bank].send(Batch(prepares, decisions, self._durable_head))
 
     def _publish(self, decisions: Collection[Decision]) -> None:
-        """Update what may be read during the next commit."""
+        """Update the state that other tasks may read while the next commit is in progress."""
         self._decided, self._durable_head = decisions, self._state.chain.head
         self.statistics.count_batch(decisions, len(self.coordinator.in_flight))
         if decisions:
             self.on_decided(decisions)
 
     def _schedule_deadline(self) -> None:
-        """Make sure that a batch runs at the next deadline, even if no event arrives."""
+        """Ensure that a batch runs at the next deadline, even if no event arrives before then."""
         deadline_ms = self.coordinator.next_deadline_ms()
         if deadline_ms is None or self._deadline_timer is not None:
             return
