@@ -637,7 +637,9 @@ class Coordinator:
             epoch, recorded, resolved, is_in_flight=key in self.in_flight, gateway_epoch=self.epoch
         )
         if self.may_lack_records and recorded is None and status.commit is False:
-            explanation = "no decision is recorded, but records may be missing until every bank has ruled that out"
+            explanation = (
+                "no decision is recorded, but not every bank has confirmed yet that no records are missing"
+            )
             return InDoubtStatus(None, False, explanation)
         return status
 

@@ -45,8 +45,8 @@ def enrol(name: str, identity: ProviderIdentity, known: User | None) -> User:
         raise name_taken(name)
     if is_relinked(known.identity, identity):
         raise RegistryError(
-            f"{name} was enrolled with another subject or under another claim: choose another name, or use"
-            " `cluster customer relink` if this is the same person"
+            f"{name} was enrolled with another subject or under another claim: if this is the same person,"
+            " use `cluster customer relink`; otherwise, choose another name"
         )
     return replace(known, identity=identity, is_unenrolled=False)
 
@@ -64,21 +64,22 @@ def relink(user: User, old_subject: str, identity: ProviderIdentity) -> User:
         return user
     if user.identity.subject != old_subject:
         raise RegistryError(
-            f"{user.name} does not have the old subject: `cluster customer ls` shows the present one"
+            f"{user.name} does not have the old subject that you specified: run `cluster customer ls` to see the"
+            " current subject"
         )
     # A merchant can charge the customers of other banks. An operator granted that right to a particular person, so
     # the bank alone must not be able to pass it to someone else.
     if user.merchant and not user.is_disabled:
         raise RegistryError(
-            f"{user.name} is a merchant: ask the cluster's operator to disable the user, relink the user, and then"
-            " ask the operator to enable the user again"
+            f"{user.name} is a merchant, and can be relinked only while disabled: ask the cluster's operator to"
+            " disable the user, then relink the user and ask the operator to enable the user again"
         )
     return replace(user, identity=identity)
 
 
 def name_taken(name: str) -> RegistryError:
     """Return the error for a name that is not available. The message does not reveal who has the name."""
-    return RegistryError(f"the name {name} is taken, or once was: choose another")
+    return RegistryError(f"the name {name} is taken, or was used in the past: choose another name")
 
 
 def is_used_elsewhere(name: str, bank: str, transactions: Iterable[Transaction]) -> bool:

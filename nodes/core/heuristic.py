@@ -122,21 +122,25 @@ def check_resolution(
     commit unless a bank has already moved the money.
     """
     if status.is_in_flight:
-        raise ResolutionError("it is in flight: the gateway will decide it")
+        raise ResolutionError("the transaction is still in flight, so the gateway will decide it")
     if status.commit is not None:
         if status.commit is not commit:
-            raise ResolutionError(f"that contradicts the record ({status.explanation})")
+            raise ResolutionError(f"the requested outcome contradicts the record ({status.explanation})")
         raise ResolutionError(
             f"there is nothing to resolve ({status.explanation}); `cluster indoubt retry` makes the bank ask again"
         )
     for bank, state in banks.items():
         if state is (AttemptState.ABORTED if commit else AttemptState.COMMITTED):
-            raise ResolutionError(f"that contradicts the record: {bank} has {state.name.lower()} it")
+            raise ResolutionError(
+                f"the requested outcome contradicts the record: {bank} has {state.name.lower()} the transaction"
+            )
         if commit and state is None:
-            raise ResolutionError(f"{bank} has not voted yes: it cannot be committed there")
+            raise ResolutionError(f"the transaction cannot be committed, because {bank} has not voted yes")
     if commit and recorded is not None and AttemptState.COMMITTED not in banks.values():
         outcome = recorded.outcome.name.lower()
-        raise ResolutionError(f"that contradicts the record: the payment was {outcome} in epoch {recorded.epoch}")
+        raise ResolutionError(
+            f"the requested outcome contradicts the record: the payment was {outcome} in epoch {recorded.epoch}"
+        )
 
 
 def heuristic_decision(resolution: Resolution, holds: Mapping[str, Hold]) -> Decision:

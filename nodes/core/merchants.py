@@ -41,7 +41,7 @@ _NUMBER = re.compile(r"[0-9]+|0x[0-9a-f]*")
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _ORIGIN_RULE = (
     "must be written like https://shop.example or https://shop.example:8443: in lower case, with the host in ASCII"
-    " (punycode), and without a default port, path, final slash, user name or wildcard"
+    " (punycode), and without a default port, path, trailing slash, user name or wildcard"
 )
 
 
@@ -66,18 +66,18 @@ def parse_merchant(name: str, origins: Sequence[str]) -> Merchant:
 def validate_merchant_name(name: str) -> str:
     """Return ``name`` if it is safe to show to payers, and otherwise raise `ValueError`."""
     if len(name) > NAME_MAX or not any(map(str.isalnum, name)):
-        raise ValueError(f"must be up to {NAME_MAX} characters, with at least one letter or digit")
+        raise ValueError(f"must be at most {NAME_MAX} characters long, and contain at least one letter or digit")
     for character in name:
         if character not in (_ZWNJ, _ZWJ) and (not character.isprintable() or _INVISIBLE.match(character)):
             raise ValueError(f"must be one line of visible characters: remove U+{ord(character):04X}")
     for index, character in enumerate(name):
         if character in (_ZWNJ, _ZWJ) and not _shapes_letters(name, index):
             raise ValueError(
-                "must have a joiner only where it changes the shape of the letters:"
+                "must contain a zero-width joiner or non-joiner only where it changes the shape of the letters:"
                 f" remove U+{ord(character):04X} at position {index + 1}"
             )
     if name != " ".join(name.split()):
-        raise ValueError("must have spaces only between words, and one at a time")
+        raise ValueError("must use single spaces between words, and must not start or end with a space")
     return name
 
 

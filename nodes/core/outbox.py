@@ -42,7 +42,7 @@ _ERROR_KEPT_US = 60_000_000
 
 An idle bank may never repeat the call, and should not report the error indefinitely.
 """
-_NO_LINK = "the node's database was restored or recovered, so the ledger may have other transfers than it knows"
+_NO_LINK = "the node's database was restored or recovered, so its transfers may no longer match the ledger"
 
 
 class Link(Record, frozen=True):
@@ -275,7 +275,10 @@ class Outbox:
         if link.position and [(first.position, first.transfer.id) for first in page[:1]] != [
             (link.position, link.last_id)
         ]:
-            self.stop(f"the ledger no longer has transfer {link.last_id}: it may have been restored from a backup")
+            self.stop(
+                f"the ledger no longer lists transfer {link.last_id}: the ledger may have been restored from a"
+                " backup"
+            )
             return answered
         for posting in page[bool(link.position) :]:
             transfer = posting.transfer
@@ -283,7 +286,7 @@ class Outbox:
             if row is None or row.transfer != transfer:
                 self.stop(
                     f"the ledger has applied transfer {transfer.id}, which the node did not expect: the node may"
-                    " have been restored from a backup, or the connector applies a transfer twice or differently"
+                    " have been restored from a backup, or the connector may have repeated or altered a transfer"
                 )
                 return answered
             answered += filter(None, [self.answer(transfer.id, is_applied=True)])
@@ -300,8 +303,8 @@ class Outbox:
         count, oldest = next(iter(self._applied.values()), (0, None))
         if oldest is not None and count <= call.applied:
             self.stop(
-                f"the ledger has applied transfer {oldest.transfer.id}, but does not list it: it may have been"
-                " restored from a backup"
+                f"the ledger has applied transfer {oldest.transfer.id}, but does not list it: the ledger may"
+                " have been restored from a backup"
             )
         elif call.failures == self._failures:
             self.is_verified = True

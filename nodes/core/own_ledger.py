@@ -272,7 +272,9 @@ class OwnLedgerParticipant(Participant):
                 self.outbox.replace_refused(row, transfer)
             else:
                 refused = f"{row.transfer.id} from {row.transfer.debit} to {row.transfer.credit}"
-                self.outbox.stop(f"the ledger has refused transfer {refused} ({refusal}), which it must accept")
+                self.outbox.stop(
+                    f"the ledger has refused transfer {refused} ({refusal}), which it is required to accept"
+                )
             return
         attempt = row.hold.attempt
         if not self.is_waiting(attempt):

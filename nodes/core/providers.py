@@ -8,9 +8,12 @@ from nodes.core.models import Record
 
 STAFF = "staff"
 """The name of the provider at which operators and auditors log in. It is not a valid bank name."""
-ISSUER_RULE = "must be an https URL without a query, exactly as the provider writes it; only loopback may use http"
+ISSUER_RULE = (
+    "must be an https URL without a query string, exactly as the provider writes it; http is allowed only for a"
+    " loopback host such as localhost"
+)
 IDENTIFIER_RULE = "1 to 255 printable ASCII characters"
-DISCOVERY_RULE = "must be an https URL; only a provider whose issuer uses http may use http, on loopback"
+DISCOVERY_RULE = "must be an https URL; http is allowed only for a loopback host, if the issuer uses http too"
 SCOPE_RULE = "must be the name of one scope, without spaces"
 SECRET_LENGTH_MAX = 2048
 SCOPES_MAX = 16

@@ -289,7 +289,7 @@ def decode_changes(texts: Iterable[str]) -> tuple[list[RegistryChange], list[str
         try:
             changes.append(json.decode(text, type=RegistryChange))
         except DecodeError as error:
-            errors.append(f"a change of the registry cannot be read: {error}")
+            errors.append(f"a stored change to the registry cannot be read: {error}")
     return changes, errors
 
 
@@ -300,7 +300,7 @@ def check_users(changes: Iterable[RegistryChange], rows: Iterable[UserRow]) -> I
         by_entry.setdefault(row.entry, []).append(row)
     for change in changes:
         if digest_users(by_entry.pop(change.entry, ())) != change.users_digest:
-            yield f"the users that {change.actor} changed were altered (chain entry {change.entry})"
+            yield f"the user records from a change by {change.actor} were altered (chain entry {change.entry})"
     for unchained in by_entry.values():
         yield f"a record of the user {unchained[0].name} is not covered by the hash chain"
 
@@ -394,8 +394,9 @@ def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str
     )
     if old.is_removed and new.password_digest != old.password_digest:
         raise RegistryError(
-            f"{user.name} is the name of a user who was removed from this file, and whose accounts a new user"
-            " would get: choose another name, or put the entry back with the password hash that it had"
+            f"{user.name} is the name of a user who was removed from this file, and a new user with that name"
+            " would inherit the old accounts: choose another name, or restore the entry with its previous"
+            " password hash"
         )
     had, was, now = (version.limits or NO_LIMITS for version in (user, old, new))
     limits = UserLimits(
@@ -436,8 +437,9 @@ def _merge_accounts(
         if known and bank not in pending:
             opened, listed = (format_amount(minor, currency) for minor in (known.opening_minor, opening_minor))
             raise RegistryError(
-                f"{user.name}@{bank} was opened with {opened} {currency}, but the file has {listed}: editing it"
-                " moves no money; change it back, and use `cluster account deposit` or `withdraw`"
+                f"{user.name}@{bank} was opened with {opened} {currency}, but the file has {listed}: editing the"
+                " opening balance does not move money, so change it back and use `cluster account deposit` or"
+                " `cluster account withdraw`"
             )
         accounts[bank] = UserAccount(bank, opening_minor, opened_by=actor)
     return tuple(replace(account, iban=declared.ibans.get(bank, "")) for bank, account in accounts.items())
@@ -505,24 +507,24 @@ def check_user(user: User) -> User:
             or any(account.bank != bank for account in user.accounts)
         ):
             raise RegistryError(
-                f"{user.name} was enrolled by {bank}, which can log in as this user, and so can have no password,"
-                " no other role and no account at another bank: add another user"
+                f"{user.name} was enrolled by {bank}, which can log in as this user, so the user cannot have a"
+                " password, another role or an account at another bank: add a separate user instead"
             )
     elif user.identity and (user.role == Role.CUSTOMER or user.password_digest):
         other = "a password" if user.password_digest else "the role customer"
         raise RegistryError(
-            f"{user.name} would have both a subject and {other}, but a subject is for an operator or an auditor"
-            " without a password: see `cluster user set --help`"
+            f"{user.name} would have both a subject and {other}, but only an operator or an auditor"
+            " without a password can have an OIDC subject: see `cluster user set --help`"
         )
     if user.passkeys and user.password_digest:
         raise RegistryError(
-            f"{user.name} logs in with a passkey, and so can have no password: if all passkeys are lost, run"
-            f" `cluster user passwd {user.name} --remove-passkeys`"
+            f"{user.name} logs in with a passkey, and therefore cannot have a password: if the user has lost all"
+            f" passkeys, run `cluster user passwd {user.name} --remove-passkeys`"
         )
     if user.merchant and user.role != Role.CUSTOMER:
         raise RegistryError(
             f"{user.name} would be both a merchant and an {user.role.name.lower()}, but only a customer can be a"
-            " merchant: remove the merchant first, or use another user"
+            " merchant: remove the user's merchant settings first, or use another user"
         )
     return user
 
@@ -535,7 +537,9 @@ def check_subjects(users: Iterable[User], holders: Iterable[User]) -> None:
     names = {other.identity.subject: other.name for other in holders if other.identity}
     for user in users:
         if user.identity and (holder := names.get(user.identity.subject, user.name)) != user.name:
-            raise RegistryError(f"the subject of {user.name} is already that of {holder}: use that user")
+            raise RegistryError(
+                f"the OIDC subject given for {user.name} already belongs to {holder}: use that user instead"
+            )
 
 
 def add_accounts(user: User, accounts: Iterable[UserAccount]) -> User:
@@ -548,7 +552,9 @@ def add_accounts(user: User, accounts: Iterable[UserAccount]) -> User:
         if (known := user.account_at(account.bank)) is None:
             user = replace(user, accounts=(*user.accounts, account))
         elif known.opening_minor != account.opening_minor:
-            raise RegistryError(f"{user.name} already has an account at {account.bank}: deposit into it instead")
+            raise RegistryError(
+                f"{user.name} already has an account at {account.bank}: to add money, make a deposit instead"
+            )
     return user
 
 
@@ -630,7 +636,7 @@ def describe_change(old: User | None, new: User) -> str:
     }
     changed = [name for name, attribute in fields.items() if getattr(old, attribute) != getattr(new, attribute)]
     if new.is_removed and not old.is_removed:
-        return "disabled, because the file no longer has the user"
+        return "disabled, because the user was removed from the file"
     status = [] if old.is_enabled == new.is_enabled else ["enabled" if new.is_enabled else "disabled"]
     keys = *describe_passkeys(old.passkeys, new.passkeys), *describe_keys(old.api_keys, new.api_keys)
     return ", ".join([*status, *(f"{name} changed" for name in changed), *keys])

@@ -149,7 +149,9 @@ def annotate(transaction: Transaction, metadata: Mapping[str, str], key_text: st
     if key_text and not is_key_text(key_text):
         violations.append(("idempotency_key", KEY_TEXT_RULE))
     elif key_text and payment_id_from_key(key_text) != format_payment_id(transaction.payment_id):
-        violations.append(("idempotency_key", "must be the text from which the id derives; see payment.proto"))
+        violations.append(
+            ("idempotency_key", "must be the text from which the payment ID was derived; see payment.proto")
+        )
     if violations:
         raise ValidationError(violations)
     encoded = json.encode(dict(metadata), order="sorted").decode() if metadata else ""
@@ -158,12 +160,17 @@ def annotate(transaction: Transaction, metadata: Mapping[str, str], key_text: st
 
 def _check_metadata(metadata: Mapping[str, str]) -> list[FieldViolation]:
     if len(metadata) > _METADATA_KEYS_MAX:
-        return [("metadata", f"must have at most {_METADATA_KEYS_MAX} keys, has {len(metadata)}")]
+        return [("metadata", f"must have at most {_METADATA_KEYS_MAX} keys, but has {len(metadata)}")]
     text = "".join(key + value for key, value in metadata.items())
     if not is_one_line(text) or not all(0 < len(key) <= _METADATA_KEY_MAX for key in metadata):
-        return [("metadata", f"must have keys of 1 to {_METADATA_KEY_MAX} characters, and no control characters")]
+        return [
+            (
+                "metadata",
+                f"must have keys of 1 to {_METADATA_KEY_MAX} characters, and contain no control characters",
+            )
+        ]
     if (size := len(text.encode())) > _METADATA_BYTES_MAX:
-        return [("metadata", f"must have at most {_METADATA_BYTES_MAX} bytes of keys and values, has {size}")]
+        return [("metadata", f"must have at most {_METADATA_BYTES_MAX} bytes of keys and values, but has {size}")]
     return []
 
 
@@ -198,9 +205,9 @@ def _check_payment(
         violations.append(("payment_id", PAYMENT_ID_RULE))
     for field, account in zip(("payer_account", "payee_account"), accounts, strict=True):
         if split_account(account) is None:
-            violations.append((field, "must be an account written user@BANK, such as bob@HDFC"))
+            violations.append((field, "must be an account in the form user@BANK, such as bob@HDFC"))
     if accounts[0].lower() == accounts[1].lower():
-        violations.append(("payee_account", "must not be the payer's account"))
+        violations.append(("payee_account", "must be different from the payer's account"))
     violations += _check_amount(amount_minor)
     if currency not in EXPONENTS:
         violations.append(("currency", "must be a current ISO 4217 code, such as INR"))
@@ -223,7 +230,7 @@ def _check_memo(memo: str) -> list[FieldViolation]:
 
 def _check_reference_text(field: str, text: str) -> list[FieldViolation]:
     if len(text) > _REFERENCE_TEXT_MAX or _check_memo(text):
-        return [(field, f"must be up to {_REFERENCE_TEXT_MAX} characters, on one line")]
+        return [(field, f"must be a single line of at most {_REFERENCE_TEXT_MAX} characters")]
     return []
 
 
@@ -260,7 +267,7 @@ def validate_prepares(bank: str, prepares: Sequence[Prepare]) -> None:
         for transaction in transactions
         if transaction.payer == transaction.payee and transaction.payer_bank == transaction.payee_bank
     ]:
-        raise ProtocolError("payee: must not be the payer's account")
+        raise ProtocolError("payee: must be different from the payer's account")
 
 
 def _validate_terms(transaction: Transaction) -> None:
@@ -280,7 +287,7 @@ def _validate_terms(transaction: Transaction) -> None:
         and (kind is not Kind.PAYMENT or not transaction.other_initiator)
     )
     if not is_valid:
-        raise ProtocolError(f"a transaction does not have the fields of its kind, {kind.name.lower()}")
+        raise ProtocolError(f"a transaction has fields that are not valid for its kind ({kind.name.lower()})")
     validate_references(filter(None, [transaction.reference, transaction.mandate]))
 
 
@@ -301,7 +308,7 @@ def validate_references(references: Iterable[IdempotencyKey]) -> None:
     """Raise `ProtocolError` unless every reference to an earlier transaction is a valid idempotency key."""
     for payment_id, initiator in references:
         if len(payment_id) != PAYMENT_ID_BYTES or not (is_user_name(initiator) or initiator in _NOT_USERS):
-            raise ProtocolError("references: must each have a valid payment id and payer")
+            raise ProtocolError("references: must each have a valid payment ID and payer")
 
 
 def validate_keys(records: Sequence[AttemptRecord]) -> None:
@@ -313,11 +320,11 @@ def validate_keys(records: Sequence[AttemptRecord]) -> None:
 
 def _validate_key_columns(ids: Iterable[bytes], initiators: Iterable[str], epochs: Iterable[int]) -> None:
     if set(map(len, ids)) != {PAYMENT_ID_BYTES}:
-        raise ProtocolError(f"payment_id: must have {PAYMENT_ID_BYTES} bytes")
+        raise ProtocolError(f"payment_id: must be {PAYMENT_ID_BYTES} bytes long")
     _validate_users("payer", set(initiators) - _NOT_USERS)
     distinct = set(epochs)
     if min(distinct) < 1 or max(distinct) > EPOCH_MAX:
-        raise ProtocolError(f"epoch: must be 1 to {EPOCH_MAX}")
+        raise ProtocolError(f"epoch: must be between 1 and {EPOCH_MAX}")
 
 
 def _validate_users(field: str, names: Iterable[str]) -> None:

@@ -280,8 +280,10 @@ class PaymentEngine(BankListener):
         try:
             return task.result()
         except DatabaseUnavailable as error:
-            print_error(f"warning: a read has failed: {error}")
-            raise Unavailable("the database did not complete a read; retry", retry_after_s=RETRY_AFTER_S) from None
+            print_error(f"warning: a database read failed: {error}")
+            raise Unavailable(
+                "the database could not complete a read; try again", retry_after_s=RETRY_AFTER_S
+            ) from None
 
     async def confirm_lease(self) -> None:
         """Return after confirming that no other replica took over the lease before this call."""

@@ -403,7 +403,7 @@ async def test_the_provider_for_staff_is_for_no_customer_and_a_subject_for_one_u
     await admin.add("grace", role=Role.AUDITOR, password_hash="", subject="3")
     assert gateway.authenticate(await gateway.log_in("staff", "3"))[:2] == ("grace", Role.AUDITOR)
     for change, problem in [
-        (admin.change("dave", subject="3"), "already that of grace"),
+        (admin.change("dave", subject="3"), "already belongs to grace"),
         (admin.change("alice", subject="4"), "the role customer"),
         (admin.change("grace", role=Role.CUSTOMER), "the role customer"),
         (admin.add("heidi", password_hash="", subject="4"), "the role customer"),

@@ -97,7 +97,7 @@ async def test_a_new_disabled_at_sets_the_status_that_the_file_already_had(gatew
 
 
 async def test_a_removed_user_is_disabled_keeps_the_accounts_and_returns_with_the_same_entry(gateway):
-    assert await gateway.apply([BOB]) == {"alice": "disabled, because the file no longer has the user"}
+    assert await gateway.apply([BOB]) == {"alice": "disabled, because the user was removed from the file"}
     alice = (await gateway.users())["alice"]
     assert (alice.is_disabled, alice.is_declared, accounts_of(alice)) == (True, False, {"HDFC": (500, False)})
     assert not await can_log_in(gateway, "alice")

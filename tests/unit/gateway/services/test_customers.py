@@ -83,7 +83,7 @@ async def test_a_bank_lists_and_removes_only_its_own_customers(enrolling):
         ("ICICI", {"alice": "1"}, "alice is taken"),
         ("ICICI", {"dave": "1"}, "dave is taken"),
         ("HDFC", {"carol": "2"}, "enrolled with another subject"),
-        ("HDFC", {"chris": "1"}, "already that of carol"),
+        ("HDFC", {"chris": "1"}, "already belongs to carol"),
     ],
 )
 async def test_a_name_or_a_subject_is_never_given_to_another_and_refuses_the_whole_call(
@@ -161,7 +161,7 @@ async def test_a_relinked_customer_logs_in_only_with_the_new_subject_and_no_earl
         ({"dave": ("4", "9")}, "HDFC has enrolled no customer dave"),
         ({"nobody": ("", "9")}, "HDFC has enrolled no customer nobody"),
         ({"chris": ("7", "9")}, "does not have the old subject"),
-        ({"chris": ("2", "1")}, "already that of carol"),
+        ({"chris": ("2", "1")}, "already belongs to carol"),
         ({"chris": ("2", "8")}, "must differ"),
     ],
 )
