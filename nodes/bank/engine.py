@@ -133,7 +133,7 @@ class BankEngine:
         assert self._state.own_ledger is not None
         outbox = self._state.own_ledger.outbox
         up_to = outbox.last_number
-        while outbox.has_credit(account, up_to):  # noqa: ASYNC110 - for a few milliseconds, or a dead ledger
+        while outbox.has_credit(account, up_to):  # noqa: ASYNC110 - brief, unless the ledger is down
             await asyncio.sleep(_CREDIT_POLL_S)
 
     def _start_call(self, call: Call) -> None:

@@ -85,7 +85,7 @@ def _required_scope(transaction: Transaction) -> Scope | None:
     return None if transaction.request_key or transaction.mandate_terms else TRAITS[transaction.kind].api_key_scope
 
 
-def _may_order(transaction: Transaction) -> bool:  # noqa: PLR0911 - one for each initiator
+def _may_order(transaction: Transaction) -> bool:  # noqa: PLR0911 - one return for each initiator
     if transaction.kind in GATEWAY_ONLY:
         return False
     other_initiator, ordered_by = transaction.other_initiator, TRAITS[transaction.kind].ordered_by

@@ -403,24 +403,24 @@ def check_accounts(
             yield f"account {name} exists, but a hold is about to open it"
         totals[account.currency] = totals.get(account.currency, 0) + account.posted
         if not account.is_customer and not name.endswith(f"/{account.currency}"):
-            yield f"account {name} is in {account.currency}"
+            yield f"account {name} is in {account.currency}, which does not match its name"
         summed = account if journal is None else journal.get(name) or Account(name, "")
         if account.reserved != summed.reserved:
             found, due = (format_amount(version.reserved, account.currency) for version in (account, summed))
-            yield f"account {name} has reserved {found}; the journal gives {due}"
+            yield f"account {name} has reserved {found}, but according to the journal it should be {due}"
         if account.status != summed.status:
-            yield f"account {name} is not {summed.status.name.lower()}, as the journal has it"
+            yield f"account {name} is not {summed.status.name.lower()}, but according to the journal it should be"
         actual, expected = (account.posted, account.held), (summed.posted, held[name])
         if actual != expected:
             found, due = (
                 " / ".join(format_amount(minor, account.currency) for minor in pair) for pair in (actual, expected)
             )
-            yield f"account {name} has posted / held {found}; journal and holds give {due}"
+            yield f"account {name} has posted / held {found}, but the journal and holds give {due}"
     # No hash chain covers the is_external flag, and setting it would allow an unlimited overdraft.
     if len(first_customers) > 1:
         yield f"account {first_customers[True]} is marked as external, but account {first_customers[False]} is not"
     for name in sorted(missing):
-        yield f"account {name} is missing, but the journal or a hold names it"
+        yield f"account {name} is missing, but the journal or a hold refers to it"
     for currency, posted in totals.items():
         if posted:
-            yield f"the accounts in {currency} sum to {format_amount(posted, currency)}, not to 0"
+            yield f"the accounts in {currency} sum to {format_amount(posted, currency)}, but should sum to 0"

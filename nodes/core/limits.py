@@ -106,7 +106,7 @@ class Limiter:
         is_capped = bank in self.caps and bank != transaction.payee_bank and transaction.kind in _LIMITED_TRANSFERS
         return not is_capped or self.net_debit_minor(bank) <= self.caps[bank]
 
-    def admit(self, transaction: Transaction) -> Reason:  # noqa: PLR0911 - one for each limit
+    def admit(self, transaction: Transaction) -> Reason:  # noqa: PLR0911 - one return for each limit
         """Check a transaction against all limits, and return the reason to decline it, or `Reason.NONE`.
 
         A transaction that passes counts as in flight until `release` is called.

@@ -9,7 +9,7 @@ In the table, "A to B" is a transfer from account A to account B.
     capture                  payer's  look up the customer   suspense to the payee, and
                                                              the rest to the customer
     void, expiry             payer's                         suspense to customer
-    those that move money    payee's  look up the customer   clearing to customer
+    kinds that move money    payee's  look up the customer   clearing to customer
     authorization, mandate   either   look up the customer
     settlement               both                            between clearing and settlement
 
