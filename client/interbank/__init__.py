@@ -1,4 +1,7 @@
-"""The client library: make payments from any Python program, exactly once.
+"""The client library, with which a Python program makes payments through the gateway, each exactly once.
+
+This example logs in as the user ``alice`` and pays 1,000 rupees from her account at the bank ICICI to Bob's
+account at HDFC::
 
     import interbank
 
@@ -6,52 +9,124 @@
         client.login("alice", "alice123")
         payment = client.pay("alice@ICICI", "bob@HDFC", "1000.00", "INR", idempotency_key="order-1042")
 
-``payment.outcome`` is "committed", or "declined" with a ``reason``. Both are final, though a gateway that loses
-both its database and its log can forget a decline. An amount is a Decimal or text, or an integer given as
-``amount_minor``.
+`Client.pay` returns a `PaymentResult`. Its ``outcome`` is ``"committed"`` if the money has moved, or
+``"declined"`` if it has not. A decline is a normal result and does not raise an exception; ``payment.reason``
+contains the cause, such as ``"insufficient_funds"``. Both outcomes are final.
 
-Idempotency. A user pays once for each idempotency key, which is a UUID or any text: the gateway answers a repeated
-request with the recorded outcome. Derive the key from what is paid for, so that a restarted program uses it again.
+Accounts and amounts
+--------------------
 
-Errors. `Client.pay` renews the session and retries until its timeout. Every `ClientError` then has ``payment_id``
-and ``may_have_moved``. If that is true, pay again with the same key, however late, to learn the outcome.
-`NotFound` from `Client.payment` is final only five minutes after the last attempt, which may still arrive.
+An account is written as ``user@BANK``. Pass an amount in major units as a string or a ``Decimal``, such as
+``"10.50"``. Alternatively, pass ``amount_minor``, which is an integer in the minor unit of the currency, such as
+``1050`` paise. The library rejects floats, because they cannot represent every amount exactly.
 
-API keys. A server should keep no password: ``Client(..., api_key=key)`` replaces the login, and may do only what
-the key's scopes allow. `Client.create_api_key` makes one.
+Idempotency keys
+----------------
 
-Many payments. `Client.pay_many` sends batches, at about a tenth of the cost of separate calls. `AsyncClient` has
-the same methods for asyncio, and also batches concurrent calls of `pay`.
+An idempotency key makes it safe to send a payment more than once. The gateway makes at most one payment for each
+user and key. If it receives the same request again, it returns the outcome that it recorded the first time.
 
-    orders = [interbank.PaymentOrder.create(payer, payee, "9.50", "INR", idempotency_key=key) for ...]
-    answers = client.pay_many(orders)                   # a PaymentResult or a ClientError for each
+The key can be a UUID or any string. Derive it from the thing that you are paying for, such as an order number, so
+that your program uses the same key again after a restart. The library converts the key to a UUID, which is called
+the *payment ID*.
 
-Files. `Client.pay_file` pays an ISO 20022 pain.001 or a CSV once, however often it is called, and reports on it.
+Errors and retries
+------------------
 
-Outages. An `Outbox` keeps payments on disk, and `OutboxSender` sends them in order until each has an outcome:
+`Client.pay` retries temporary failures until its timeout passes, and logs in again if the session has expired. If
+it still has no outcome, it raises a `ClientError`. Check the error's ``may_have_moved`` attribute. If it is true,
+the payment may have been made even though the call failed. To learn the outcome, call `Client.pay` again with the
+same arguments and the same idempotency key. This is safe at any later time, because keys never expire. If you did
+not pass a key, use the error's ``payment_id`` as the key.
+
+You can also look the payment up with `Client.payment`. However, a request that was delayed in the network can
+still reach the gateway, so `NotFound` is conclusive only five minutes after your last attempt.
+
+API keys
+--------
+
+A server should not store a user's password. Create an API key with `Client.create_api_key`, and pass it as
+``Client(..., api_key=key)``. The client then does not need to log in, and can perform only the operations that the
+key's scopes allow.
+
+Many payments
+-------------
+
+`Client.pay_many` sends payments in batches, which costs about a tenth as much as calling `Client.pay` for each
+payment. It returns a `PaymentResult` or a `ClientError` for each order::
+
+    orders = [
+        interbank.PaymentOrder.create("alice@ICICI", "bob@HDFC", "9.50", "INR", idempotency_key=key)
+        for key in ("invoice-17", "invoice-18")
+    ]
+    results = client.pay_many(orders)
+
+`AsyncClient` provides the same methods as `Client` for asyncio programs. It also combines concurrent calls to
+`AsyncClient.pay` into batches automatically.
+
+Payment files
+-------------
+
+`Client.pay_file` makes the payments in an ISO 20022 pain.001 file or a CSV file, and returns the outcome of each
+payment. If you submit the same file again, no payment is made twice.
+
+Paying during an outage
+-----------------------
+
+An `Outbox` stores payments on disk, so that they survive an outage of the gateway or a restart of your program. An
+`OutboxSender` sends the stored payments in order, and retries each payment until its outcome is known::
 
     outbox = interbank.Outbox("outbox.db")
     outbox.save("alice", order)
-    ended = interbank.OutboxSender(outbox, client, "alice").deliver_all()
+    items = interbank.OutboxSender(outbox, client, "alice").deliver_all()
 
-If the client's API key has ended or may not pay that much, it raises `DeliveryError`. The payments stay queued.
+If the client's API key is no longer valid, or if a payment exceeds what remains of the key's daily limit, the
+sender raises `DeliveryError`. The unsent payments stay in the outbox.
 
-Refunds and authorizations. `Client.refund`, `authorize`, `capture` and `void` have keys and errors like `pay`.
+Refunds and authorizations
+--------------------------
 
-Checkout. A merchant asks for money and gets a link, which the payer approves on the cluster's page. Such a
-request is a `PaymentRequestView`.
+A payee returns money with `Client.refund`. A payer reserves money for a payee with `Client.authorize`, and the
+payee later collects it with `Client.capture` or releases it with `Client.void`. These methods accept idempotency
+keys and report errors in the same way as `Client.pay`.
 
-    key = interbank.new_payment_id()                    # store it with the order first
+Checkout
+--------
+
+To collect money from a customer, a merchant creates a *payment request* and sends the customer to its link. The
+link opens the cluster's approval page, where the customer logs in and approves the payment. In this example,
+``shop`` is a client that is logged in as the merchant::
+
+    key = interbank.new_payment_id()  # store the key with the order before you use it
     link = shop.create_payment_request("shop@HDFC", "499.00", "INR", idempotency_key=key).url
+
+    # Later, when the customer returns to the shop:
     is_paid = shop.payment_request(key).payment_state == "captured"
 
-A request may also ask for a mandate (`MandateTerms`), under which the merchant can `Client.charge` the payer.
+Both methods return a `PaymentRequestView`. A payment request can also ask for a *mandate*, which is the customer's
+permission for the merchant to collect later payments with `Client.charge`. `MandateTerms` describes the limits of
+a mandate.
 
-Ids. Every transaction has a ``transaction_id``, which is unique in the cluster. `Client.payment`, `refund`,
-`capture` and `void` accept it. They also accept an idempotency key, which finds only what the caller has ordered.
+Transaction IDs
+---------------
 
-Receiving. A payee learns of payments from `Client.events` or `Client.history`. It must check more than the
-outcome: anyone can pay any amount with any reference, or only authorize it, which moves no money.
+Every transaction has a ``transaction_id``, which begins with ``txn_`` and is unique in the cluster. Store it, and
+pass it to `Client.payment`, `Client.refund`, `Client.capture` and `Client.void` to identify the transaction. These
+methods also accept an idempotency key, but a key finds only transactions that you ordered yourself.
+
+Receiving payments
+------------------
+
+A payee learns about incoming payments from `Client.events` or `Client.history`. Before you treat an invoice as
+paid, check the ``kind`` and the amount of the transaction as well as its outcome. Anyone can send you any amount
+with any reference, and a committed authorization has only reserved the money.
+
+After a loss of data at the gateway
+-----------------------------------
+
+There is one exception to the rule that outcomes are final. If the gateway loses both its database and its log, it
+can forget that it declined a payment. It then treats a repeated request with that idempotency key as a new
+payment.
 """
 
 import importlib
@@ -191,7 +266,7 @@ __all__ = [
 ]
 
 __version__ = "1.1.0"
-"""The version of the library and of the server. Both builds read it here."""
+"""The version of the library and of the server. The builds of both packages read it from here."""
 
 
 def _load(name: str) -> object:

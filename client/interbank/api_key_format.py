@@ -1,7 +1,10 @@
-"""The text of an API key: ``ibk_``, its user, ``_``, 192 random bits and a CRC-32, both in hexadecimal.
+"""The format of API keys, with functions that create, parse and redact them.
 
-The prefix lets secret scanners and the logs recognize a key. The checksum tells a misspelled key from an unknown
-one without asking the gateway. The user's name tells the gateway in which record to look.
+An API key consists of the prefix ``ibk_``, the user's name, an underscore, 192 random bits and a CRC-32 checksum.
+The random bits and the checksum are written in hexadecimal.
+
+The prefix lets secret scanners and the logging code recognize a key. The checksum lets a client detect a mistyped
+key without contacting the gateway. The user's name tells the gateway which user's record to search for the key.
 """
 
 import re
@@ -20,13 +23,16 @@ _KEY_IN_TEXT = re.compile(rf"{API_KEY_PREFIX}[\w.-]{{1,64}}_[0-9a-f]{{16}}\w*", 
 
 
 def new_api_key(user: str) -> str:
-    """Return a random key of ``user``."""
+    """Generate a new random API key for ``user``."""
     body = f"{API_KEY_PREFIX}{user}_{secrets.token_hex(24)}"
     return body + _checksum(body)
 
 
 def user_of_api_key(key: str) -> str:
-    """Return the user whom a key names. Raises ValueError, which does not repeat the key, if it is malformed."""
+    """Return the name of the user who owns an API key.
+
+    Raises ValueError if the key is malformed. The error message does not contain the key.
+    """
     match = _KEY.fullmatch(key)
     if match is None or not is_user_name(match[2]) or _checksum(match[1]) != match[3]:
         raise ValueError(MISSPELLED)
@@ -34,9 +40,10 @@ def user_of_api_key(key: str) -> str:
 
 
 def as_api_key(user: str, secret: str) -> str | None:
-    """Return the key that ``user`` gave in place of a password, or None if ``secret`` does not look like a key.
+    """Return the API key that ``user`` entered as a password, or None if ``secret`` does not look like a key.
 
-    Raises ValueError, which does not repeat the key, if it is malformed or belongs to another user.
+    Raises ValueError if the key is malformed or belongs to another user. The error message does not contain the
+    key.
     """
     if not _KEY_IN_TEXT.match(key := secret.strip()):
         return None
@@ -46,22 +53,25 @@ def as_api_key(user: str, secret: str) -> str | None:
 
 
 def api_key_id(key: str) -> str:
-    """Return the public id of a key, which lists and the audit log show."""
+    """Return the public ID of an API key, which identifies the key in listings and in the audit log."""
     return f"key_{digest_api_key(key)[:16]}"
 
 
 def contains_api_key(text: str) -> bool:
-    """Return whether ``text`` contains a key, or most of one."""
+    """Return whether ``text`` contains an API key, or most of an API key."""
     return _KEY_IN_TEXT.search(text) is not None
 
 
 def digest_api_key(key: str) -> str:
-    """Return what the gateway stores of a key. A key is too long to guess, so a fast hash is enough."""
+    """Return the SHA-256 hash that the gateway stores in place of an API key.
+
+    A fast hash is sufficient, because a key is too long to guess.
+    """
     return sha256(key.encode(errors="replace")).hexdigest()
 
 
 def redact_api_keys(text: str) -> str:
-    """Return ``text`` with every key in it masked."""
+    """Return ``text`` with every API key in it replaced by ``ibk_***``."""
     return _KEY_IN_TEXT.sub(f"{API_KEY_PREFIX}***", text) if API_KEY_PREFIX in text else text
 
 

@@ -1,4 +1,4 @@
-"""The asyncio client's connection to the gateway, which follows certificate changes and renews the session."""
+"""The asyncio client's connection to the gateway, which reloads changed certificates and renews the session."""
 # ruff: noqa: ASYNC109 - the timeout is the deadline of a gRPC call
 
 import asyncio
@@ -31,7 +31,7 @@ PaymentStream = grpc.aio.StreamStreamCall[pb.PayManyRequest, pb.PayManyResponse]
 
 
 class AsyncConnection:
-    """A channel and its stubs, which exist after `bind` and may be replaced at any ``await``."""
+    """A gRPC channel and its stubs. `bind` creates them, and another task may replace them at any ``await``."""
 
     def __init__(self, address: str, tls: Tls, session: SessionState) -> None:
         self.address = address
@@ -50,11 +50,11 @@ class AsyncConnection:
         forbid_fork(os.getpid())
         loop = asyncio.get_running_loop()
         if self.loop is not loop and self.loop is not None and not self.loop.is_closed():
-            raise ClientClosed("this client is in use on another event loop: threads can share a Client")
+            raise ClientClosed("this client is in use on another event loop: to share between threads, use Client")
         return loop
 
     def bind(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Open a channel on the running ``loop``, in place of that of a loop that has ended."""
+        """Open a channel on the running ``loop``, replacing any channel that belonged to a closed loop."""
         if self.loop is not None:
             # gRPC releases a closed loop only with the last channel, so these go before a new one is opened.
             del self.channel, self.stubs
@@ -78,7 +78,7 @@ class AsyncConnection:
             self._open(tls)
 
     def reload_certificate(self, failed: Tls) -> bool:
-        """Switch to the certificate and CAs on disk; return whether they differ from those that failed."""
+        """Reload the certificate and the CAs from disk, and return whether they differ from ``failed``."""
         if self.tls is failed:
             tls = reload_if_changed(failed)
             if tls is None:

@@ -62,7 +62,7 @@ class _PendingCall:
 
 
 class Batcher:
-    """The payments of one client that have no result yet, and the task that streams them."""
+    """Tracks one client's payments that have no result yet, and runs the task that streams them to the gateway."""
 
     def __init__(self, connection: AsyncConnection, session: SessionState) -> None:
         self._connection = connection
@@ -70,7 +70,7 @@ class Batcher:
         self.reset()
 
     def reset(self) -> None:
-        """Forget the payments and the task of an event loop that has ended."""
+        """Discard the pending payments and the task that belonged to an event loop that has been closed."""
         self._is_session_untried = False
         self._pending: dict[str, _PendingCall] = {}
         self._queue: list[_PendingCall] = []
@@ -81,9 +81,9 @@ class Batcher:
     def submit(
         self, request: PaymentOrder, timeout_s: float, loop: asyncio.AbstractEventLoop
     ) -> asyncio.Future[PaymentResult]:
-        """Queue a payment unless it is pending, and return a future of its result or its `ClientError`.
+        """Queue a payment unless it is already pending, and return a future for its result or its `ClientError`.
 
-        Raises `NotStarted` if another payment with the same id is pending.
+        Raises `NotStarted` if a different payment with the same ID is pending.
         """
         deadline = loop.time() + timeout_s  # may raise TypeError, so it precedes queuing
         pending = self._pending.get(request.payment_id)
@@ -91,7 +91,9 @@ class Batcher:
             pending = self._enqueue(request)
         elif pending.request != request:
             # `IdempotencyConflict` would be final, but the other payment may never start.
-            raise NotStarted("this id is in flight for another payment: use a new id, or wait until it ends")
+            raise NotStarted(
+                "a different payment with this ID is in flight: use a new ID, or wait for its outcome"
+            )
         caller: asyncio.Future[PaymentResult] = loop.create_future()
         pending.callers.append(caller)
         pending.deadline = max(pending.deadline, deadline)
@@ -100,7 +102,7 @@ class Batcher:
         return caller
 
     def withdraw(self, payment_id: str, caller: asyncio.Future[PaymentResult]) -> None:
-        """Remove a cancelled caller, and also its payment if that is unsent and has no other caller."""
+        """Remove a cancelled caller. Also remove its payment if the payment is unsent and has no other caller."""
         pending = self._pending.get(payment_id)
         if pending is not None and caller in pending.callers:
             pending.callers.remove(caller)
@@ -164,7 +166,7 @@ class Batcher:
                 await self._receive(stream)
                 if sender.done() and not self._has_in_flight():
                     continue  # closed because it was idle
-                error: ClientError = OutcomeUnknown("the gateway ended the stream")
+                error: ClientError = OutcomeUnknown("the gateway closed the stream before it sent the result")
             except grpc.aio.AioRpcError as failure:
                 error = from_rpc_error(failure, address=self._connection.address)
             except asyncio.CancelledError:

@@ -1,6 +1,6 @@
-"""Statements as ISO 20022 camt.053, which accounting programs import.
+"""Writes account statements in the ISO 20022 camt.053 format, which accounting programs can import.
 
-The document is joined from text, because a tree of its elements would take many times the memory.
+The document is assembled from strings, because a tree of XML elements would need many times as much memory.
 """
 
 import hashlib
@@ -50,22 +50,35 @@ class _PartyXml(NamedTuple):
 
 
 def statements_to_camt053(statements: Iterable[Statement], version: Version = "02") -> bytes:
-    """Return the camt.053.001.02 or camt.053.001.08 document of one account, in UTF-8.
+    """Convert the statement of one account to an ISO 20022 camt.053 document.
 
-    Importers drop or merge further accounts, so pass one statement at a time, or those of ``bank=``. The schema
-    requires balances, so the accounts at banks with their own ledgers are left out, and a comment names them.
+    A document describes a single account, because accounting programs drop or merge any further accounts. Pass one
+    statement at a time, for example the result of calling `Client.statements` with ``bank``.
 
-    Raises `InvalidArgument` unless exactly one statement has balances, or for another version, and `NotFound` if
-    there is no statement.
+    The format requires opening and closing balances, which the gateway does not know for a bank that keeps its own
+    ledger. Accounts at such banks are omitted, and an XML comment lists the banks.
+
+    Args:
+        statements: The statements to convert. Exactly one of them must have balances.
+        version: ``"02"`` for camt.053.001.02, or ``"08"`` for camt.053.001.08.
+
+    Returns:
+        The XML document, encoded in UTF-8.
+
+    Raises:
+        InvalidArgument: The version is not supported, or the number of statements with balances is not exactly
+            one.
+        NotFound: ``statements`` is empty.
     """
     return Camt053Encoder(version).encode_whole(statements).encode()
 
 
 class Camt053Encoder(StatementEncoder):
-    """Writes the document that `statements_to_camt053` describes. Its errors come before any text.
+    """Writes the document that `statements_to_camt053` describes. Any error is raised before the first output.
 
-    With ``is_legacy``, it keeps what the HTTP clients of release 1.1 may rely on: a ``Stmt`` for each account, the
-    bare user as the id of an account without an IBAN, and the UETR as the proprietary reference of version 02.
+    With ``is_legacy``, the encoder keeps three behaviours that HTTP clients of release 1.1 may rely on. It writes
+    a ``Stmt`` element for each account, identifies an account without an IBAN by the user name alone, and uses the
+    UETR as the proprietary reference in version 02.
     """
 
     def __init__(self, version: Version = "02", *, is_legacy: bool = False) -> None:
@@ -85,7 +98,8 @@ class Camt053Encoder(StatementEncoder):
             f"{', '.join(banks)} keeps its own ledger, and only it knows the balances that camt.053 requires"
         )
         if len(banks) == len(summaries):
-            raise invalid_field("bank", f"must be another: {omission}; ask it for a statement, or use CSV")
+            advice = "ask that bank for a statement, or use CSV"
+            raise invalid_field("bank", f"must be a different bank: {omission}; {advice}")
         choices = [summary.account.partition("@")[2] for summary in summaries if summary.opening_minor is not None]
         if len(choices) > 1 and not self._is_legacy:
             raise invalid_field(

@@ -1,4 +1,4 @@
-"""Payment requests and mandates as callers see them, with their protobuf conversions."""
+"""The classes that describe payment requests and mandates, and their conversion from and to protobuf."""
 
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
@@ -28,7 +28,7 @@ from interbank.v1 import checkout_pb2 as pb
 Capture = Literal["automatic", "manual"]
 RequestStatus = Literal["open", "paid", "cancelled", "expired"]
 GivenAmount = tuple[Decimal | str | None, int | None, str]
-"""An amount as a caller gives it: in major units or in minor units, and its currency."""
+"""The amount arguments of a call, as a tuple of ``amount``, ``amount_minor`` and ``currency``."""
 
 _REQUEST_STATUSES = EnumNames(pb.PaymentRequestStatus.items(), "PAYMENT_REQUEST_STATUS_")
 _PAYMENT_STATES = EnumNames(pb.PaymentState.items(), "PAYMENT_STATE_")
@@ -38,23 +38,42 @@ _PERIODS = EnumNames(pb.Period.items(), "PERIOD_")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MandateTerms:
-    """What a mandate allows, in minor units. A first payment does not count towards its limits."""
+    """The limits of a mandate, which is a payer's permission for a merchant to collect later payments.
+
+    To ask for a mandate, pass the terms to `Client.create_payment_request`. If that request also asks for a first
+    payment, the first payment does not count towards these limits.
+    """
 
     per_charge_minor: int
+    """The maximum amount of a single charge, in minor units. It must not exceed ``per_period_minor``."""
     per_period_minor: int
+    """The maximum total of all charges in one period, in minor units. Refunds do not restore this allowance."""
     period: str
-    """A calendar ``day``, ``week``, ``month``, ``quarter`` or ``year``. Or else ``anchored_week``,
-    ``anchored_month``, ``anchored_quarter`` or ``anchored_year``, which count from the day of the approval."""
+    """The period to which ``per_period_minor`` applies.
+
+    The values ``day``, ``week``, ``month``, ``quarter`` and ``year`` follow the calendar. The values
+    ``anchored_week``, ``anchored_month``, ``anchored_quarter`` and ``anchored_year`` count from the day on which
+    the payer approved the mandate.
+    """
     ends_at: datetime | None = None
-    """With a time zone. Without an end, the mandate lasts until it is revoked."""
+    """The time at which the mandate expires, which must be timezone-aware.
+
+    If it is None, the mandate lasts until it is revoked.
+    """
     time_zone: str = field(default="", compare=False)
-    """That of its periods. The gateway sets it to the cluster's: leave it empty."""
+    """The IANA time zone in which the periods begin and end.
+
+    Leave it empty when you ask for a mandate. The gateway sets it to the cluster's time zone.
+    """
     starts_at: datetime | None = field(default=None, compare=False)
-    """When a mandate with an anchored period was approved. The gateway sets it: leave it None."""
+    """For a mandate with an anchored period, the time at which the payer approved it, in UTC.
+
+    Leave it as None when you ask for a mandate, because the gateway sets it.
+    """
 
     @classmethod
     def from_proto(cls, terms: pb.MandateTerms) -> Self:
-        """Convert the terms of a request or a mandate."""
+        """Create an instance from the protobuf message ``MandateTerms``."""
         return cls(
             per_charge_minor=terms.per_charge_minor,
             per_period_minor=terms.per_period_minor,
@@ -65,7 +84,11 @@ class MandateTerms:
         )
 
     def to_proto(self) -> pb.MandateTerms:
-        """Build the message. Raises `InvalidArgument`."""
+        """Convert the terms to the protobuf message ``MandateTerms``.
+
+        Raises:
+            InvalidArgument: A field has the wrong type or an invalid value.
+        """
         for name in ("per_charge_minor", "per_period_minor"):
             if type(value := getattr(self, name)) is not int:
                 raise invalid_field(f"mandate.{name}", f"{value!r} is not an integer; write 1050 for 10.50")
@@ -86,53 +109,87 @@ class MandateTerms:
 
 @dataclass(frozen=True, slots=True)
 class PaymentRequestView(Amount):
-    """A merchant's request for money, as the merchant sees it.
+    """A payment request, with which a merchant asks a customer for money, as the merchant sees it.
 
-    ``status`` is open, or for good paid, cancelled or expired. With manual ``capture``, paid means authorized: no
-    money has moved until `Client.capture`. Without an amount, it means that the mandate was granted. A request
-    stays paid after a void or a refund, which ``payment_state`` and the three amounts show.
+    To find out whether you have received the money, check ``payment_state`` and not only ``status``. A request
+    with manual capture is ``paid`` as soon as the amount is reserved, although no money moves until you call
+    `Client.capture`. A request also stays ``paid`` after its payment has been voided or refunded.
     """
 
     request_id: str
+    """The merchant's idempotency key for the request, in the form of a UUID."""
     status: str
+    """``"open"`` while the request can be approved, and then ``"paid"``, ``"cancelled"`` or ``"expired"``.
+
+    The last three are final. For a request without an amount, ``"paid"`` means that the payer granted the mandate.
+    """
     url: str
-    """The link for the payer. It is only a path if the cluster has no console."""
+    """The link at which the payer approves the request. If the cluster has no web console, it is only a path."""
     payee_account: str
+    """The merchant's account that receives the money, written as ``user@BANK``."""
     amount_minor: int
+    """The requested amount in minor units, or 0 if the request asks only for a mandate."""
     currency: str
+    """The currency, as an ISO 4217 code."""
     description: str
+    """The text that the payer reads on the approval page."""
     end_to_end_id: str
+    """The merchant's reference, such as an order number, which the payment inherits. It may be empty."""
     metadata: Mapping[str, str] = field(hash=False)
+    """String keys and values for the merchant's own use, which the payer never sees."""
     idempotency_key: str
+    """The original text of the idempotency key, or an empty string if the key was ``request_id`` itself."""
     capture: Capture
+    """``"automatic"`` if approving the request moves the money, or ``"manual"`` if it only reserves the money."""
     return_url: str
+    """The merchant's page to which the payer is sent afterwards, or an empty string."""
     payer: str
-    """The only user who may approve it, or empty for anybody with the link."""
+    """The only user who may approve the request, or an empty string if anyone with the link may approve it."""
     mandate: MandateTerms | None
+    """The terms of the mandate that the request asks for, or None if it does not ask for a mandate."""
     created_at: datetime
+    """The time at which the request was created, in UTC."""
     expires_at: datetime
+    """The time at which the request expires if it is still open, in UTC."""
     ended_at: datetime | None
-    # The rest is empty until it is paid.
+    """The time at which the request was paid, was cancelled or expired, in UTC, or None while it is open."""
     payer_account: str
+    """The account from which the payer approved the request. It is empty until the request is paid."""
     payment_id: str
-    """The payer's idempotency key, which identifies nothing. Use ``payment_transaction_id``."""
+    """The payer's idempotency key for the payment, as a UUID. It is empty until the request is paid.
+
+    Different payers can choose the same key, so use ``payment_transaction_id`` to identify the payment.
+    """
     mandate_id: str
+    """The ID of the mandate that the payer granted, for `Client.charge`. It is empty if none has been granted."""
     _: KW_ONLY
     payment_transaction_id: str = ""
+    """The transaction ID of the payment or the authorization. It is empty until the request is paid."""
     payment_state: str = ""
-    """authorized, captured, partially_refunded, refunded, voided or expired. Empty if there is no payment."""
+    """The current state of the request's payment, or an empty string if there is no payment.
+
+    - ``authorized``: the amount is reserved, and the merchant can capture it.
+    - ``captured``: the merchant has received the money and has refunded nothing.
+    - ``partially_refunded`` or ``refunded``: the merchant has returned part or all of the money.
+    - ``voided`` or ``expired``: the reserved amount was released, and no money has moved.
+    """
     authorized_minor: int = 0
+    """The amount that the payer has approved, in minor units. It is 0 until the request is paid."""
     captured_minor: int = 0
-    """What the merchant has received. With automatic capture, it equals ``authorized_minor``."""
+    """The amount that the merchant has received, in minor units, before any refunds.
+
+    With automatic capture, it equals ``authorized_minor``.
+    """
     refunded_minor: int = 0
+    """The amount that the merchant has refunded, in minor units."""
     transaction_id: str = ""
-    """The public id of the request itself, which it has from its creation."""
+    """The transaction ID of the request itself, which is assigned when the request is created."""
     replayed: bool = field(default=False, compare=False)
-    """Whether `Client.create_payment_request` found this request under its key, instead of creating it."""
+    """Whether `Client.create_payment_request` returned an existing request with the same idempotency key."""
 
     @classmethod
     def from_proto(cls, request: pb.PaymentRequest, *, replayed: bool = False) -> Self:
-        """Convert a request."""
+        """Create an instance from the protobuf message ``PaymentRequest``."""
         return cls(
             **_shared_fields(request),
             end_to_end_id=request.end_to_end_id,
@@ -156,31 +213,49 @@ class PaymentRequestView(Amount):
 
 @dataclass(frozen=True, slots=True)
 class Checkout(Amount):
-    """A merchant's request as whoever has its link sees it. The fields are as in `PaymentRequestView`."""
+    """A merchant's payment request as a payer sees it. `Client.checkout` returns it to anyone who has the link."""
 
     request_id: str
+    """The merchant's idempotency key for the request, in the form of a UUID."""
     status: str
+    """``"open"`` while the request can be approved, and then ``"paid"``, ``"cancelled"`` or ``"expired"``."""
     url: str
+    """The link at which the payer approves the request."""
     merchant_name: str
-    """The name under which an operator has registered the merchant."""
+    """The name under which an operator of the cluster registered the merchant."""
     payee_account: str
+    """The merchant's account that receives the money, written as ``user@BANK``."""
     amount_minor: int
+    """The requested amount in minor units, or 0 if the request asks only for a mandate."""
     currency: str
+    """The currency, as an ISO 4217 code."""
     description: str
-    """The merchant's own words: escape them before you show them."""
+    """The merchant's description of the purchase. It is untrusted text, so escape it before you display it."""
     capture: Capture
+    """``"automatic"`` if approving the request moves the money, or ``"manual"`` if it only reserves the money."""
     return_url: str
-    """Where to send the payer afterwards, with ``payment_request=<request_id>`` in its query. It may be empty."""
+    """The merchant's page to which the payer should be sent afterwards, or an empty string.
+
+    The URL includes the query parameter ``payment_request=<request_id>``.
+    """
     mandate: MandateTerms | None
+    """The terms of the mandate that the request asks for, or None if it does not ask for a mandate."""
     expires_at: datetime
-    # The rest is set only with ``as_payer``.
+    """The time at which the request expires if it is still open, in UTC."""
     is_for_another_payer: bool = False
+    """Whether the request is restricted to a payer other than the logged-in user.
+
+    It is set only if you call `Client.checkout` with ``as_payer=True``.
+    """
     payment: PaymentView | None = None
-    """The user's approval that has committed, or else one that is pending."""
+    """The logged-in user's committed or pending approval of the request, or None if there is neither.
+
+    It is set only if you call `Client.checkout` with ``as_payer=True``.
+    """
 
     @classmethod
     def from_proto(cls, response: pb.GetCheckoutResponse | pb.GetOwnCheckoutResponse) -> Self:
-        """Convert the response to `GetCheckout` or `GetOwnCheckout`."""
+        """Create an instance from the response of the ``GetCheckout`` or ``GetOwnCheckout`` RPC."""
         fields = _shared_fields(response.checkout)
         if isinstance(response, pb.GetOwnCheckoutResponse):
             fields["is_for_another_payer"] = response.is_for_another_payer
@@ -190,33 +265,50 @@ class Checkout(Amount):
 
 @dataclass(frozen=True, slots=True)
 class Mandate:
-    """A payer's permission for a merchant to charge an account. ``status`` is active, revoked or expired."""
+    """A payer's permission for a merchant to collect payments from an account with `Client.charge`."""
 
     mandate_id: str
+    """The ID of the mandate, which is unique in the cluster."""
     status: str
+    """``"active"``, ``"revoked"`` or ``"expired"``. Only an active mandate can be charged."""
     terms: MandateTerms
+    """The limits that the payer approved."""
     currency: str
+    """The currency of the limits and the charges, as an ISO 4217 code."""
     payer_account: str
+    """The account that is charged, written as ``user@BANK``."""
     payee_account: str
+    """The merchant's account that receives the charges, written as ``user@BANK``."""
     description: str
+    """The description of the payment request that asked for the mandate."""
     request_id: str
+    """The `PaymentRequestView.request_id` of the payment request that asked for the mandate."""
     metadata: Mapping[str, str] = field(hash=False)
-    """That of the request. Only the merchant sees it."""
+    """The metadata that the mandate inherits from its payment request. Only the merchant sees it."""
     created_at: datetime
+    """The time at which the payer granted the mandate, in UTC."""
     revoked_at: datetime | None
+    """The time at which the mandate was revoked, in UTC, or None if it has not been revoked."""
     revoked_by: str
-    # The rest changes over time, and an event does not set it.
+    """The user who revoked the mandate, or ``@operator``.
+
+    It is empty if the mandate has not been revoked, or if this information was lost in a recovery.
+    """
     merchant_name: str
+    """The merchant's registered name. It is empty in an `Event`, and if the payee is no longer a merchant."""
     period_charged_minor: int
-    """The sum of the committed charges of the present period."""
+    """The total of the committed charges in the current period, in minor units. It is 0 in an `Event`."""
     period_ends_at: datetime | None
-    """When the allowance is renewed."""
+    """The time at which the current period ends and the allowance is renewed, in UTC. It is None in an `Event`."""
     period_starts_at: datetime | None = None
-    """When the present period began. It suits the idempotency key of that period's charge."""
+    """The time at which the current period began, in UTC. It is None in an `Event`.
+
+    To charge only once per period, include this time in the idempotency key of the charge.
+    """
 
     @classmethod
     def from_proto(cls, mandate: pb.Mandate) -> Self:
-        """Convert a mandate."""
+        """Create an instance from the protobuf message ``Mandate``."""
         return cls(
             mandate_id=mandate.mandate_id,
             status=_MANDATE_STATUSES[mandate.status],
@@ -268,14 +360,17 @@ def new_payment_request(  # noqa: PLR0913 - keyword arguments
     mandate: MandateTerms | None,
     **texts: Any,
 ) -> pb.CreatePaymentRequestRequest:
-    """Return the message that creates a request. ``texts`` are its other fields. Raises `InvalidArgument`."""
+    """Build the message that creates a payment request. Raises `InvalidArgument`.
+
+    ``texts`` contains the remaining string fields of the message.
+    """
     with building(key, is_payment=False) as request_id:
         if capture not in ("automatic", "manual"):
             raise invalid_field("capture", 'must be "automatic" or "manual"')
         if not isinstance(mandate, MandateTerms | None):
             raise invalid_field("mandate", "must be an interbank.MandateTerms")
         if not isinstance(expires_in, timedelta | None):
-            raise invalid_field("expires_in", f"{expires_in!r} does not state its unit; pass a timedelta")
+            raise invalid_field("expires_in", f"{expires_in!r} has no unit of time; pass a timedelta")
         currency = parse_field("currency", normalize_currency, amount[2])
         message = pb.CreatePaymentRequestRequest(
             request_id=request_id,
@@ -296,7 +391,7 @@ def new_payment_request(  # noqa: PLR0913 - keyword arguments
 def list_payment_requests(
     user: str, status: RequestStatus | None, end_to_end_id: str | None
 ) -> pb.ListPaymentRequestsRequest:
-    """Return the message for the first page. Raises `InvalidArgument`, also for an empty condition."""
+    """Build the request for the first page of payment requests. Raises `InvalidArgument` for an empty filter."""
     if end_to_end_id is not None and not (end_to_end_id and isinstance(end_to_end_id, str)):
         raise invalid_field("end_to_end_id", "must be text, and not empty")
     message = pb.ListPaymentRequestsRequest(page_size=HISTORY_PAGE_SIZE, user=user)
@@ -311,7 +406,7 @@ def list_payment_requests(
 def approval_request(
     link: str, payer_account: str, key: UUID | str | None, *, grants_mandate: bool, password: str = ""
 ) -> TransactionRequest:
-    """Return the request to approve a link. Raises `InvalidArgument`."""
+    """Build the request that approves the payment request at ``link``. Raises `InvalidArgument`."""
     with building(key) as payment_id:
         if not isinstance(grants_mandate, bool):
             raise invalid_field("grants_mandate", "must be True or False")
@@ -330,7 +425,10 @@ def approval_request(
 def charge_request(
     mandate_id: str, amount: GivenAmount, key: UUID | str | None, metadata: Mapping[str, str] | None, **texts: Any
 ) -> TransactionRequest:
-    """Return the request to charge a mandate. ``texts`` are its other fields. Raises `InvalidArgument`."""
+    """Build the request that charges a mandate. Raises `InvalidArgument`.
+
+    ``texts`` contains the remaining string fields of the message.
+    """
     with building(key) as payment_id:
         needs_currency = amount[0] is not None or amount[2]
         currency = parse_field("currency", normalize_currency, amount[2]) if needs_currency else ""
@@ -347,7 +445,10 @@ def charge_request(
 
 
 def require_text(name: str, value: object) -> str:
-    """Return a link or the id of a mandate. Raises `InvalidArgument`, without repeating the value."""
+    """Return a link or a mandate ID after checking that it is an ASCII string.
+
+    Raises `InvalidArgument` otherwise. The error message does not contain the value.
+    """
     if not isinstance(value, str) or not value.isascii():
-        raise invalid_field(name, f"must be the unchanged text of a {name.replace('_', ' ')}")
+        raise invalid_field(name, f"must be a {name.replace('_', ' ')}, exactly as the gateway returned it")
     return value

@@ -1,4 +1,4 @@
-"""The blocking connection to a node, which follows certificate changes, and the fork guard of all clients."""
+"""The blocking connection to a node, which reloads changed certificates, and the check for unsafe forks."""
 
 import _thread
 import os
@@ -20,14 +20,14 @@ from interbank.resolver import resolve
 from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_changed
 
 QUERY_RETRY_S = 5.0
-"""For how long a query is repeated while the gateway is unavailable."""
+"""How long a query is retried while the gateway is unavailable, in seconds."""
 SEND_TIMEOUT_S = 10.0
 PAY_TIMEOUT_S = 30.0
 BATCH_MAX = 1024
 REQUEST_BYTES_MAX = 128 * 1024
-"""The largest message that the gateway accepts: 1,024 payments of 128 bytes each."""
+"""The size of the largest message that the gateway accepts, which fits 1,024 payments of 128 bytes each."""
 REQUEST_ID_KEY = "x-request-id"
-"""The metadata key of a call's request id. The gateway sends it when it accepts a stream."""
+"""The metadata key that carries a call's request ID. The gateway sends it when it accepts a stream."""
 
 _CERTIFICATE_FAILURES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
 _NEEDS_NEW_CHANNEL = tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 85)
@@ -50,7 +50,7 @@ _active_pids: list[int] = []
 
 @cache
 def forbid_fork(pid: int) -> None:
-    """Record that gRPC will not work in a child of this process. Raises as `require_unforked` does."""
+    """Record that gRPC will not work in a child of this process. Raises `ClientClosed` like `require_unforked`."""
     require_unforked()
     _active_pids.append(pid)
 
@@ -60,7 +60,8 @@ def require_unforked() -> None:
     if _active_pids[:1] not in ([], [os.getpid()]):
         raise ClientClosed(
             "gRPC does not work in a process that was forked during a call, after an AsyncClient was used, or with"
-            ' GRPC_ENABLE_FORK_SUPPORT=0: make no call before the fork and log in in each worker, or use "spawn"'
+            " GRPC_ENABLE_FORK_SUPPORT=0: do not use a client before the fork, and log in separately in each"
+            ' worker, or start the workers with "spawn"'
         )
 
 
@@ -116,10 +117,13 @@ def trace_metadata() -> tuple[tuple[str, str], ...]:
 
 
 def join_addresses(address: str | Sequence[str]) -> str:
-    """Return one or more host:port with commas between them. Raises ValueError, where gRPC would never connect."""
+    """Return one or more ``host:port`` addresses as a comma-separated string.
+
+    Raises ValueError for a malformed address, which gRPC would accept but never connect to.
+    """
     joined = (address if isinstance(address, str) else ",".join(address)).replace(", ", ",")
     if not is_address_list(joined):
-        raise ValueError(f"{address!r} is not host:port, such as localhost:50052, or a list of them")
+        raise ValueError(f"{address!r} is not host:port, such as localhost:50052, or a list of such addresses")
     return joined
 
 
@@ -153,7 +157,7 @@ class Connection:
         self.close()
 
     def close(self) -> None:
-        """Close the channel."""
+        """Close the connection. Later calls raise `ClientClosed`."""
         self._is_closed = True
         if self._pid == os.getpid():
             _run_blocking(self._channel.close)

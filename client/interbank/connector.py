@@ -1,22 +1,30 @@
-"""The contract between a bank's node and the institution's own ledger: three calls, which a connector implements.
+"""The interface through which a bank's node moves money in the institution's own ledger.
 
-The node runs two-phase commit, and calls the connector to move money. A hold is a transfer to `SUSPENSE`, so the
-ledger needs no holds of its own, and there is no call to cancel anything.
+An institution that keeps its accounts in an existing ledger provides a *connector*, which is an object with the
+three methods of `Connector`. The bank's node takes part in two-phase commit with the gateway, and calls the
+connector whenever money has to move. To hold money for a payment, the node transfers it to the `SUSPENSE` account.
+The ledger therefore does not need to support holds, and there is no call that cancels a transfer.
 
-1. A transfer is atomic, and durable before it is answered. The transfers of one call take effect in order, and
-   the refusal of one does not affect the others. Several calls may run at once.
-2. **The first answer for an id is final, also a refusal.** Store it in the same database transaction as the
-   balances, never delete it, and give it again whenever the id is repeated.
-3. An id that is repeated with other content is an error: raise, and apply nothing of that transfer. To the node,
-   an exception or a timeout means that the outcome is unknown, and it repeats the call.
-4. The check of funds is atomic with the debit, also against the ledger's other business.
-5. **The connector knows only the accounts that the institution has linked to a user**, under that user's name.
-   Otherwise whoever can add a user named ``treasury`` could spend the account of that name.
-6. It also knows the `OWN_ACCOUNTS`, which start at 0. Only the connector touches `SUSPENSE` and `CLEARING`.
-7. An applied transfer is listed once, unchanged, from the moment that it is answered. Once a position has been
-   listed, no lower one may appear.
+A connector must follow these rules:
 
-This module needs only the standard library. docs/how-to/own-ledger.md is the guide.
+1. Apply each transfer atomically, and make it durable before you return its result. Apply the transfers of one
+   call in order. Refusing one transfer must not affect the others. Several calls may run concurrently.
+2. **The first result for a transfer ID is final, even if the transfer was refused.** Store the result in the same
+   database transaction as the balances, and never delete it. Return the stored result whenever the ID is sent
+   again.
+3. If an ID is sent again with different content, raise an exception and do not apply that transfer. The node
+   treats an exception or a timeout as an unknown outcome, and repeats the call.
+4. Check the available funds and debit the account in one atomic step, so that no other activity in the ledger,
+   such as a cash withdrawal, can come in between.
+5. **Expose only the accounts that the institution has explicitly linked to a user**, and expose each under that
+   user's name. Otherwise, anyone who can add a user named ``treasury`` could spend the money in a ledger account
+   of that name.
+6. Also provide the four internal accounts in `OWN_ACCOUNTS`, each with an initial balance of 0. Only the connector
+   may change the balances of `SUSPENSE` and `CLEARING`.
+7. From the moment that you return the result of an applied transfer, `Connector.transfers` must list that transfer
+   exactly once and unchanged. Once you have listed a position, no transfer may appear later at a lower position.
+
+This module needs only the standard library. For a guide to writing a connector, see docs/how-to/own-ledger.md.
 """
 
 from collections.abc import Sequence
@@ -24,77 +32,137 @@ from dataclasses import dataclass
 from typing import Literal, Protocol
 
 SUSPENSE = "@suspense"
-"""The money of payments in flight and of open authorizations. It is never negative."""
+"""The internal account that holds the money of payments in flight and of open authorizations.
+
+Its balance is never negative.
+"""
 CLEARING = "@clearing"
-"""What the bank owes the other banks, net. It may be negative."""
+"""The internal account that records the net amount that the bank owes the other banks. It may be negative."""
 SETTLEMENT = "@settlement"
-"""The other side of `CLEARING` when a window is settled. It may be negative."""
+"""The internal account that is booked against `CLEARING` when the banks settle a settlement window.
+
+Its balance may be negative.
+"""
 UNAPPLIED = "@unapplied"
-"""Takes the place of a customer's account that refuses a transfer which must happen. It may be negative."""
+"""The internal account that replaces a customer's account when that account refuses a mandatory transfer.
+
+For example, it receives a committed payment whose payee's account has been closed in the meantime. Its balance may
+be negative.
+"""
 OWN_ACCOUNTS = SUSPENSE, CLEARING, SETTLEMENT, UNAPPLIED
+"""The names of the four internal accounts that every connector must provide."""
 
 Refusal = Literal[
     "insufficient_funds", "account_not_found", "account_frozen", "account_closed", "currency_mismatch", "declined"
 ]
-"""Why a transfer is refused. ``declined`` is for any reason of the institution's own."""
+"""The reasons for which a connector can refuse a transfer.
+
+Use ``declined`` for any reason that is specific to the institution.
+"""
 Status = Literal["active", "frozen", "closed"]
+"""The possible values of `Account.status`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """An order to lower the balance of ``debit``, and to raise that of ``credit``, by ``amount_minor``.
-
-    ``id`` has 32 hexadecimal digits. ``amount_minor`` is from 1 to 2**63 - 1, in minor units of the ISO 4217
-    ``currency``. ``reference`` is up to 255 characters of ASCII, and must come back unchanged.
-    """
+    """An instruction from the bank's node to move an amount from one account in the ledger to another."""
 
     id: str
+    """The idempotency key of the transfer, as 32 hexadecimal digits in lower case."""
     debit: str
+    """The account whose balance decreases, given as a user's name or as one of the `OWN_ACCOUNTS`."""
     credit: str
+    """The account whose balance increases, given as a user's name or as one of the `OWN_ACCOUNTS`."""
     amount_minor: int
+    """The amount in minor units of the currency, from 1 to ``2**63 - 1``."""
     currency: str
+    """The currency, as an ISO 4217 code."""
     reference: str
+    """The node's description of the transfer, of up to 255 ASCII characters.
+
+    Store it, and return it unchanged from `Connector.transfers`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The final answer for the transfer with this ``id``. It was applied if there is no ``refusal``."""
+    """The final result of one transfer, which the connector has either applied or refused."""
 
     id: str
+    """The `Transfer.id` of the transfer that this result belongs to."""
     refusal: Refusal | None = None
+    """The reason for refusing the transfer, or None if the transfer was applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """An account, under the name by which it was asked for. ``available_minor`` is what can be debited now."""
+    """The current state of an account in the ledger, as returned by `Connector.accounts`."""
 
     name: str
+    """The name of the account, exactly as the node requested it."""
     currency: str
+    """The currency of the account, as an ISO 4217 code."""
     status: Status
+    """The status of the account, which is ``"active"``, ``"frozen"`` or ``"closed"``."""
     balance_minor: int
+    """The balance in minor units. A credit increases it, and a debit decreases it."""
     available_minor: int
+    """The amount that can be debited now, in minor units.
+
+    It equals the balance unless the institution has its own holds or overdrafts.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Posting:
-    """A transfer that was applied. ``position`` is positive, never changes, and may have gaps."""
+    """An applied transfer together with its position in the ledger, as returned by `Connector.transfers`."""
 
     position: int
+    """A positive number that orders the applied transfers by the time at which they were committed.
+
+    The position of a transfer never changes. There may be gaps between positions.
+    """
     transfer: Transfer
+    """The transfer, exactly as the node sent it."""
 
 
 class Connector(Protocol):
-    """What the node calls, from several threads at once. No list has more than 1,000 items."""
+    """The three methods that a bank's node calls to use the institution's own ledger.
+
+    The node calls the methods from several threads at once, so they must be thread-safe. No list in an argument or
+    a result has more than 1,000 items.
+    """
 
     def transfer(self, transfers: Sequence[Transfer]) -> Sequence[Answer]:
-        """Apply or refuse each transfer, and return one answer for each, in the same order."""
+        """Apply or refuse each transfer, in the order given.
+
+        If a transfer's ID has been sent before, return the stored result and do not apply the transfer again.
+        Raise an exception if the ID was sent before with different content.
+
+        Returns:
+            One result for each transfer, in the same order as ``transfers``.
+        """
 
     def accounts(self, names: Sequence[str]) -> Sequence[Account]:
-        """Return those of the accounts that exist and are linked, in any order."""
+        """Look up accounts by name.
+
+        Args:
+            names: The names of users, or of internal accounts from `OWN_ACCOUNTS`.
+
+        Returns:
+            The requested accounts, in any order. Omit a name that has no account, or whose account is not linked
+            to a user.
+        """
 
     def transfers(self, after: int, limit: int) -> Sequence[Posting]:
-        """Return the first ``limit`` applied transfers whose positions are above ``after``, in that order.
+        """List the applied transfers in ascending order of position.
 
-        Return fewer only if there are no more. A transfer is listed from the moment that it is answered.
-        Positions follow the order of commits: once one has been listed, no lower one may appear.
+        A transfer must be listed from the moment that `transfer` returns its result. Positions must follow the
+        order in which the transfers were committed, so that no transfer ever appears below a position that has
+        already been listed.
+
+        Args:
+            after: List only transfers whose position is greater than this number. The node passes 0 to start at
+                the beginning.
+            limit: The number of transfers to return. Return fewer only if there are no more.
         """

@@ -1,7 +1,8 @@
-"""The values of `interbank.connector` as JSON, in the form that connector.openapi.json gives them.
+"""Converts the values of `interbank.connector` to and from the JSON that connector.openapi.json specifies.
 
-Integers are strings of digits, as in the HTTP API, because JavaScript rounds a JSON number above 2**53. Every
-field is required, so that a misspelled ``refusal`` cannot pass for an applied transfer. Others are ignored.
+As in the HTTP API, integers are written as strings of digits, because JavaScript rounds JSON numbers above
+``2**53``. Every field is required, so that a response with a misspelled ``refusal`` field cannot be mistaken for
+an applied transfer. Unknown fields are ignored.
 """
 
 import re
@@ -13,7 +14,10 @@ _SHOWN_MAX = 80
 
 
 def to_json(value: Any, kind: Any, where: str) -> Any:
-    """Return ``value``, of the type ``kind``, for `json.dumps`. Raises ValueError, which names ``where``."""
+    """Convert ``value``, whose type must be ``kind``, to data that ``json.dumps`` accepts.
+
+    Raises ValueError if the value has another type. The message uses ``where`` as the name of the value.
+    """
     if get_origin(kind) is list and isinstance(value, list | tuple):
         return [to_json(each, get_args(kind)[0], f"{where}[{index}]") for index, each in enumerate(value)]
     if is_dataclass(kind) and type(value) is kind:
@@ -26,7 +30,10 @@ def to_json(value: Any, kind: Any, where: str) -> Any:
 
 
 def from_json(data: Any, kind: Any, where: str) -> Any:
-    """Return the value of the type ``kind`` that parsed JSON stands for. Raises ValueError, as `to_json` does."""
+    """Convert parsed JSON to a value of the type ``kind``.
+
+    Raises ValueError if the data does not match the type. The message uses ``where`` as the name of the value.
+    """
     if get_origin(kind) is list:
         if not isinstance(data, list):
             raise _invalid(where, "an array", data)
@@ -43,7 +50,7 @@ def from_json(data: Any, kind: Any, where: str) -> Any:
 
 
 def read_field(data: Any, name: str, kind: Any, where: str) -> Any:
-    """Return `from_json` of one field of the object ``data``."""
+    """Convert the field ``name`` of the JSON object ``data`` with `from_json`. The field must be present."""
     if not (isinstance(data, dict) and name in data):
         raise _invalid(where, f'an object with "{name}"', data)
     return from_json(data[name], kind, f"{where}.{name}")

@@ -1,8 +1,11 @@
-"""Serves a Python connector over HTTP with mutual TLS, so that it can run outside the node's process.
+"""Serves a Python connector over HTTP with mutual TLS, so that it can run outside the process of the bank's node.
+
+To serve a connector, pass it to `ConnectorServer`::
 
     ConnectorServer(MyLedger(), ("127.0.0.1", 8443), "ca.crt", "server.crt", "server.key").serve_forever()
 
-This module needs only the standard library. The node calls it with `interbank.http_connector.HttpConnector`.
+This module needs only the standard library. The node calls the server through
+`interbank.http_connector.HttpConnector`.
 """
 
 import json
@@ -25,10 +28,20 @@ _log = logging.getLogger(__name__)
 
 
 class ConnectorServer(ThreadingHTTPServer):
-    """Listens at ``address``, a host and a port. Every client needs a certificate from the CA in the file ``ca``.
+    """An HTTPS server that makes a connector available to a bank's node.
 
-    Each connection has a thread, which calls the connector. An exception of the connector is logged, and becomes
-    a response with status 500. Raises OSError if a file or the address is unusable.
+    Each connection is handled by its own thread, which calls the connector. If the connector raises an exception,
+    the server logs the exception and responds with status 500.
+
+    Args:
+        connector: The connector to serve.
+        address: The host and the port to listen on.
+        ca: The path of a CA certificate. Every client must present a certificate that this CA has issued.
+        certificate: The path of the server's certificate.
+        key: The path of the server's private key.
+
+    Raises:
+        OSError: A file cannot be loaded, or the server cannot listen on the address.
     """
 
     request_queue_size = 128
@@ -40,7 +53,7 @@ class ConnectorServer(ThreadingHTTPServer):
         super().__init__(address, _Handler)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        """Serve a connection. The handshake is in its thread, so that a silent client delays nobody else."""
+        """Serve one connection. The TLS handshake runs in its thread, so a silent client cannot delay others."""
         request.settimeout(deadlines.ledger_call_s)
         with suppress(OSError), self.context.wrap_socket(request, server_side=True) as connection:
             super().finish_request(connection, client_address)
@@ -85,7 +98,7 @@ class _Handler(BaseHTTPRequestHandler):
                     read_field(dict(parse_qsl(query)), key, int, "query") for key in ("after", "limit")
                 )
                 return "postings", list[Posting], lambda: connector.transfers(after, limit)
-        raise LookupError("there is no such call")
+        raise LookupError("there is no endpoint with this method and path")
 
     def _read_body(self) -> object:
         if not 0 < (length := int(self.headers.get("Content-Length", 0))) <= BODY_MAX:

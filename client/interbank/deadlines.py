@@ -1,8 +1,9 @@
-"""How long this process waits for the response of another node.
+"""The deadlines that limit how long this process waits for a response from another node.
 
-All of these deadlines grow in proportion to the cluster's ``payment_timeout``. They therefore keep their order: a
-client outwaits the gateway, which outwaits a bank, which outwaits its own ledger. Read an attribute of `deadlines`
-when the wait begins, and not on import, which precedes the configuration.
+All deadlines grow in proportion to the cluster's ``payment_timeout``, so their order is preserved. A client waits
+longer than the gateway, the gateway waits longer than a bank, and a bank waits longer than its own ledger. Read an
+attribute of `deadlines` when the wait begins. Do not read it at import time, because the configuration has not
+been loaded yet.
 """
 
 import math
@@ -13,44 +14,59 @@ DEFAULT_PAYMENT_TIMEOUT_S = 2.0
 
 @dataclass(slots=True)
 class Deadlines:
-    """Deadlines in seconds. The values shown belong to the default payment timeout."""
+    """The deadlines, in seconds. The defaults apply to a cluster with the default payment timeout."""
 
     connect_s: float = 3.0
-    """For the TCP and TLS handshakes with a node."""
+    """The deadline for the TCP and TLS handshakes with a node."""
 
     # Clients, the HTTP API, the console and commands wait for a node.
     call_s: float = 5.0
-    """For a query, or for a change that involves no bank."""
+    """The deadline for a query, or for a change that involves no bank."""
     attempt_s: float = 10.0
-    """For one attempt at a transaction, or for another call that needs several steps."""
+    """The deadline for one attempt at a transaction, or for another call that needs several steps."""
     slow_call_s: float = 60.0
-    """For a call that reads many records, or that makes many transactions."""
+    """The deadline for a call that reads many records or makes many transactions."""
     positions_s: float = 3.0
-    """For the snapshot from which the console shows positions. The gateway names a missing bank after 2 s."""
+    """The deadline for the snapshot from which the console shows the banks' positions.
+
+    The gateway reports a bank as missing after 2 seconds.
+    """
     settlement_s: float = 30.0
-    """For the settlement of a window from the console."""
+    """The deadline for settling a settlement window from the console."""
     batch_stream_s: float = 1.0
-    """For opening the HTTP API's stream of batches. Until it is open, each payment makes a call of its own."""
+    """The deadline for opening the stream on which the HTTP API sends batches of payments.
+
+    Until the stream is open, each payment is sent in a separate call.
+    """
     health_check_s: float = 1.0
-    """After this time, a node that has not reported its status, or a session's, counts as unresponsive."""
+    """How long a node may take to report its status, or a session's, before it is considered unresponsive."""
 
     # The gateway and a bank wait for each other.
     handshake_s: float = 5.0
-    """For each step of opening a bank's stream: the comparison of chain heads, and the opening message."""
+    """The deadline for each step of opening a bank's stream.
+
+    The steps are the comparison of the hash chain heads and the opening message.
+    """
     startup_grace_s: float = 5.0
-    """How long after the gateway's start presumed abort waits for banks that have made no handshake."""
+    """How long after the gateway starts presumed abort waits for banks that have not completed a handshake."""
     ack_s: float = 1.5
-    """A bank that acknowledges no request or ping for this long is unavailable, so that new payments fail fast."""
+    """How long a bank may leave requests and pings unacknowledged before it is considered unavailable.
+
+    New payments that involve an unavailable bank fail immediately.
+    """
     peer_call_s: float = 2.0
-    """For a query, an inquiry or a registration, and for the last responses on a stream that was replaced."""
+    """The deadline for a query, an inquiry or a registration, and for the last responses on a replaced stream."""
     snapshot_s: float = 10.0
-    """For the responses of all banks to a snapshot barrier."""
+    """The deadline for all banks to respond to a snapshot barrier."""
 
     # A bank waits for its own ledger.
     ledger_query_s: float = 1.5
-    """For the balances that the gateway has asked for."""
+    """The deadline for a bank's own ledger to return the balances that the gateway has requested."""
     ledger_call_s: float = 10.0
-    """A call is repeated after this time. The ledger may still apply the first call, which is then a duplicate."""
+    """The deadline for a call to a bank's own ledger, after which the call is repeated.
+
+    The ledger may still apply the first call, and must then recognize the second as a duplicate.
+    """
 
 
 deadlines = Deadlines()

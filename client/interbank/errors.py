@@ -1,14 +1,16 @@
-"""The errors of the client library, and their mapping from gRPC status codes.
+"""The exceptions of the client library, and their mapping from gRPC status codes.
 
-What each error means for the payment that was sent:
+The class of an exception tells you what happened to the payment that you sent:
 
-    Rejected and its subclasses         It will never happen.
-    NotStarted, ResourceExhausted,      This call started nothing. Fix the cause and retry with the same id.
-    TlsError, Unauthenticated, ClientClosed
-    all others (``may_have_moved``)     The outcome is unknown. Retry with the same id.
+- After `Rejected` or one of its subclasses, the payment was not made, and the same request will never succeed.
+- After `NotStarted`, `ResourceExhausted`, `TlsError`, `Unauthenticated` or `ClientClosed`, this call did not start
+  the payment. Fix the cause, and retry with the same idempotency key.
+- After any other exception, the outcome is unknown and ``may_have_moved`` is true. Retry with the same idempotency
+  key.
 
-After an attempt without a response, `pay` and `pay_many` raise only the last kind for that payment. A client does
-not know about the attempts of another, such as the one before a restart.
+Once an attempt at a payment has received no response, ``pay`` and ``pay_many`` report every later failure of that
+payment as an unknown outcome. A client knows only about its own attempts. It cannot know about the attempts of
+another client, for example from before your program restarted.
 """
 
 import re
@@ -27,9 +29,9 @@ from interbank.v1.error_details_pb2 import BadRequest, RetryInfo, Status
 Detail = TypeVar("Detail", bound=Message)
 
 GATEWAY = "the gateway"
-"""How messages refer to the gateway. They refer to a bank by its name."""
+"""The name that error messages use for the gateway. They refer to a bank by the bank's own name."""
 CERTIFICATE_FIELD = "certificate"
-"""The field of the violation with which a node rejects the caller's certificate."""
+"""The field name that a node reports in a violation when it rejects the caller's certificate."""
 
 _DETAILS_KEY = "grpc-status-details-bin"
 # gRPC reports all connection failures as UNAVAILABLE. Only these parts of its messages distinguish them.
@@ -40,17 +42,29 @@ _CONNECT_PREAMBLE = re.compile(r"(?m)^.*last error: (\w+: )?(ipv[46]:\S+: )?(Fai
 
 
 class ClientError(Exception):
-    """A call failed. The message can be shown to a user."""
+    """The base class of the exceptions that a client raises when a call fails.
+
+    The message is suitable for showing to a user. If the call was a payment, check `may_have_moved` to find out
+    whether the payment may have been made despite the error.
+    """
 
     may_have_moved = True
-    """Whether the payment of this call may have happened."""
+    """Whether the payment in the failed call may have been made.
+
+    If it is true, repeat the call with the same idempotency key to learn the outcome.
+    """
     payment_id: str | None = None
-    """The id of that payment, which also serves as its idempotency key. None if the call was not a payment."""
+    """The payment ID of the failed call, or None if the call was not a payment.
+
+    You can pass it as the idempotency key when you retry the payment.
+    """
 
     def __init__(self, message: str, retry_after_s: float | None = None) -> None:
         super().__init__(message)
         self.message = message
+        """The description of the failure. ``str(error)`` adds the payment ID and whether money may have moved."""
         self.retry_after_s = retry_after_s
+        """How long the gateway asked the client to wait before retrying, in seconds, or None if it did not say."""
 
     def __str__(self) -> str:
         if self.payment_id is None:
@@ -60,54 +74,74 @@ class ClientError(Exception):
         return f"{self.message} (this call moved no money; payment {self.payment_id})"
 
     def for_payment(self, payment_id: str) -> Self:
-        """Return a copy of this error, which several payments may share, for one of them."""
+        """Return a copy of this error whose ``payment_id`` is set to the given ID.
+
+        The client uses this when one failure affects several payments.
+        """
         error = copy(self)
         error.payment_id = payment_id
         return error
 
 
 class Unavailable(ClientError):
-    """The gateway or a bank was unreachable. Unless this is `NotStarted`, a payment may have started."""
+    """The gateway or a bank could not be reached.
+
+    A payment may have started before the connection failed, unless the exception is the subclass `NotStarted`.
+    Retry with the same idempotency key.
+    """
 
 
 class NotStarted(Unavailable):
-    """This call started nothing: it was never sent, or the gateway cannot accept it now."""
+    """The call had no effect, because it was never sent or because the gateway cannot accept it at the moment.
+
+    Retry later with the same idempotency key.
+    """
 
     may_have_moved = False
 
 
 class ResourceExhausted(NotStarted):
-    """A rate limit or a concurrency limit was exceeded. Retry after ``retry_after_s``."""
+    """A rate limit or a concurrency limit was exceeded, and the call had no effect.
+
+    Retry after ``retry_after_s`` seconds. If ``retry_after_s`` is None, the request is too large and a retry will
+    not help.
+    """
 
 
 class TlsError(ClientError):
-    """One side does not trust the other's certificate, or the client's certificate was revoked."""
+    """The client or the gateway does not trust the other's certificate, or a certificate has been revoked.
+
+    The call had no effect. Retry after the certificate has been replaced.
+    """
 
     may_have_moved = False
 
 
 class OutcomeUnknown(ClientError):
-    """No response arrived. Retry the payment with the same id, or look it up, to learn its outcome."""
+    """The client received no response, so the call may or may not have taken effect.
+
+    To learn the outcome of a payment, retry it with the same idempotency key or look it up.
+    """
 
 
 class DeadlineExceeded(OutcomeUnknown):
-    """No response arrived in time."""
+    """The gateway did not respond before the timeout, so the call may or may not have taken effect."""
 
 
 class Cancelled(OutcomeUnknown):
-    """The call was dropped, by the gateway or because the client was closed."""
+    """The call was interrupted, either by the gateway or because the client was closed. Its outcome is unknown."""
 
 
 class Unauthenticated(ClientError):
-    """The credentials are wrong, or the session is missing or has expired."""
+    """The password or the API key is not valid, no user is logged in, or the session has expired."""
 
     may_have_moved = False
 
 
 class Rejected(ClientError):
-    """The gateway will never accept this request. A payment in it was not started.
+    """The gateway rejected the request, and would reject it again. The request did not start a payment.
 
-    ``violations`` holds a (field, description) pair for each field at fault.
+    This is the base class of the errors that a retry cannot fix.
     """
 
     may_have_moved = False
@@ -115,50 +149,63 @@ class Rejected(ClientError):
     def __init__(self, message: str, violations: Sequence[tuple[str, str]] = ()) -> None:
         super().__init__(message)
         self.violations = violations
+        """A ``(field, description)`` pair for each field of the request that caused the rejection.
+
+        It may be empty.
+        """
 
 
 class PermissionDenied(Rejected):
-    """The user or the certificate is not authorized."""
+    """The user, the API key or the client's certificate is not allowed to perform the operation."""
 
 
 class NotFound(Rejected):
-    """The object does not exist or belongs to another user. A payment that was looked up may still arrive."""
+    """The requested object does not exist, or it belongs to another user.
+
+    If you looked up a payment that was sent in the last five minutes, the payment may still arrive.
+    """
 
 
 class InvalidArgument(Rejected, ValueError):
-    """The request is invalid."""
+    """An argument of the call is invalid. ``violations`` lists the fields that need to be corrected."""
 
 
 class FailedPrecondition(Rejected):
-    """The request conflicts with the state of the node."""
+    """The request is well formed, but the current state of the gateway or the bank does not allow it."""
 
 
 class IdempotencyConflict(FailedPrecondition):
-    """The payment id, which is the idempotency key, was used for a different payment. Use a new id."""
+    """The idempotency key was already used for a different payment. Use a new key for a new payment."""
 
 
 class SnapshotExpired(ClientError):
-    """The node no longer retains the snapshot that an operator's call refers to. Create a new one."""
+    """An operator's call refers to a snapshot that the node has discarded. Create a new snapshot."""
 
 
 class ClientClosed(ClientError):
-    """The client was closed, or cannot be used in this process or event loop. Nothing was sent."""
+    """The client has been closed, or cannot be used in this process or on this event loop. Nothing was sent."""
 
     may_have_moved = False
 
 
 class Internal(ClientError):
-    """The node failed unexpectedly. Its log has the details."""
+    """The gateway or a bank failed unexpectedly, so the outcome is unknown.
+
+    The node's log contains the details.
+    """
 
 
 class DataLoss(Internal):
-    """A bank's record of this payment contradicts the gateway's. Only an operator can determine the outcome."""
+    """A bank's record of the payment contradicts the gateway's record.
+
+    Retrying does not help. Only an operator of the cluster can determine the outcome.
+    """
 
 
 STREAM_REJECTIONS = (Unauthenticated, ResourceExhausted)
-"""Errors with which the gateway ends a stream only if it has started none of the unanswered payments.
+"""The errors that guarantee that the gateway started none of a stream's unanswered payments.
 
-`TlsError` is not among them: a revocation ends the stream regardless of what is in flight.
+`TlsError` is not included, because revoking a certificate closes the stream even if payments are in flight.
 """
 _STATUS_CODES = {code.value[0]: code for code in grpc.StatusCode}
 _ERRORS: dict[grpc.StatusCode, type[ClientError]] = {
@@ -177,12 +224,12 @@ _ERRORS: dict[grpc.StatusCode, type[ClientError]] = {
 
 
 def invalid_field(field: str, description: str) -> InvalidArgument:
-    """Return the error for one field that the client itself finds invalid."""
+    """Return an `InvalidArgument` error for a field that fails the client's own validation."""
     return InvalidArgument(f"{field}: {description}", [(field, description)])
 
 
 def from_rpc_error(error: grpc.RpcError, peer: str = GATEWAY, address: str = "") -> ClientError:
-    """Convert the error of a call to ``peer`` at ``address``."""
+    """Convert the gRPC error from a call to ``peer`` at ``address`` into a `ClientError`."""
     at = f" at {address}" if address else ""
     code, message = error.code(), escape_unprintable(error.details() or "")
     retry_info, bad_request = unpack_detail(error, RetryInfo), unpack_detail(error, BadRequest)
@@ -207,7 +254,7 @@ def is_disconnected(error: grpc.RpcError) -> bool:
 
 
 def from_pay_error(error: pb.PayError) -> ClientError:
-    """Convert the error of one payment in a batch."""
+    """Convert the error that the gateway reported for one payment in a batch into a `ClientError`."""
     return _from_status(
         _STATUS_CODES.get(error.code, grpc.StatusCode.UNKNOWN),
         escape_unprintable(error.message),
@@ -232,7 +279,7 @@ def _from_status(
 def _from_connection_failure(message: str, peer: str, at: str) -> ClientError:
     cause = _CONNECT_PREAMBLE.sub("", message)
     if any(part in message.lower() for part in _HANDSHAKE_REJECTED):
-        return TlsError(f"one side does not accept the other's certificate{at}: {cause}")
+        return TlsError(f"the client or the server{at} does not trust the other's certificate: {cause}")
     if message.startswith(_NOT_RESOLVED):
         return NotStarted(f"{peer} cannot be found: {message}")
     kind = NotStarted if message.startswith(_NOT_CONNECTED) else Unavailable
@@ -240,7 +287,7 @@ def _from_connection_failure(message: str, peer: str, at: str) -> ClientError:
 
 
 def unpack_detail(error: grpc.RpcError, kind: type[Detail]) -> Detail | None:
-    """Return the error's first detail of that type, or None."""
+    """Return the first error detail of the message type ``kind`` in a gRPC error, or None if there is none."""
     metadata: tuple[tuple[str, Any], ...] = tuple(error.trailing_metadata() or ())  # type: ignore[arg-type]
     encoded = next((value for key, value in metadata if key == _DETAILS_KEY), b"")
     with suppress(DecodeError):

@@ -1,4 +1,4 @@
-"""Events and statements as callers see them, and the JSON and CSV forms of statements."""
+"""The classes that describe events and account statements, and the JSON and CSV encoders for statements."""
 
 import csv
 import json
@@ -22,7 +22,7 @@ from interbank.v1 import feed_pb2 as pb
 
 STATEMENT_TIMEOUT_S = 300.0
 STATEMENT_STREAM_TIMEOUT_S = 3600.0
-"""A stream advances at the pace of its reader, so it gets more time than statements that are read whole."""
+"""The timeout for streaming statements, in seconds. It is long because the reader sets the stream's pace."""
 _STREAM_S_MAX = 86_400.0
 """gRPC takes no infinite deadline. A stream ends earlier anyway, with its session."""
 _CSV_HEADER = ("account", "time", "kind", "payment_id", "counterparty", "amount", "balance", "currency", "memo")
@@ -39,25 +39,37 @@ _CSV_REFERENCES = (
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A decision in a user's feed. ``type`` is its kind and outcome, such as ``refund.committed``.
+    """An entry in a user's event feed, which records the outcome of a transaction. See `Client.events`.
 
-    The types ``payment_request.*`` and ``mandate.*`` move no money of their own. One approval has up to three
-    events with the same ``payment``, whose amount is 0 in ``mandate.created`` and ``payment_request.paid``.
+    Events of the types ``payment_request.*`` and ``mandate.*`` do not move money themselves. Approving a payment
+    request produces up to three events that refer to the same transaction: the event of the payment,
+    ``mandate.created`` and ``payment_request.paid``. In the last two, the amount of ``payment`` is 0.
     """
 
     event_id: str
+    """The ID of the event, which is unique among the events of all users."""
     type: str
+    """The type of the event, which is usually a kind of transaction and an outcome, as in ``refund.committed``.
+
+    Payment requests have the types ``payment_request.created``, ``payment_request.paid``,
+    ``payment_request.cancelled`` and ``payment_request.expired``. Mandates have the types ``mandate.created``,
+    ``mandate.declined`` and ``mandate.revoked``.
+    """
     payment: PaymentView
+    """The transaction that caused the event."""
     cursor: str
-    """Pass it as ``after`` to continue after this event."""
+    """The position of this event in the feed. Pass it to `Client.events` as ``after`` to continue from here."""
     payment_request: PaymentRequestView | None = None
-    """For the types ``payment_request.*``: the request as of this event."""
+    """For the types ``payment_request.*``, the payment request at the time of the event. Otherwise it is None."""
     mandate: Mandate | None = None
-    """For ``mandate.created`` and ``mandate.revoked``: the mandate as of this event."""
+    """For ``mandate.created`` and ``mandate.revoked``, the mandate at the time of the event.
+
+    Otherwise it is None.
+    """
 
     @classmethod
     def from_proto(cls, event: pb.Event) -> Self:
-        """Convert an event of `ListEvents` or `WatchEvents`."""
+        """Create an instance from the protobuf message ``Event``."""
         return cls(
             event.event_id,
             event.type,
@@ -70,20 +82,23 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class EventPage:
-    """A page of events, oldest first. ``cursor`` continues after it, even if it is empty."""
+    """One page of a user's event feed, as returned by `Client.events_page`."""
 
     events: tuple[Event, ...]
+    """The events on this page, oldest first."""
     cursor: str
+    """The value to pass as ``after`` to get the next page. It is set even if this page contains no events."""
     has_more: bool
+    """Whether more events may already exist after this page."""
 
     @classmethod
     def from_proto(cls, response: pb.ListEventsResponse) -> Self:
-        """Convert the response to `ListEvents`."""
+        """Create an instance from the response of the ``ListEvents`` RPC."""
         return cls(tuple(map(Event.from_proto, response.events)), response.cursor, response.has_more)
 
 
 class Subscription:
-    """A client's position in a feed, across the streams through which it follows the feed."""
+    """Tracks a client's position in an event feed, so that a new stream can resume where the last one stopped."""
 
     def __init__(self, after: str, user: str, timeout: float | None, *, retry: bool) -> None:
         self.request = pb.WatchEventsRequest(after=after, user=user)
@@ -93,16 +108,16 @@ class Subscription:
 
     @property
     def remaining_s(self) -> float:
-        """The timeout of the next stream, or 0 if the subscription is over."""
+        """The timeout for the next stream, in seconds, or 0 if the subscription has expired."""
         return max(0.0, min(self._deadline - time.monotonic(), _STREAM_S_MAX))
 
     def advance(self, response: pb.WatchEventsResponse) -> list[Event]:
-        """Move past a message, and return its events."""
+        """Advance the position past a response, and return the events in that response."""
         self.request.after, self._is_open = response.cursor, True
         return [*map(Event.from_proto, response.events)]
 
     def delay_after(self, error: ClientError) -> float:
-        """Return the seconds to wait before the next stream, or raise ``error`` if there is to be none."""
+        """Return the seconds to wait before opening a new stream, or raise ``error`` if it cannot be retried."""
         # Whatever ended an open stream, the next may renew the session or the certificate.
         may_resume, self._is_open = self._is_open or is_transient(error), False
         if not (self._retry and may_resume) and not isinstance(error, DeadlineExceeded):
@@ -112,37 +127,54 @@ class Subscription:
 
 @dataclass(frozen=True, slots=True)
 class Movement:
-    """The change that a transaction made to an account, negative for a debit, and the balance after it."""
+    """One line of an account statement, which is a committed transaction that changed the account's balance."""
 
     payment: PaymentView
+    """The transaction that changed the balance."""
     change_minor: int
+    """The change in the balance, in minor units. It is positive for a credit and negative for a debit."""
     balance_minor: int | None
-    """None if the bank has its own ledger."""
+    """The balance after the transaction, in minor units. It is None if the bank keeps its own ledger."""
     _: KW_ONLY
     counterparty_iban: str = ""
+    """The IBAN that is currently registered for the other account, or an empty string if there is none."""
     counterparty_bic: str = ""
+    """The BIC that is currently registered for the other account's bank, or an empty string if there is none."""
     counterparty_name: str = ""
-    """The other party's name as a merchant. Like the IBAN and the BIC, it is empty if none is registered now."""
+    """The other party's current merchant name, or an empty string if the other party is not a merchant."""
 
     @property
     def counterparty(self) -> str:
-        """The other account. For a deposit or a withdrawal it is the bank itself, such as ``@HDFC``."""
+        """The other account in the transaction.
+
+        For a deposit or a withdrawal, it is the bank, such as ``@HDFC``.
+        """
         return self.payment.payee_account if self.change_minor < 0 else self.payment.payer_account
 
     def to_dict(self) -> dict[str, Any]:
-        """Return it as a JSON object, which also has the fields of its payment."""
+        """Return the movement as a JSON-serializable dictionary.
+
+        The dictionary contains ``change_minor``, ``balance_minor`` and all the fields of ``payment``.
+        """
         return _to_json(self.payment) | {"change_minor": self.change_minor, "balance_minor": self.balance_minor}
 
 
 @dataclass(frozen=True, slots=True)
 class _StatementHeading:
     account: str
+    """The account that the statement describes, written as ``user@BANK``."""
     currency: str
+    """The currency of the account, as an ISO 4217 code."""
     time_zone: str
+    """The IANA name of the time zone in which the statement's days begin and end."""
     start: datetime
+    """The start of the statement's period (inclusive), in UTC."""
     end: datetime
+    """The end of the statement's period (exclusive), in UTC."""
     opening_minor: int | None
+    """The balance at the start of the period, in minor units, or None if the bank keeps its own ledger."""
     closing_minor: int | None
+    """The balance at the end of the period, in minor units, or None if the bank keeps its own ledger."""
 
     def local_time(self, at: datetime | None) -> datetime:
         """Convert a time, such as a movement's ``payment.decided_at``, to the statement's time zone."""
@@ -152,38 +184,47 @@ class _StatementHeading:
 
 @dataclass(frozen=True, slots=True)
 class Statement(_StatementHeading):
-    """One account from ``start``, inclusive, to ``end``, exclusive. Movements are oldest first.
+    """The statement of one account for a period, as returned by `Client.statements`.
 
-    If the bank has its own ledger, only the movements through the gateway are known, and all balances are None.
+    If the bank keeps its own ledger, the gateway does not know the account's balance. The statement then contains
+    only the movements that went through the gateway, and all of its balances are None.
     """
 
     movements: tuple[Movement, ...]
+    """The transactions that changed the balance during the period, oldest first."""
     iban: str = ""
-    """The account's IBAN, if it has one."""
+    """The IBAN of the account, or an empty string if it has none."""
     bic: str = ""
-    """The bank's BIC, if it has one."""
+    """The BIC of the account's bank, or an empty string if the bank has none."""
     owner_name: str = ""
-    """The registered name of the account's owner, if the owner is a merchant."""
+    """The registered merchant name of the account's owner, or an empty string if the owner is not a merchant."""
 
     def to_dict(self) -> dict[str, Any]:
-        """Return it as a JSON object, with amounts in minor units and times in UTC."""
+        """Return the statement as a JSON-serializable dictionary, with amounts in minor units and times in UTC."""
         return _to_json(self) | {"movements": [movement.to_dict() for movement in self.movements]}
 
 
 @dataclass(frozen=True, slots=True)
 class StatementSummary(_StatementHeading):
-    """The fields of a `Statement`, with the totals of its credits and debits in place of its movements.
+    """The heading and the totals of one account's statement, without the individual movements.
 
-    The sums are in minor units, and are not negative.
+    Each `StatementPart` includes a summary, so the totals are known before all movements have been streamed.
     """
 
     iban: str
+    """The IBAN of the account, or an empty string if it has none."""
     bic: str
+    """The BIC of the account's bank, or an empty string if the bank has none."""
     credit_count: int
+    """The number of credits to the account during the period."""
     credit_minor: int
+    """The total of the credits, in minor units."""
     debit_count: int
+    """The number of debits from the account during the period."""
     debit_minor: int
+    """The total of the debits, in minor units. It is never negative."""
     owner_name: str = ""
+    """The registered merchant name of the account's owner, or an empty string if the owner is not a merchant."""
 
     @property
     def movement_count(self) -> int:
@@ -193,21 +234,24 @@ class StatementSummary(_StatementHeading):
 
 @dataclass(frozen=True, slots=True)
 class StatementPart:
-    """Consecutive movements of the account that ``summary`` describes, oldest first. There may be none.
+    """A portion of one account's statement, as yielded by `Client.statement_parts`.
 
-    Every account has at least one part, and its parts are consecutive.
+    Every account has at least one part. All parts of one account arrive before the parts of the next account.
     """
 
     summary: StatementSummary
+    """The heading and the totals of the whole statement that this part belongs to."""
     movements: tuple[Movement, ...]
+    """The next movements of the statement, oldest first. A part may contain no movements."""
     summaries: tuple[StatementSummary, ...]
-    """The summaries of all accounts, in the order of their parts."""
+    """The summaries of all accounts in the stream, in the order in which their parts arrive."""
 
 
 class StatementReader:
-    """Converts the responses to one `GetStatements` ``request`` into parts, as they arrive.
+    """Converts the responses to one ``GetStatements`` request into statement parts as they arrive.
 
-    A gateway of release 1.1 or earlier sends no summaries, so its responses are kept in memory until the end.
+    A gateway of release 1.1 or earlier sends no summaries, so its responses are kept in memory until the stream
+    has finished.
     """
 
     def __init__(self, request: pb.GetStatementsRequest) -> None:
@@ -217,7 +261,7 @@ class StatementReader:
         self._unsummarized: list[pb.GetStatementsResponse] = []
 
     def add(self, response: pb.GetStatementsResponse) -> list[StatementPart]:
-        """Return the parts that follow from the next response."""
+        """Process the next response, and return the parts that are now available."""
         if response.HasField("summary"):
             self._summaries += (_summary_from_proto(response),)
             return self._begin_accounts(1) if len(self._summaries) == response.summary.account_count else []
@@ -244,7 +288,7 @@ class StatementReader:
 def statements_request(
     first: date | str, last: date | str, time_zone: str = "", bank: str = "", user: str = ""
 ) -> pb.GetStatementsRequest:
-    """Return the request for the days ``first`` to ``last``. It includes the accounts without balances."""
+    """Build the request for the days ``first`` to ``last``, including accounts at banks with their own ledgers."""
     return pb.GetStatementsRequest(
         first_date=str(first),
         last_date=str(last),
@@ -256,7 +300,7 @@ def statements_request(
 
 
 def statements_from_proto(responses: Iterable[pb.GetStatementsResponse]) -> list[Statement]:
-    """Join the parts that `GetStatements` sends."""
+    """Combine the responses of the ``GetStatements`` RPC into one statement for each account."""
     parts: dict[str, list[pb.GetStatementsResponse]] = {}
     for response in responses:
         parts.setdefault(response.account, []).append(response)
@@ -357,7 +401,10 @@ class StatementEncoder(ABC):
         return "".join([*pieces, self.finish()])
 
     def abandon(self, reason: str) -> str:  # noqa: ARG002
-        """Return the text that marks the document as incomplete. JSON and XML are invalid without their end."""
+        """Return the text that marks the document as incomplete.
+
+        JSON and XML need no such text, because a truncated document does not parse.
+        """
         return ""
 
     @abstractmethod
@@ -377,7 +424,7 @@ class StatementEncoder(ABC):
 
 
 class JsonEncoder(StatementEncoder):
-    """Writes a line of JSON, whose member ``statements`` has the `Statement.to_dict` of each account."""
+    """Writes a JSON object on one line. Its ``statements`` array contains `Statement.to_dict` for each account."""
 
     _account_separator = _movement_separator = _account_end = ""
 
@@ -403,7 +450,10 @@ class JsonEncoder(StatementEncoder):
 
 
 class CsvEncoder(StatementEncoder):
-    """Writes the document that `statements_to_csv` describes. Excel recognizes UTF-8 only ``with_bom``."""
+    """Writes the document that `statements_to_csv` describes.
+
+    ``with_bom`` adds a byte order mark, without which Excel does not recognize UTF-8.
+    """
 
     def __init__(self, *, with_bom: bool = False) -> None:
         self._bom = "\ufeff" if with_bom else ""
@@ -433,10 +483,14 @@ class CsvEncoder(StatementEncoder):
 
 
 def statements_to_csv(statements: Iterable[Statement]) -> str:
-    """Return statements as CSV (RFC 4180), with amounts in major units and times in each statement's time zone.
+    """Convert statements to one CSV document (RFC 4180).
 
-    An account's first and last rows have the kinds ``opening`` and ``closing``. Text that a spreadsheet would run
-    as a formula gets an apostrophe in front. A balance that is not known is empty.
+    Amounts are in major units, and times are in the time zone of each statement. The rows of each account begin
+    with a row of the kind ``opening`` and end with a row of the kind ``closing``. An unknown balance is left
+    empty. Text that a spreadsheet would run as a formula is prefixed with an apostrophe.
+
+    Args:
+        statements: The statements to convert, as returned by `Client.statements`.
     """
     return CsvEncoder().encode_whole(statements)
 

@@ -1,7 +1,8 @@
-"""Paying a file: the one procedure behind both clients, the shell and the HTTP API.
+"""The procedure that pays a payment file. Both clients, the shell and the HTTP API use it.
 
-Read and validate the file, resolve its accounts, register its hash, then pay it in batches. Nothing is
-kept on the client: a second run sends the same ids, and the gateway replays the outcomes that it has on record.
+The procedure reads and validates the file, resolves its accounts, registers its hash with the gateway, and then
+sends the payments in batches. The client stores nothing. A second run sends the same payment IDs, and the gateway
+returns the outcomes that it has already recorded.
 """
 
 import time
@@ -43,13 +44,13 @@ _RETRY_AFTER_S = 0.25
 
 @dataclass(frozen=True)
 class FilePayer:
-    """Pays files as ``user``. If none of its four functions suspends, it needs no event loop."""
+    """Pays files on behalf of ``user``. It needs no event loop if none of its four callbacks suspends."""
 
     user: str
     call: Callable[[str, Any], Awaitable[Any]]
-    """Makes one attempt at the method of FileService with this name."""
+    """Makes one attempt to call the ``FileService`` method with the given name."""
     send: Callable[[list[PaymentOrder]], Awaitable[list[Answer]]]
-    """Starts one attempt at a batch, which proceeds even before it is awaited."""
+    """Starts one attempt to send a batch. The attempt proceeds even before the result is awaited."""
     sleep: Callable[[float], Awaitable[None]]
     offload: Callable[..., Awaitable[Any]]
     """Calls a function that may take seconds, like `asyncio.to_thread`."""
@@ -97,7 +98,7 @@ class FilePayer:
             # A recovery has lost the hash, so nothing proves that this file was ever valid. It pays nothing new.
             line, _, problem = mistakes[0]
             missing = OutcomeUnknown(
-                f"no outcome is recorded, and the file is refused now: line {line}: {problem}"
+                f"no outcome is recorded for this payment, and the file is no longer valid: line {line}: {problem}"
             )
             ids = (file_payment_id(self.user, file.name, position) for position in range(file.count))
             return FileResult(file, [recorded.get(key) or missing.for_payment(key) for key in ids])
@@ -115,7 +116,7 @@ class FilePayer:
                 progress(len(outcomes), file.count)
             if any(isinstance(each, ClientError) and not isinstance(each, Rejected) for each in answers):
                 break  # every later batch would wait out the timeout as well
-        unsent = OutcomeUnknown("this run stopped before this payment's outcome; submit the same file again")
+        unsent = OutcomeUnknown("the run stopped before this payment had an outcome; submit the same file again")
         ids = (file_payment_id(self.user, file.name, position) for position in range(len(outcomes), file.count))
         return FileResult(file, outcomes + await self.offload(list, map(unsent.for_payment, ids)))
 
@@ -125,7 +126,7 @@ class FilePayer:
         except FailedPrecondition as error:
             if "force" not in dict(error.violations):
                 raise
-            message = f"{error.message}, or force this one to pay them a second time"
+            message = f"{error.message}, or force this file to make the payments a second time"
             raise DuplicateFile([(1, "AM05", message)], file.name, file.format) from None
 
     async def _call(self, method: str, request: object) -> Any:
@@ -172,7 +173,7 @@ class FilePayer:
             elif payee.error:
                 yield each.line, "AC03", f"payee: {payee.error}"
             elif payer.account == payee.account:
-                yield each.line, "AC03", f"payee: {payee.account} is also the account that pays"
+                yield each.line, "AC03", f"payee: {payee.account} is also the payer's account"
 
     def _batches(
         self, file: PaymentFile, accounts: dict[str, file_pb2.ResolvedAccount]
@@ -216,7 +217,8 @@ def _find_future_dates(file: PaymentFile, now: datetime) -> Iterator[tuple[int, 
     for line, date in file.dates:
         if pain.is_future(date, now):
             problem = f"the execution date {date[:40]} is in the future (the cluster's time is {now})"
-            yield line, "CH03", f"{problem}, but payments are made at once; send the file then, or change the date"
+            advice = "send the file on that date, or change the date"
+            yield line, "CH03", f"{problem}, but payments cannot be scheduled; {advice}"
 
 
 def _find_wrong_agents(
@@ -236,7 +238,7 @@ def _find_wrong_agents(
         if member in bics and member != bank:
             named = member
         elif agent.bic and owner != bank and not is_redundant:
-            named = f"the BIC {agent.bic}, which belongs to {owner or 'no bank here'}"
+            named = f"the BIC {agent.bic}, which belongs to {owner or 'no bank in this cluster'}"
         else:
             continue
         problem = f"{agent.role}: {agent.account} is at {bank}, but its agent is {named}"
@@ -280,7 +282,10 @@ def _as_legacy(file: PaymentFile) -> PaymentFile:
 
 
 def summarize(result: FileResult) -> dict[str, Any]:
-    """Return the figures that the shell and the HTTP API show. After a dry run, the last four are 0."""
+    """Return the totals of a file that the shell and the HTTP API show.
+
+    After a dry run, ``paid``, ``already_paid``, ``declined`` and ``unknown`` are 0.
+    """
     file = result.file
     paid = sum(
         isinstance(each, PaymentResult) and each.outcome == "committed" and not each.replayed

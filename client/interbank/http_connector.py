@@ -1,6 +1,7 @@
-"""A connector (`interbank.connector`) that calls a ledger over HTTP with mutual TLS.
+"""A connector (see `interbank.connector`) that calls a ledger over HTTP with mutual TLS.
 
-connector.openapi.json, beside this file, describes the server. `interbank.connector_server` is one in Python.
+The file connector.openapi.json in this package specifies the server that the ledger must provide.
+`interbank.connector_server` implements that server in Python.
 """
 
 import json
@@ -21,13 +22,13 @@ from interbank.deadlines import deadlines
 File = str | PathLike[str]
 
 BODY_MAX = 4 * 2**20
-"""In bytes, in either direction. A list of 1,000 of the largest transfers has less than 1 MiB."""
+"""The maximum size of a request or response body, in bytes. A list of 1,000 transfers is always below 1 MiB."""
 _IDLE_MAX = 16
 _SHOWN_MAX = 300
 
 
 class HttpConnectorError(Exception):
-    """A call has failed, has timed out, or has had an invalid response. Its effect is unknown."""
+    """A call to the ledger failed, timed out or returned an invalid response. It may have taken effect."""
 
 
 class _Socket(ssl.SSLSocket):
@@ -45,11 +46,22 @@ class _Socket(ssl.SSLSocket):
 
 
 class HttpConnector:
-    """The ledger at ``url``, such as ``https://ledger.example:8443``, which may have a path.
+    """A connector that forwards each call to a ledger's HTTPS server.
 
-    Only the CA in the PEM file ``ca`` is trusted. ``certificate`` and ``key`` identify the node. Redirects are not
-    followed, and no proxy is used. Raises ValueError for an invalid URL, and OSError for an unusable file. Calls
-    raise `HttpConnectorError`, at the latest after ``timeout_s``, which defaults to the node's own deadline.
+    The connector does not follow redirects and does not use a proxy. A call that fails or times out raises
+    `HttpConnectorError`.
+
+    Args:
+        url: The base URL of the server, such as ``https://ledger.example:8443``. It may include a path.
+        ca: The path of a PEM file with the only CA certificate that the connector trusts.
+        certificate: The path of the client certificate that identifies the bank's node to the server.
+        key: The path of the private key of the client certificate.
+        timeout_s: The time limit of each call, in seconds. The default is the node's own deadline for ledger
+            calls.
+
+    Raises:
+        ValueError: The URL is invalid.
+        OSError: A file cannot be loaded.
     """
 
     def __init__(
@@ -79,7 +91,7 @@ class HttpConnector:
         return self._call(f"/v1/transfers?after={after}&limit={limit}", None, "postings", list[Posting])
 
     def close(self) -> None:
-        """Close the connections that have no call. A later call opens another."""
+        """Close the idle connections. A later call opens a new connection."""
         with self._lock:
             idle, self._idle = self._idle, []
         for connection in idle:
@@ -128,7 +140,7 @@ class HttpConnector:
             connection.request("POST" if body else "GET", self._path + path, body, headers)
             with connection.getresponse() as response:
                 if len(content := response.read(BODY_MAX + 1)) > BODY_MAX:
-                    raise HttpConnectorError(f"the response has more than {BODY_MAX:,} bytes")
+                    raise HttpConnectorError(f"the response is larger than {BODY_MAX:,} bytes")
                 with self._lock:
                     if is_kept := response.isclosed() and len(self._idle) < _IDLE_MAX:
                         self._idle.append(connection)
@@ -139,7 +151,10 @@ class HttpConnector:
 
 
 def load_context(protocol: int, ca: File, certificate: File | None, key: File | None) -> ssl.SSLContext:
-    """Return a context for either side, which requires a certificate from ``ca`` of the other. Raises OSError."""
+    """Return a TLS context for a client or a server, which requires the peer to have a certificate from ``ca``.
+
+    Raises OSError if a file cannot be loaded.
+    """
     context = ssl.SSLContext(protocol)
     context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_2, ssl.CERT_REQUIRED
     try:

@@ -1,4 +1,4 @@
-"""Payments, balances and sessions as callers see them, with their protobuf conversions."""
+"""The classes that describe payments, balances and sessions, and their conversion from and to protobuf."""
 
 import os
 import time
@@ -45,9 +45,10 @@ _OUTCOMES: dict[int, OutcomeName] = {
 
 
 class EnumNames(dict[int, str]):
-    """The names of a protobuf enum's values by number, in lower case and without ``prefix``.
+    """Maps the numbers of a protobuf enum to their names, in lower case and without ``prefix``.
 
-    A number that only a newer gateway knows is named after the last word of the prefix, as in ``reason_99``.
+    If a newer gateway sends a number that this release does not know, its name is the last word of the prefix
+    followed by the number, as in ``reason_99``.
     """
 
     def __init__(self, values: Iterable[tuple[str, int]], prefix: str, *, unspecified: str = "") -> None:
@@ -75,59 +76,83 @@ _STATES = EnumNames(pb.AuthorizationState.items(), "AUTHORIZATION_STATE_")
 _STATUSES = EnumNames(pb.AccountStatus.items(), "ACCOUNT_STATUS_")
 _TRANSFERS = frozenset({"payment", "charge", "refund", "capture", "deposit", "withdrawal", "settlement", "open"})
 _ADVICE = {
-    "not_refundable": "only a committed payment or capture can be refunded; an open authorization can be voided",
+    "not_refundable": (
+        "only a committed payment or capture can be refunded; to release an open authorization, void it"
+    ),
     "exceeds_refundable": "look the payment up to see how much is left to refund",
-    "not_an_authorization": "only a committed authorization can be captured or voided; a payment can be refunded",
+    "not_an_authorization": (
+        "only a committed authorization can be captured or voided; to return a payment, refund it"
+    ),
     "authorization_expired": "ask the payer to pay or to authorize again",
-    "already_captured": "an authorization is captured once; a refund returns the money",
+    "already_captured": "an authorization can be captured only once; to return the money, refund it",
     "already_voided": "ask the payer to pay or to authorize again",
     "exceeds_authorized": "capture at most the authorized amount",
-    "user_limit_exceeded": "pay less, wait until tomorrow if it is the daily limit, or ask the operator",
-    "api_key_limit_exceeded": "pay less, wait until tomorrow, or use a key with a higher daily limit",
-    "bank_limit_exceeded": "the payer's bank must settle first; try later, or pay from another bank",
-    "account_frozen": "ask the operator to unfreeze it",
+    "user_limit_exceeded": (
+        "pay less, wait until tomorrow if you have reached the daily limit, or ask the operator to raise the limit"
+    ),
+    "api_key_limit_exceeded": "pay less, wait until tomorrow, or use an API key with a higher daily limit",
+    "bank_limit_exceeded": (
+        "the payer's bank must first settle what it owes other banks; try again later, or pay from another bank"
+    ),
+    "account_frozen": "ask the operator to unfreeze the account",
     "account_closed": "use another account",
     "payee_cannot_receive": "ask the payee for another account",
-    "account_not_empty": "withdraw its balance, and wait for its authorizations and payments in flight",
-    "already_settled": "nothing more is owed for this window",
-    "account_exists": "it is open already, or was closed",
-    "opening_balance_differs": "the account exists; a deposit or a withdrawal changes its balance",
-    "request_already_paid": "a request is paid once, and this attempt has moved nothing",
+    "account_not_empty": "withdraw the balance, and wait until all authorizations and payments have finished",
+    "already_settled": "nothing more is owed for this settlement window",
+    "account_exists": "the account is already open, or was opened earlier and then closed",
+    "opening_balance_differs": "the account already exists; to change its balance, make a deposit or a withdrawal",
+    "request_already_paid": "a payment request can be paid only once, so this attempt moved no money",
     "request_cancelled": "ask the merchant for a new link",
     "request_expired": "ask the merchant for a new link",
-    "mandate_charge_limit_exceeded": "charge at most what the mandate allows at once",
+    "mandate_charge_limit_exceeded": "charge no more than the mandate's limit for a single charge",
     "mandate_period_limit_exceeded": "charge less, or wait for the mandate's next period",
-    "period_not_supported": "a bank must be upgraded for this mandate; use another bank, or ask the merchant",
-    "mandate_revoked": "stop charging it; only the payer can grant a new one",
-    "mandate_expired": "stop charging it; only the payer can grant a new one",
-    "declined_by_bank": "ask the payer's bank",
-    "managed_by_bank": "this bank has its own ledger, so do it there",
-    "payer_disabled": "the payer cannot be charged until an operator enables the user",
+    "period_not_supported": (
+        "one of the banks does not support this mandate's period until it is upgraded;"
+        " use another bank, or contact the merchant"
+    ),
+    "mandate_revoked": "stop charging this mandate; only the payer can grant a new one",
+    "mandate_expired": "stop charging this mandate; only the payer can grant a new one",
+    "declined_by_bank": "ask the payer's bank for the reason",
+    "managed_by_bank": "this bank keeps its accounts in its own ledger, so make the change in that ledger",
+    "payer_disabled": "the payer cannot be charged until an operator enables the payer's login again",
 }
 
 
 def describe_reason(reason: str) -> str:
-    """Return a decline reason in words for a person, with what to do about it unless that is obvious."""
+    """Return a description of a decline reason that you can show to a person.
+
+    Unless the remedy is obvious, the description ends with advice in parentheses. For example,
+    ``"account_closed"`` becomes ``"account closed (use another account)"``.
+
+    Args:
+        reason: The ``reason`` of a declined `PaymentResult` or `PaymentView`.
+    """
     return reason.replace("_", " ") + (f" ({_ADVICE[reason]})" if reason in _ADVICE else "")
 
 
 def describe_role(role: int) -> str:
-    """Return a value of interbank.v1.Role as ``customer``, ``operator`` or ``auditor``."""
+    """Return the name of an ``interbank.v1.Role`` value, such as ``customer``, ``operator`` or ``auditor``."""
     return _ROLES[role]
 
 
 def require_known_outcome(outcome: int) -> OutcomeName:
-    """Return the name of the outcome in the response to an order. Raises `OutcomeUnknown` if it has none.
+    """Return the name of the outcome in a response. Raises `OutcomeUnknown` if this release does not know it.
 
-    Callers rely on a result being committed or declined, and would mistake a third value for one of the two.
+    Callers rely on a result being committed or declined, and would mistake a third value for one of those two.
     """
     if outcome not in _OUTCOMES:
-        raise OutcomeUnknown(f"the gateway reports outcome {outcome}, which this client does not know: upgrade it")
+        raise OutcomeUnknown(f"this client does not know the gateway's outcome {outcome}: upgrade the client")
     return _OUTCOMES[outcome]
 
 
 def new_payment_id() -> str:
-    """Generate the id of a new payment, which is also its idempotency key (UUID version 7)."""
+    """Generate a new payment ID, which you can use as an idempotency key.
+
+    Store the ID before you send the payment, so that you can retry with the same key after a crash.
+
+    Returns:
+        A version 7 UUID, as a string in lower case with hyphens.
+    """
     # RFC 9562, 6.2, method 3. The standard library has uuid7 only from Python 3.14.
     ms, ns = divmod(time.time_ns(), 1_000_000)
     high, low = f"{ms:012x}", f"{int.from_bytes(os.urandom(8)) >> 2 | 1 << 63:x}"
@@ -135,21 +160,25 @@ def new_payment_id() -> str:
 
 
 def parse_key(key: UUID | str) -> str:
-    """Return the payment id for an idempotency key. Raises `InvalidArgument`."""
+    """Return the payment ID for an idempotency key. Raises `InvalidArgument` if the key is invalid."""
     return parse_field("idempotency_key", payment_id_from_key, key)
 
 
 def parse_name(name: UUID | str) -> str:
-    """Return a transaction id unchanged, or the id for one of the caller's keys. Raises `InvalidArgument`."""
+    """Return a transaction ID unchanged, or convert an idempotency key to a payment ID.
+
+    Raises `InvalidArgument`.
+    """
     return parse_field("idempotency_key", id_from_name, name)
 
 
 @contextmanager
 def errors_naming(name: UUID | str | None, field: str = "id") -> Iterator[None]:
-    """Make a `NotFound` repeat an idempotency key as it was written, instead of the UUID that was sent for it.
+    """Rewrite a `NotFound` error so that it quotes the caller's idempotency key instead of the derived UUID.
 
-    Any text can be a key, so a mistyped transaction id shows only when it finds nothing. It then raises
-    `InvalidArgument` for ``field``, because "not found" would suggest that the transaction never existed.
+    Any string is a valid key, so a mistyped transaction ID is noticed only when the lookup finds nothing. In that
+    case, the block raises `InvalidArgument` for ``field``, because "not found" would suggest that the transaction
+    never existed.
     """
     try:
         yield
@@ -164,18 +193,24 @@ def errors_naming(name: UUID | str | None, field: str = "id") -> Iterator[None]:
 
 
 def lookup_request(name: UUID | str, user: str = "", payer: str = "") -> pb.GetPaymentRequest:
-    """Return the request for the transaction with an id or an idempotency key. Raises `InvalidArgument`."""
+    """Build the request that looks up a transaction by its ID or idempotency key. Raises `InvalidArgument`."""
     found, key = parse_field("idempotency_key", split_name, name)
     return pb.GetPaymentRequest(payment_id=found, idempotency_key=key, user=user, payer=payer)
 
 
 def key_text(key: UUID | str | None, payment_id: str) -> str:
-    """Return an idempotency key as it was written, or "" if it is the id itself or the gateway cannot store it."""
+    """Return the original text of an idempotency key, for the gateway to store.
+
+    The result is empty if the key is the payment ID itself, or if the gateway cannot store the text.
+    """
     return key if isinstance(key, str) and key != payment_id and is_key_text(key) else ""
 
 
 def parse_metadata(metadata: Mapping[str, str] | None) -> dict[str, str]:
-    """Return a copy of metadata. Raises `InvalidArgument` unless it is text. The gateway checks its size."""
+    """Return a copy of ``metadata``. Raises `InvalidArgument` unless all of its keys and values are strings.
+
+    The size limits are checked by the gateway.
+    """
     if metadata is None:
         return {}
     if not isinstance(metadata, Mapping) or not all(
@@ -187,7 +222,10 @@ def parse_metadata(metadata: Mapping[str, str] | None) -> dict[str, str]:
 
 @contextmanager
 def building(key: UUID | str | None, *, is_payment: bool = True) -> Iterator[str]:
-    """Provide the id for a key, or a new one, to a block that builds a message. Raises `InvalidArgument`."""
+    """Yield the payment ID for ``key``, or a new ID if ``key`` is None, to a block that builds a request.
+
+    A TypeError or ValueError in the block is converted to `InvalidArgument`.
+    """
     payment_id = new_payment_id() if key is None else parse_key(key)
     try:
         yield payment_id
@@ -198,7 +236,7 @@ def building(key: UUID | str | None, *, is_payment: bool = True) -> Iterator[str
 
 
 class Amount:
-    """The base of records that have an amount in minor units."""
+    """The base class of records that have an amount in minor units and a currency."""
 
     __slots__ = ()
     amount_minor: int
@@ -212,19 +250,35 @@ class Amount:
 
 @dataclass(frozen=True, slots=True)
 class PaymentOrder(Amount):
-    """A payment to make, for `Client.pay_many` and `Outbox`. Make one with `create`."""
+    """A payment that you intend to make, for use with `Client.pay_many`, `Client.send` and `Outbox`.
+
+    Build an order with `create`, which validates the accounts and converts the amount.
+    """
 
     payment_id: str
+    """The payment ID, which is the idempotency key in the form of a UUID."""
     payer_account: str
+    """The account to debit, written as ``user@BANK``."""
     payee_account: str
+    """The account to credit, written as ``user@BANK``."""
     amount_minor: int
+    """The amount in minor units, such as paise or cents."""
     currency: str
+    """The currency, as an ISO 4217 code."""
     memo: str = ""
+    """A note that both parties see, of up to 140 characters on one line."""
     end_to_end_id: str = ""
+    """The payer's reference, of up to 35 characters. The payee also sees it."""
     creditor_reference: str = ""
+    """The payee's own reference from its invoice, of up to 35 characters."""
     metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """String keys and values for the payer's own use, which the payee never sees."""
     idempotency_key: str = field(default="", init=False, compare=False)
-    """The text from which the id derives, if the gateway can store it. Without it, the payment is the same."""
+    """The original text of the idempotency key from which ``payment_id`` was derived.
+
+    It is empty if the key was the payment ID itself, or if the gateway cannot store the text. It is ignored when
+    two orders are compared.
+    """
 
     def __post_init__(self) -> None:
         if (payment_id := parse_key(self.payment_id)) != self.payment_id:
@@ -248,15 +302,27 @@ class PaymentOrder(Amount):
         creditor_reference: str = "",
         metadata: Mapping[str, str] | None = None,
     ) -> Self:
-        """Describe a payment between two accounts, written ``user@BANK``. Raises `InvalidArgument`.
+        """Validate the details of a payment and return them as an order. This does not contact the gateway.
 
-        Give either ``amount`` as a Decimal or text ("1000.00"), or ``amount_minor`` in minor units (100_000).
-        ``currency`` is an ISO 4217 code. ``idempotency_key`` is a UUID or any text, such as "order-1042": the user
-        pays once for each key, however often it is sent. Without one, every request is a new payment.
-        ``end_to_end_id`` is a reference of up to 35 characters for the payee, which need not be unique.
-        ``creditor_reference``, as long at most, is the payee's own reference from its invoice.
-        ``metadata`` is text for the caller's own use, which the other party never sees: up to 20 keys of up to 40
-        characters, and 2 KiB in all. A retry must repeat it.
+        Args:
+            payer: The account to debit, written as ``user@BANK``.
+            payee: The account to credit, written as ``user@BANK``.
+            amount: The amount in major units, as a ``Decimal`` or a string such as ``"1000.00"``. Pass either
+                ``amount`` or ``amount_minor``.
+            currency: The currency, as an ISO 4217 code such as ``"INR"``. It is required.
+            amount_minor: The amount as an integer in minor units, such as ``100_000``.
+            idempotency_key: A UUID or any string, such as ``"order-1042"``. The user pays at most once for each
+                key, however often the order is sent. If you omit the key, the order receives a new random payment
+                ID.
+            memo: A note that both parties see, of up to 140 characters on one line.
+            end_to_end_id: The payer's reference, of up to 35 characters. The payee also sees it, and it does not
+                have to be unique.
+            creditor_reference: The payee's own reference from its invoice, of up to 35 characters.
+            metadata: String keys and values for your own use, which the payee never sees. The limits are 20 keys,
+                40 characters per key, and 2 KiB in total. A retry must pass the same metadata.
+
+        Raises:
+            InvalidArgument: An account, the amount, the currency, the key or the metadata is malformed.
         """
         payment_id = new_payment_id() if idempotency_key is None else parse_key(idempotency_key)
         try:
@@ -275,7 +341,11 @@ class PaymentOrder(Amount):
         return request
 
     def to_proto(self) -> pb.PayRequest:
-        """Build the message. Raises `InvalidArgument` if a field has the wrong type or is out of range."""
+        """Convert the order to the protobuf message ``PayRequest``.
+
+        Raises:
+            InvalidArgument: A field has the wrong type or is out of range.
+        """
         if type(self.amount_minor) is not int:
             to_minor(None, self.amount_minor, self.currency)
         try:
@@ -299,13 +369,13 @@ class PaymentOrder(Amount):
 
 
 class TransactionRequest(NamedTuple):
-    """The request of a refund, an authorization, a capture, a void, an approval or a charge, and its RPC."""
+    """The request message and the RPC name of a refund, authorization, capture, void, approval or charge."""
 
     payment_id: str
     method: str
     message: Message
     is_checkout: bool = False
-    """Whether the RPC is one of CheckoutService, and not of PaymentService."""
+    """Whether the RPC belongs to ``CheckoutService`` instead of ``PaymentService``."""
 
 
 def authorization_request(request: PaymentOrder, duration: timedelta | None) -> TransactionRequest:
@@ -314,7 +384,7 @@ def authorization_request(request: PaymentOrder, duration: timedelta | None) -> 
         message = pb.AuthorizeRequest.FromString(request.to_proto().SerializeToString())  # the same field numbers
         if duration is not None:
             if not isinstance(duration, timedelta):
-                raise invalid_field("duration", f"{duration!r} does not state its unit; pass a timedelta")
+                raise invalid_field("duration", f"{duration!r} has no unit of time; pass a timedelta")
             message.duration.FromTimedelta(duration)
     except InvalidArgument as error:
         raise error.for_payment(request.payment_id) from None
@@ -339,10 +409,11 @@ def followup_request(
     amount: tuple[Decimal | str | None, int | None, str] = (None, None, ""),
     metadata: Mapping[str, str] | None = None,
 ) -> TransactionRequest:
-    """Return a request about ``original``: an id, a key or a payment request, and its payer.
+    """Build the request for a refund, a capture or a void. Raises `InvalidArgument`.
 
-    Raises `InvalidArgument`.
-    ``amount`` is the amount in major units, the amount in minor units, and the currency, if known.
+    ``original`` is a pair. Its first item identifies the original transaction by an ID, an idempotency key or a
+    payment request. Its second item is the expected payer, or an empty string. ``amount`` contains the amount in
+    major units, the amount in minor units and the currency, each of which may be absent.
     """
     with building(key) as payment_id:
         message = getattr(pb, f"{method}Request")(
@@ -367,23 +438,33 @@ def followup_request(
 
 @dataclass(frozen=True, slots=True)
 class PaymentResult(Amount):
-    """The outcome of a payment: ``committed``, or ``declined`` with a reason such as ``insufficient_funds``.
-
-    ``replayed`` is true if this is the recorded outcome of an earlier request with the same idempotency key.
-    """
+    """The outcome of a payment, as returned by `Client.pay`, `Client.pay_many` and `Client.send`."""
 
     payment_id: str
+    """The payment ID, which is the idempotency key in the form of a UUID."""
     outcome: OutcomeName
+    """``"committed"`` if the money has moved, or ``"declined"`` if it has not. Both outcomes are final."""
     reason: str
+    """Why the payment was declined, such as ``"insufficient_funds"``, or an empty string if it was committed.
+
+    `describe_reason` converts the reason to text that you can show to a person.
+    """
     replayed: bool
+    """Whether the gateway returned the outcome of an earlier request with the same idempotency key."""
     amount_minor: int = 0
+    """The amount of the payment in minor units, such as paise or cents."""
     currency: str = ""
+    """The currency, as an ISO 4217 code."""
     transaction_id: str = ""
-    """The public id, which is unique in the cluster. Store it to refer to the payment later."""
+    """The transaction ID, which is unique in the cluster. Store it to look up or refund the payment later."""
 
     @classmethod
     def from_proto(cls, result: pb.PayResponse | pb.PayResult, request: PaymentOrder) -> Self:
-        """Convert the response to `Pay`, or one result of `PayMany`. Raises `OutcomeUnknown`."""
+        """Create an instance from the response of the ``Pay`` RPC, or from one result of ``PayMany``.
+
+        Raises:
+            OutcomeUnknown: The gateway reported an outcome that this release of the library does not know.
+        """
         outcome, reason = require_known_outcome(result.outcome), _REASONS[result.reason]
         return cls(
             result.payment_id,
@@ -397,7 +478,7 @@ class PaymentResult(Amount):
 
 
 def answer_from_proto(result: pb.PayResult, request: PaymentOrder) -> PaymentResult | ClientError:
-    """Convert one result of `PayMany`, which may be an error."""
+    """Convert one result of the ``PayMany`` RPC to a `PaymentResult`, or to the error that it contains."""
     if result.HasField("error"):
         return from_pay_error(result.error)
     try:
@@ -407,80 +488,144 @@ def answer_from_proto(result: pb.PayResult, request: PaymentOrder) -> PaymentRes
 
 
 def batched_size(message: pb.PayRequest) -> int:
-    """Return the bytes that a payment takes in a batch. Raises `InvalidArgument` if no valid one is that large."""
+    """Return the size of a payment within a batch, in bytes.
+
+    Raises `InvalidArgument` if the payment is larger than any valid payment can be.
+    """
     size = message.ByteSize() + _FIELD_HEADER_BYTES
     if size > _PAYMENT_BYTES_MAX:
         raise InvalidArgument(
-            f"the payment has more than {_PAYMENT_BYTES_MAX} bytes: shorten its memo or its metadata"
+            f"the payment is larger than {_PAYMENT_BYTES_MAX} bytes: shorten its memo or its metadata"
         )
     return size
 
 
 @dataclass(frozen=True, slots=True)
 class PaymentView(Amount):
-    """A transaction as one user sees it. ``direction`` is outgoing, incoming or between_own_accounts.
+    """A transaction of any kind, such as a payment, a refund or an authorization, as one user sees it.
 
-    ``committed`` does not mean that money has moved: see `moved_minor`. It has for the ``kind`` payment, refund,
-    capture, deposit and withdrawal. An authorization reserves its amount, a void or an expiry releases it, and
-    freeze, unfreeze and close have the amount 0. An account without a user, such as ``@HDFC``, is the bank.
+    A committed transaction has not necessarily moved money, because some kinds only reserve an amount or change
+    the status of an account. Use `moved_minor` to find out how much has moved.
 
-    ``transaction_id`` identifies the transaction. ``payment_id`` is only its initiator's idempotency key as a
-    UUID, which other users can choose too. The same holds for ``original_id``, ``refund_ids`` and ``ended_by_id``,
-    each of which has a counterpart with transaction ids.
+    Identify a transaction by its ``transaction_id``. Its ``payment_id`` is only the idempotency key of the user
+    who ordered it, and other users can choose the same key.
 
-    A refund, capture, void or expiry inherits ``end_to_end_id``, ``creditor_reference``, ``description``,
-    ``request_id`` and ``mandate_id`` from the payment or the authorization that it follows.
-
-    An outcome that only a newer gateway knows is shown as ``pending``, from which nothing can be concluded.
+    Refunds, captures, voids and expiries are called *follow-ups*, because each refers to an earlier transaction. A
+    follow-up inherits ``end_to_end_id``, ``creditor_reference``, ``description``, ``request_id`` and
+    ``mandate_id`` from the payment or the authorization that it follows.
     """
 
     payment_id: str
+    """The idempotency key of the user who ordered the transaction, as a UUID. It is unique only for that user."""
     payer_account: str
+    """The account that pays, written as ``user@BANK``. An account such as ``@HDFC`` is the bank itself."""
     payee_account: str
+    """The account that is paid, written as ``user@BANK``. An account such as ``@HDFC`` is the bank itself."""
     amount_minor: int
+    """The amount of the transaction in minor units, such as paise or cents."""
     currency: str
+    """The currency, as an ISO 4217 code."""
     memo: str
+    """The note that was sent with the transaction, or an empty string. Both parties see it."""
     outcome: OutcomeName
+    """``"committed"`` or ``"declined"``, which are final, or ``"pending"`` while the transaction is in flight.
+
+    If a newer gateway reports an outcome that this library does not know, the outcome also appears as
+    ``"pending"``. Do not draw any conclusion from a pending outcome.
+    """
     reason: str
+    """Why the transaction was declined, such as ``"insufficient_funds"``, or an empty string if it was not."""
     direction: str
+    """``"outgoing"``, ``"incoming"`` or ``"between_own_accounts"``, from the user's point of view."""
     created_at: datetime
+    """The time at which the gateway accepted the transaction, in UTC."""
     decided_at: datetime | None
+    """The time at which the transaction was committed or declined, in UTC, or None while it is pending."""
     kind: str = "payment"
+    """The kind of transaction, which determines the effect of committing it.
+
+    - ``payment``, ``refund``, ``capture``, ``deposit`` and ``withdrawal`` move money.
+    - ``authorization`` reserves the amount, and ``void`` and ``expiry`` release it.
+    - ``freeze``, ``unfreeze`` and ``close`` change the status of an account, and have an amount of 0.
+    - ``mandate`` grants a mandate without a first payment, and has an amount of 0.
+    """
     original_id: str = ""
-    """Of a refund, capture, void or expiry: the id of the transaction that it refers to."""
+    """For a refund, capture, void or expiry, the payment ID of the transaction that it refers to.
+
+    Payment IDs are not unique across users, so prefer ``original_transaction_id``.
+    """
     expires_at: datetime | None = None
-    """Of an authorization."""
+    """For an authorization, the deadline for capturing it, in UTC. It is None for other kinds."""
     released_minor: int = 0
-    """Of a capture: the part of the authorization that it did not take."""
+    """For a capture, the part of the authorized amount that was released to the payer, in minor units."""
     end_to_end_id: str = ""
+    """The payer's reference, or an empty string. It is not necessarily unique."""
     creditor_reference: str = ""
-    # The rest changes over time. Only `Client.payment` sets it all; the history lacks the ids.
+    """The payee's own reference from its invoice, as quoted by the payer, or an empty string."""
+    # The next five fields change over time. `Client.payment` sets them all, and `Client.history` omits the IDs.
     refunded_minor: int = 0
+    """For a payment or a capture, the total that has been refunded so far, in minor units.
+
+    Only `Client.payment` and the history methods set it.
+    """
     authorization_state: str = ""
-    """Of a committed authorization: authorized, captured, voided or expired."""
+    """For a committed authorization, ``"authorized"``, ``"captured"``, ``"voided"`` or ``"expired"``.
+
+    It is empty for other transactions. Only `Client.payment` and the history methods set it.
+    """
     captured_minor: int = 0
+    """For an authorization, the amount that the payee has captured, in minor units.
+
+    Only `Client.payment` and the history methods set it.
+    """
     refund_ids: tuple[str, ...] = ()
+    """The payment IDs of this transaction's committed refunds. Only `Client.payment` sets them.
+
+    Payment IDs are not unique across users, so prefer ``refund_transaction_ids``.
+    """
     ended_by_id: str = ""
-    """The id of the capture, void or expiry that ended an authorization."""
+    """For an authorization, the payment ID of the capture, void or expiry that completed it.
+
+    Only `Client.payment` sets it. Payment IDs are not unique across users, so prefer ``ended_by_transaction_id``.
+    """
     _: KW_ONLY
     metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """The metadata that was sent with the transaction. Only the user who ordered the transaction sees it."""
     idempotency_key: str = ""
-    """As it was written, unless it is the id. Only whoever ordered the transaction sees it and the metadata."""
+    """The original text of the idempotency key, or an empty string if the key was the payment ID itself.
+
+    Only the user who ordered the transaction sees it.
+    """
     request_id: str = ""
-    """Of an approval: the id of the merchant's `PaymentRequestView`."""
+    """For the approval of a payment request, the `PaymentRequestView.request_id` of that request."""
     mandate_id: str = ""
-    """Of a charge, whose ``kind`` is payment, and of a committed approval that granted a mandate."""
+    """For a charge, or a committed approval that granted a mandate, the ID of the mandate.
+
+    The ``kind`` of a charge is ``payment``. Use `is_charge` to recognize a charge.
+    """
     description: str = ""
-    """Of an approval: the description of its request. A follow-up inherits it, or else its original's memo."""
+    """For the approval of a payment request, the description of that request.
+
+    A refund, capture, void or expiry inherits the description of the original transaction, or the original's memo
+    if there is no description.
+    """
     transaction_id: str = ""
+    """The transaction ID, which begins with ``txn_`` and is unique in the cluster."""
     original_transaction_id: str = ""
+    """For a refund, capture, void or expiry, the transaction ID of the transaction that it refers to."""
     request_transaction_id: str = ""
+    """For the approval of a payment request and its follow-ups, the transaction ID of that request."""
     refund_transaction_ids: tuple[str, ...] = ()
+    """The transaction IDs of this transaction's first 1,000 committed refunds. Only `Client.payment` sets them."""
     ended_by_transaction_id: str = ""
+    """For an authorization, the transaction ID of the capture, void or expiry that completed it.
+
+    Only `Client.payment` sets it.
+    """
 
     @classmethod
     def from_proto(cls, payment: pb.Payment, **more: Any) -> Self:
-        """Convert a transaction. ``more`` are the fields of a subclass."""
+        """Create an instance from the protobuf message ``Payment``. ``more`` contains the fields of a subclass."""
         return cls(
             payment_id=payment.payment_id,
             payer_account=payment.payer_account,
@@ -519,7 +664,11 @@ class PaymentView(Amount):
 
     @property
     def remittance(self) -> str:
-        """The memo or else the description, followed by any creditor reference that this text lacks."""
+        """The text that describes the transaction on a statement.
+
+        It is the memo, or the description if there is no memo. The creditor reference is appended unless the text
+        already contains it.
+        """
         text = self.memo or self.description
         if not self.creditor_reference or f" {self.creditor_reference} " in f" {text} ":
             return text
@@ -527,20 +676,30 @@ class PaymentView(Amount):
 
     @property
     def is_charge(self) -> bool:
-        """Whether the payee ordered this payment under a mandate."""
+        """Whether this is a charge, which is a payment that the payee collected under a mandate."""
         return bool(self.mandate_id) and not (self.request_id or self.original_id)
 
     @property
     def moved_minor(self) -> int:
-        """The amount that this has moved from payer to payee: 0 unless it is committed and its kind moves any."""
+        """The amount that this transaction has moved from the payer to the payee, in minor units.
+
+        It is 0 if the transaction is not committed, or if it is of a kind that moves no money, such as an
+        authorization.
+        """
         return self.amount_minor if self.outcome == "committed" and self.kind in _TRANSFERS else 0
 
     def fulfills(self, request: PaymentOrder, kind: str = "payment") -> bool:
-        """Return whether this is of that ``kind`` and every field matches the request, regardless of the outcome.
+        """Return whether this transaction matches a payment order. The outcome is not considered.
 
-        So by default an authorization or a refund with the key and the amount of an order does not fulfill it.
-        A payment without a memo matches any memo, because a gateway recovered from the banks' ledgers has none.
-        The same holds for the end-to-end id and the creditor reference, and for metadata, which is private.
+        The payment ID, the accounts, the amount and the currency must all be equal. The memo, the end-to-end ID,
+        the creditor reference and the metadata are compared only if the transaction has them. They can be missing
+        because a gateway that was recovered from the banks' ledgers has lost them, and because only the user who
+        ordered a transaction sees its metadata.
+
+        Args:
+            request: The order to compare with.
+            kind: The kind that the transaction must have. With the default, an authorization or a refund does not
+                match, even if it has the same key and amount as the order.
         """
         if self.kind != kind:
             return False
@@ -554,39 +713,59 @@ class PaymentView(Amount):
 class TransactionResult(PaymentView):
     """The outcome of a refund, an authorization, a capture, a void, an approval or a charge.
 
-    ``replayed`` is as in `PaymentResult`.
+    It has all the attributes of `PaymentView`, and its ``outcome`` is either ``"committed"`` or ``"declined"``.
     """
 
     replayed: bool = False
+    """Whether the gateway returned the outcome of an earlier request with the same idempotency key."""
 
     @classmethod
     def from_proto(cls, payment: pb.Payment, **more: Any) -> Self:
-        """Convert the transaction in the response to an order. Raises `OutcomeUnknown`."""
+        """Create an instance from the protobuf message ``Payment`` in the gateway's response.
+
+        Raises:
+            OutcomeUnknown: The gateway reported an outcome that this release of the library does not know.
+        """
         require_known_outcome(payment.outcome)
         return super(TransactionResult, cls).from_proto(payment, **more)  # slots=True breaks a bare super()
 
 
 class PaymentFilter(TypedDict, total=False):
-    """The keyword arguments that select payments from a history. All conditions must hold; None is none."""
+    """The keyword arguments that filter the transactions in `Client.history`.
+
+    A transaction must match all the filters. A filter whose value is None is ignored.
+    """
 
     kind: str | Collection[str] | None
-    """One of `PaymentView.kind`, or any of several."""
+    """Selects transactions with this `PaymentView.kind`, or with any of several kinds."""
     outcome: Literal["committed", "declined"] | None
+    """Selects only committed transactions, or only declined transactions."""
     counterparty: str | None
-    """The other party: a user, or an account such as ``bob@HDFC``."""
+    """Selects transactions with this other party, given as a user name or as an account such as ``bob@HDFC``."""
     end_to_end_id: str | None
-    """The payer chooses it, so check the amount and the kind of what it finds."""
+    """Selects transactions with this end-to-end ID.
+
+    The payer chooses the ID, so also check the amount and the kind of each result.
+    """
     decided_from: datetime | None
-    """Inclusive, and with a time zone."""
+    """Selects transactions that were decided at or after this time, which must be timezone-aware."""
     decided_before: datetime | None
+    """Selects transactions that were decided before this time, which must be timezone-aware."""
     request_id: UUID | str | None
-    """Selects a request's payment and its follow-ups. Give the request's transaction id, or your own key."""
+    """Selects the payment for a payment request, and any capture, void, expiry or refunds of that payment.
+
+    Pass the request's transaction ID, or the idempotency key with which you created the request.
+    """
     mandate_id: str | None
-    """The approval that granted a mandate, the charges under it, and their follow-ups."""
+    """Selects the approval that granted this mandate, the charges under it, and follow-ups such as refunds."""
 
 
 def filter_to_proto(conditions: PaymentFilter) -> pb.PaymentFilter:
-    """Convert a filter. Raises `InvalidArgument`, also for an empty value, which would select everything."""
+    """Convert filters to their protobuf message.
+
+    Raises `InvalidArgument` for an unknown filter or an invalid value. An empty value is invalid, because the
+    gateway would ignore it and select every transaction.
+    """
     message = pb.PaymentFilter()
     for name, value in conditions.items():
         if name not in PaymentFilter.__annotations__:
@@ -619,7 +798,10 @@ def _condition_to_proto(name: str, value: Any) -> pb.PaymentFilter:
 
 
 def number_of(name: str, names: Mapping[int, str]) -> int:
-    """Return the number of a name from `EnumNames`. Raises ValueError."""
+    """Return the enum number that has this name in an `EnumNames` mapping.
+
+    Raises ValueError for an unknown name.
+    """
     numbers = {each: number for number, each in names.items() if each not in ("", "pending")}
     if name not in numbers:
         raise ValueError(f"must be one of {', '.join(numbers)}")
@@ -627,7 +809,7 @@ def number_of(name: str, names: Mapping[int, str]) -> int:
 
 
 def parse_event_types(types: str | Iterable[str], field: str = "types") -> frozenset[str]:
-    """Return one or several of `EVENT_TYPES` as a set. Raises `InvalidArgument`."""
+    """Return one event type or several as a set. Raises `InvalidArgument` unless all are in `EVENT_TYPES`."""
     if not (parsed := frozenset([types] if isinstance(types, str) else types)) <= EVENT_TYPES:
         raise invalid_field(field, EVENT_TYPE_RULE)
     return parsed
@@ -635,35 +817,47 @@ def parse_event_types(types: str | Iterable[str], field: str = "types") -> froze
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page of payments, newest first. ``next_page_token`` is empty on the last page, and only there."""
+    """One page of a user's transactions, as returned by `Client.history_page`."""
 
     payments: tuple[PaymentView, ...]
+    """The transactions on this page, newest first."""
     next_page_token: str
+    """The value to pass as ``page_token`` to get the next page, or an empty string on the last page.
+
+    A filtered page can be short or empty without being the last page, so always check this token.
+    """
 
     @classmethod
     def from_proto(cls, response: pb.ListPaymentsResponse) -> Self:
-        """Convert the response to `ListPayments`."""
+        """Create an instance from the response of the ``ListPayments`` RPC."""
         return cls(tuple(map(PaymentView.from_proto, response.payments)), response.next_page_token)
 
 
 @dataclass(frozen=True, slots=True)
 class Balance:
-    """The balance of an account. ``status`` is active, frozen or closed.
-
-    ``available_minor`` is what is posted, less what is held for payments in flight or reserved for authorizations.
-    """
+    """The balance of one account."""
 
     account: str
+    """The account, written as ``user@BANK``."""
     posted_minor: int
+    """The balance in the bank's ledger, in minor units. It includes amounts that are held or reserved."""
     held_minor: int
+    """The amount that is held for payments in flight, in minor units."""
     available_minor: int
+    """The amount that the user can spend, in minor units.
+
+    It is the posted balance minus the held and reserved amounts.
+    """
     currency: str
+    """The currency of the account, as an ISO 4217 code."""
     reserved_minor: int = 0
+    """The amount that is reserved for open authorizations, in minor units."""
     status: str = "active"
+    """``"active"``, ``"frozen"`` or ``"closed"``. Only an active account can send and receive payments."""
 
     @classmethod
     def from_proto(cls, balance: pb.Balance) -> Self:
-        """Convert a balance of `GetBalance`."""
+        """Create an instance from the protobuf message ``Balance``."""
         amounts = balance.posted_minor, balance.held_minor, balance.available_minor
         status = _STATUSES[balance.status]
         return cls(balance.account, *amounts, balance.currency, balance.reserved_minor, status)
@@ -681,45 +875,53 @@ class Balance:
 
 @dataclass(frozen=True, slots=True)
 class Balances:
-    """A user's balances, and the banks that could not be reached."""
+    """The balances of a user's accounts, as returned by `Client.balances`."""
 
     balances: tuple[Balance, ...]
+    """The balance of each account whose bank responded."""
     unavailable_banks: tuple[str, ...]
+    """The names of the banks that could not be reached. Accounts at these banks are missing from ``balances``."""
 
     @classmethod
     def from_proto(cls, response: pb.GetBalanceResponse) -> Self:
-        """Convert the response to `GetBalance`."""
+        """Create an instance from the response of the ``GetBalance`` RPC."""
         return cls(tuple(map(Balance.from_proto, response.balances)), tuple(response.unavailable_banks))
 
 
 @dataclass(frozen=True, slots=True)
 class SessionInfo:
-    """The result of logging in: the user, the role, and when the session expires."""
+    """The details of a new session, as returned by `Client.login`."""
 
     user: str
+    """The name of the logged-in user, in lower case."""
     role: str
+    """The user's role, which is ``"customer"``, ``"operator"`` or ``"auditor"``."""
     expires_at: datetime
+    """The time at which the session expires, in UTC."""
 
     @classmethod
     def from_proto(cls, response: pb.LoginResponse) -> Self:
-        """Convert the response to `Login`, leaving out the token."""
+        """Create an instance from the response of the ``Login`` RPC. The session token is not copied."""
         role = describe_role(response.role)
         return cls(response.user, role, response.expires_at.ToDatetime(UTC))
 
 
 @dataclass(frozen=True, slots=True)
 class ActiveSession:
-    """One of a user's sessions. ``certificate`` is the identity it is bound to, such as ``client/shell``."""
+    """One of a user's active sessions, as returned by `Client.sessions`."""
 
     created_at: datetime
+    """The time at which the user logged in, in UTC."""
     expires_at: datetime
+    """The time at which the session expires, in UTC."""
     certificate: str
+    """The identity of the client certificate that the session is bound to, such as ``client/shell``."""
     is_current: bool
-    """Whether this is the session of the calling client."""
+    """Whether this is the session of the client that requested the list."""
 
     @classmethod
     def from_proto(cls, session: pb.Session) -> Self:
-        """Convert a session of `ListSessions`."""
+        """Create an instance from the protobuf message ``Session``."""
         created_at, expires_at = session.created_at.ToDatetime(UTC), session.expires_at.ToDatetime(UTC)
         return cls(created_at, expires_at, session.certificate, session.is_current)
 
@@ -753,7 +955,7 @@ def parse_field(field: str, parse: Callable[..., _Value], value: Any, *arguments
 
 if TYPE_CHECKING:
     PaymentRequest = PaymentOrder
-    """Deprecated: use `PaymentOrder`."""
+    """A deprecated alias of `PaymentOrder`. For a merchant's payment request, see `PaymentRequestView`."""
 else:
 
     def __getattr__(name: str) -> object:

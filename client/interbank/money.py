@@ -1,6 +1,10 @@
-"""Amounts of money: integers in minor units with an ISO 4217 currency code, never floats.
+"""Functions that parse and format amounts of money.
 
-The exponents are those of ISO 4217 (INR 2, JPY 0, BHD 3). Locale data differs from them for some currencies.
+An amount is an integer in the minor unit of its currency, such as paise or cents, together with an ISO 4217
+currency code. Amounts are never floats.
+
+The number of decimal places of each currency comes from ISO 4217. For example, INR has 2, JPY has 0 and BHD has 3.
+For some currencies, this differs from the number that locale data specifies.
 """
 
 import re
@@ -13,19 +17,23 @@ from iso4217 import Currency
 from interbank.sanitize import describe_character, quote
 
 AMOUNT_MAX = 10**15
-"""The largest amount that can be entered, in minor units. JSON numbers are exact up to this value."""
+"""The largest amount that `parse_amount` accepts, in minor units. JSON numbers are exact up to this value."""
 PAYMENT_MAX = 10**14
-"""The largest amount of one payment, in minor units.
+"""The largest amount of a single payment, in minor units.
 
-The maximum number of in-flight payments, each of this amount, fits into one account. That matters because the
-payee's bank reserves capacity before it knows whether the payer has the funds. If the capacity could run out, a
-payer without funds could probe the payee's balance and cause other payments to be declined.
+The limit is low enough that one account can receive the maximum number of in-flight payments, each of this amount,
+without overflowing. This matters because the payee's bank reserves room in the account before it knows whether the
+payer has the funds. If that room could run out, a payer without funds could probe the payee's balance and cause
+other payments to be declined.
 """
 
 EXPONENTS: Mapping[str, int] = MappingProxyType(
     {currency.code: currency.exponent for currency in Currency if currency.exponent is not None}
 )
-"""The number of decimals by currency code. Codes without a minor unit, such as XAU for gold, are excluded."""
+"""Maps each ISO 4217 currency code to its number of decimal places.
+
+Codes that have no minor unit, such as XAU for gold, are not included.
+"""
 
 _SYMBOLS = {"INR": "₹", "USD": "$", "EUR": "€", "GBP": "£", "JPY": "¥"}
 """Other currencies are shown with their code."""
@@ -57,7 +65,11 @@ _DECIMAL_COMMA = re.compile(r"([0-9]+|[1-9][0-9]{0,2}(?:[.\s][0-9]{3})+),([0-9]+
 
 
 def normalize_currency(text: str) -> str:
-    """Return the ISO 4217 code that ``text`` is in either case. Raises ValueError unless it is in `EXPONENTS`."""
+    """Validate an ISO 4217 currency code, and return it in upper case.
+
+    Raises:
+        ValueError: The code is unknown or withdrawn, or the currency has no minor unit.
+    """
     code = text.upper() if text.isascii() else text
     if code in EXPONENTS:
         return code
@@ -69,14 +81,20 @@ def normalize_currency(text: str) -> str:
 
 
 def parse_amount(amount: str | Decimal, currency: str) -> int:
-    """Return the minor units of a `Decimal`, or of text such as ``1000``, ``1,000.50`` or ``₹ 12,00,000``.
+    """Convert an amount in major units to an integer in minor units. The amount is never rounded.
 
-    The point is the only decimal mark. A comma is accepted only where it can be nothing but a group separator:
-    ``2,500`` is valid in INR, and ambiguous in TND, which has three decimals. The currency's own symbol or code
-    may precede or follow the number. Nothing is rounded.
+    The decimal mark must be a point. A comma is accepted only where it can only be a separator between groups of
+    digits. For example, ``2,500`` is valid in INR, but is rejected as ambiguous in TND, which has three decimal
+    places. The currency's symbol or code may come before or after the number.
 
-    Raises ValueError for any other text, an unknown currency, or an amount below 0 or above `AMOUNT_MAX`, and
-    TypeError for a float or an int.
+    Args:
+        amount: A ``Decimal``, or a string such as ``"1000"``, ``"1,000.50"`` or ``"₹ 12,00,000"``.
+        currency: The currency, as an ISO 4217 code.
+
+    Raises:
+        ValueError: The currency is unknown, or the amount is malformed, has too many decimal places, is negative
+            or exceeds `AMOUNT_MAX`.
+        TypeError: ``amount`` is neither a string nor a ``Decimal``. Floats and integers are not accepted.
     """
     currency = normalize_currency(currency)
     if isinstance(amount, Decimal):
@@ -105,7 +123,7 @@ def parse_amount(amount: str | Decimal, currency: str) -> int:
 def _decimal_to_text(amount: Decimal) -> str:
     """Return plain digits without trailing zeros. Unlike arithmetic, this ignores the caller's precision."""
     if not amount.is_finite() or amount.is_signed() or abs(amount.adjusted()) > _TEXT_MAX:
-        raise ValueError(f"{amount!r} is not an amount; it must be from 0 to the largest amount")
+        raise ValueError(f"{amount!r} is not an amount; it must be finite, not negative and not too large")
     text = f"{amount:f}"
     return text.rstrip("0").removesuffix(".") if "." in text else text
 
@@ -127,7 +145,7 @@ def _split_number(text: str, currency: str) -> tuple[str, str]:
     if (match := _ONE_SEPARATOR.fullmatch(number)) and (match[2] == ",") == (EXPONENTS[currency] >= 3):
         small = _decimal_to_text(Decimal(f"{match[1]}.{match[3]}"))
         fits = len(small.partition(".")[2]) <= EXPONENTS[currency]
-        advice = "one of these" if fits else f"the first, or at most {EXPONENTS[currency]} decimals"
+        advice = "one of these" if fits else f"the first of these, or use at most {EXPONENTS[currency]} decimals"
         raise ValueError(
             f"{quote(text)} is an ambiguous amount: it can mean {match[1]}{match[3]} or {small} {currency};"
             f" write {advice}"
@@ -151,10 +169,12 @@ def _not_an_amount(text: str, number: str, currency: str) -> ValueError:
 
 
 def format_amount(minor: int, currency: str) -> str:
-    """Format minor units with the currency's digit grouping: ``-12345678`` of INR is ``-1,23,456.78``.
+    """Format an amount in minor units as a decimal number, without a currency symbol.
 
-    The result does not depend on the locale, and without its sign `parse_amount` reads it back. An unknown
-    currency, which a tampered database may contain, gets no decimals.
+    The digits are grouped as is usual for the currency, regardless of the locale. For example,
+    ``format_amount(-12345678, "INR")`` returns ``"-1,23,456.78"``. `parse_amount` can read the result back if it
+    is not negative. An unknown currency, which a tampered database may contain, is formatted without decimal
+    places.
     """
     exponent = EXPONENTS.get(currency, 0)
     whole, fraction = divmod(abs(minor), 10**exponent)
@@ -163,7 +183,11 @@ def format_amount(minor: int, currency: str) -> str:
 
 
 def format_money(minor: int, currency: str) -> str:
-    """Like `format_amount`, with the currency's symbol or code: ``₹1,00,000.00``, ``-CHF 100,000.00``."""
+    """Format an amount in minor units with the currency's symbol or code.
+
+    For example, the result is ``"₹1,00,000.00"`` or ``"-CHF 100,000.00"``. The number is formatted by
+    `format_amount`.
+    """
     return (
         ("-" if minor < 0 else "") + _SYMBOLS.get(currency, f"{currency} ") + format_amount(abs(minor), currency)
     )

@@ -1,28 +1,29 @@
-"""Valid names, ids and addresses, and the identities in certificates.
+"""Validation of names, IDs and addresses, and the identities that certificates contain.
 
-Names end up in paths, logs and certificates, so they are checked against an allowlist, never
-sanitized. An account is one user at one bank, written ``bob@HDFC``; a user has at most one
-account per bank, so the pair identifies the account.
+Names appear in paths, logs and certificates, so an invalid name is rejected and never sanitized. An account is
+written as a user and a bank, such as ``bob@HDFC``. This pair identifies the account, because a user has at most
+one account at each bank.
 
-Names are case-insensitive. The canonical form of a user is lower case, and that of a bank upper
-case. The ``normalize_*`` functions return it for input; the ``is_*`` functions accept only it.
-Only ASCII is folded, so that the Kelvin sign or a dotless i cannot become somebody's name.
+Names are case-insensitive. The canonical form is lower case for a user and upper case for a bank. The
+``normalize_*`` functions convert input to the canonical form, and the ``is_*`` functions accept only that form.
+Only ASCII letters are converted, so that a character such as the Kelvin sign or a dotless i cannot turn into part
+of someone else's name.
 
-A certificate carries exactly one URI, ``spiffe://<cluster>/<path>`` (SPIFFE X.509-SVID, section
-2); the path alone determines the kind of principal:
+A certificate contains exactly one URI, ``spiffe://<cluster>/<path>`` (SPIFFE X.509-SVID, section 2). The path
+alone determines the kind of principal:
 
-    ==================  ========  =======================
-    path                kind      name for TLS (DNS)
-    ==================  ========  =======================
-    ``gateway``         GATEWAY   ``gateway.<cluster>``
-    ``bank/HDFC``       BANK      ``hdfc.bank.<cluster>``
-    ``client/shell``    CLIENT    ``shell.client.<cluster>``
-    ``operator``        OPERATOR  ``operator.<cluster>``
-    ==================  ========  =======================
+==================  ========  ==========================
+path                kind      name for TLS (DNS)
+==================  ========  ==========================
+``gateway``         GATEWAY   ``gateway.<cluster>``
+``bank/HDFC``       BANK      ``hdfc.bank.<cluster>``
+``client/shell``    CLIENT    ``shell.client.<cluster>``
+``operator``        OPERATOR  ``operator.<cluster>``
+==================  ========  ==========================
 
-From gRPC for Python, a client learns only that the DNS name in the server's certificate matched. Every
-certificate therefore repeats its identity as that DNS name, and every client requires it: a bank
-that listens at another bank's address fails the handshake.
+gRPC for Python tells a client only whether the DNS name in the server's certificate matched. Every certificate
+therefore repeats its identity as a DNS name, and every client requires the name that it expects. As a result, a
+bank that listens at another bank's address fails the handshake.
 """
 
 import re
@@ -72,23 +73,22 @@ USER_NAME_RULE = "1 to 64 characters from a-z, 0-9, _, - and single inner dots, 
 CLIENT_NAME_RULE = "1 to 32 characters from a-z, 0-9 and -, starting with a letter"
 CLUSTER_NAME_RULE = "a lower-case DNS name of at most 100 characters, such as payments.local"
 _KEY_TEXT_MAX = 255
-KEY_TEXT_RULE = f"must be up to {_KEY_TEXT_MAX} characters on one line, not blank, and not a transaction id"
+KEY_TEXT_RULE = f"must be up to {_KEY_TEXT_MAX} characters on one line, not blank, and not a transaction ID"
 PAYMENT_ID_RULE = "must be a UUID in lower case with hyphens, and not all zeros"
-TRANSACTION_ID_RULE = (
-    f"must be the complete and unchanged id of a transaction, which begins with {TRANSACTION_ID_PREFIX}"
-)
+TRANSACTION_ID_RULE = f"must be a complete and unchanged transaction ID, which begins with {TRANSACTION_ID_PREFIX}"
 
 
 def is_payment_id(text: str) -> bool:
-    """Return whether ``text`` may be a payment's id, its idempotency key (`PAYMENT_ID_RULE`)."""
+    """Return whether ``text`` is a valid payment ID (see `PAYMENT_ID_RULE`)."""
     return _UUID.fullmatch(text) is not None and text != _NIL_UUID
 
 
 def payment_id_from_key(key: UUID | str) -> str:
-    """Return the id of the payment with this idempotency key, by the rule in payment.proto.
+    """Return the payment ID for an idempotency key, following the rule in payment.proto.
 
-    A UUID, or its text with hyphens in any case, is the id itself. Any other text becomes the UUIDv5 of its
-    exact UTF-8 bytes. Raises ValueError for empty text, the nil UUID, a transaction id and other types.
+    A UUID, or a string that contains a UUID with hyphens in upper or lower case, is used as the ID itself. Any
+    other string is converted to the version 5 UUID of its exact UTF-8 bytes. Raises ValueError if the key is
+    blank, is the nil UUID, is a transaction ID, or is neither a string nor a UUID.
     """
     text = str(key) if isinstance(key, UUID) else key
     if not isinstance(text, str):
@@ -97,17 +97,17 @@ def payment_id_from_key(key: UUID | str) -> str:
         raise ValueError(f"{text!r} is an empty idempotency key: write one such as 'order-1042'")
     if parse_transaction_id(text):  # A caller who means to repeat that transaction would make a second one.
         raise ValueError(
-            "a transaction id is not an idempotency key: to repeat a transaction, use the key that it was ordered"
+            "a transaction ID is not an idempotency key: to repeat a transaction, use the key that it was ordered"
             " with; for a new transaction, choose a new key"
         )
     return lower if _UUID.fullmatch(lower := text.lower()) else str(uuid5(_KEY_NAMESPACE, text))
 
 
 def format_transaction_id(payment_id: bytes, initiator: str) -> str:
-    """Return the public id of the transaction that ``initiator`` ordered under a payment id of 16 bytes.
+    """Return the transaction ID for a 16-byte payment ID and the ``initiator`` who ordered the transaction.
 
-    The id encodes both values, so it is unique in the cluster and needs no index. It ends with a checksum, so that
-    a mistyped or truncated id does not name another transaction.
+    The ID encodes both values, so it is unique in the cluster and can be looked up without an index. It ends with
+    a checksum, so that a mistyped or truncated ID does not identify another transaction.
     """
     key = payment_id + initiator.encode()
     encoded = b2a_base64(key + (crc32(key) >> 8).to_bytes(_CHECKSUM_BYTES), newline=False)
@@ -115,7 +115,7 @@ def format_transaction_id(payment_id: bytes, initiator: str) -> str:
 
 
 def parse_transaction_id(text: str) -> tuple[bytes, str] | None:
-    """Return the payment id and the initiator that a transaction id encodes, or None if ``text`` is not one."""
+    """Return the payment ID and the initiator that a transaction ID encodes, or None if ``text`` is not valid."""
     if match := _TRANSACTION_ID.fullmatch(text):
         with suppress(ValueError):
             decoded = urlsafe_b64decode(match[1] + "==")
@@ -126,7 +126,10 @@ def parse_transaction_id(text: str) -> tuple[bytes, str] | None:
 
 
 def split_transaction_id(text: str) -> tuple[str, str]:
-    """Return the payment id as a UUID and the initiator. Text that is no transaction id has an empty initiator."""
+    """Return the payment ID, as a UUID string, and the initiator that a transaction ID encodes.
+
+    If ``text`` is not a transaction ID, the result is ``(text, "")``.
+    """
     if (key := parse_transaction_id(text)) is None:
         return text, ""
     payment_id, initiator = key
@@ -134,19 +137,20 @@ def split_transaction_id(text: str) -> tuple[str, str]:
 
 
 def transaction_id_from_key(key: UUID | str, user: str) -> str:
-    """Return the id of the transaction that ``user`` orders under an idempotency key. Raises ValueError."""
+    """Return the ID of the transaction that ``user`` orders with this idempotency key. Raises ValueError."""
     return format_transaction_id(UUID(payment_id_from_key(key)).bytes, fold_user(user))
 
 
 def id_from_name(name: UUID | str) -> str:
-    """Return a transaction id unchanged, and convert an idempotency key to its payment id. Raises ValueError."""
+    """Return a transaction ID unchanged, or convert an idempotency key to its payment ID. Raises ValueError."""
     return name if isinstance(name, str) and parse_transaction_id(name) else payment_id_from_key(name)
 
 
 def split_name(name: UUID | str) -> tuple[str, str]:
-    """Return (id, "") for a transaction id or a UUID, and ("", key) for any other text. Raises ValueError.
+    """Return ``(id, "")`` for a transaction ID or a UUID, and ``("", key)`` for any other idempotency key.
 
-    The gateway must be told which of the two it gets, because a key finds only the caller's own transactions.
+    The gateway receives IDs and keys in separate fields, because a key must find only the caller's own
+    transactions. Raises ValueError for an invalid key.
     """
     found = id_from_name(name)
     return (found, "") if found in (name, str(name).lower()) else ("", str(name))
@@ -159,42 +163,42 @@ def is_key_text(text: str) -> bool:
 
 
 def is_bank_name(text: str) -> bool:
-    """Return whether ``text`` may name a bank (`BANK_NAME_RULE`)."""
+    """Return whether ``text`` is a valid bank name in its canonical form (see `BANK_NAME_RULE`)."""
     return _BANK_NAME.fullmatch(text) is not None
 
 
 def is_user_name(text: str) -> bool:
-    """Return whether ``text`` may name a user (`USER_NAME_RULE`)."""
+    """Return whether ``text`` is a valid user name in its canonical form (see `USER_NAME_RULE`)."""
     return _USER_NAME.fullmatch(text) is not None
 
 
 def is_client_name(text: str) -> bool:
-    """Return whether ``text`` may name a client program (`CLIENT_NAME_RULE`)."""
+    """Return whether ``text`` is a valid name for a client program (see `CLIENT_NAME_RULE`)."""
     return _CLIENT_NAME.fullmatch(text) is not None
 
 
 def is_cluster_name(text: str) -> bool:
-    """Return whether ``text`` may name a cluster (`CLUSTER_NAME_RULE`)."""
+    """Return whether ``text`` is a valid name for a cluster (see `CLUSTER_NAME_RULE`)."""
     return len(text) <= _CLUSTER_NAME_MAX and _CLUSTER_NAME.fullmatch(text) is not None
 
 
 def fold_user(text: str) -> str:
-    """Return ``text`` in the case of a user's name, without validating it."""
+    """Convert a user name to lower case, without validating it. Text that is not ASCII is left unchanged."""
     return text.lower() if text.isascii() else text
 
 
 def fold_bank(text: str) -> str:
-    """Return ``text`` in the case of a bank's name, without validating it."""
+    """Convert a bank name to upper case, without validating it. Text that is not ASCII is left unchanged."""
     return text.upper() if text.isascii() else text
 
 
 def fold_node(text: str) -> str:
-    """Return ``text`` in the case of a bank's name, or of another part of a cluster, such as ``gateway``."""
+    """Convert a bank name to upper case, and the name of a component such as ``gateway`` to lower case."""
     return text.lower() if fold_bank(text) in _RESERVED_BANK_NAMES.split("|") else fold_bank(text)
 
 
 def match_name(text: str, known: Iterable[str]) -> str:
-    """Return the name in ``known`` that differs from ``text`` at most in case, or else ``text``."""
+    """Return the one name in ``known`` that equals ``text`` when case is ignored, or else ``text`` itself."""
     matches = [name for name in known if fold_user(name) == fold_user(text)]
     return matches[0] if len(matches) == 1 else text
 
@@ -261,9 +265,10 @@ def _split_account(text: str) -> tuple[str, str] | None:
 
 
 def is_address(text: str) -> bool:
-    """Return whether ``text`` is host:port (``localhost:50052``, ``[::1]:50052``) with a port of 1 to 65535.
+    """Return whether ``text`` is ``host:port``, such as ``localhost:50052`` or ``[::1]:50052``.
 
-    The host is whatever a resolver may know: ``my_bank``, ``Pay.Example.org.``, an internationalized name.
+    The port must be from 1 to 65535. The host can be any name that a resolver might know, including ``my_bank``,
+    ``Pay.Example.org.`` and internationalized names.
     """
     try:
         match = _ADDRESS.fullmatch(encode_address(text))
@@ -288,7 +293,7 @@ def encode_address(address: str) -> str:
 
 
 class PeerKind(Enum):
-    """The kind of principal that a certificate identifies; the values are those of interbank.v1.PeerKind."""
+    """The kind of principal that a certificate identifies. The values match ``interbank.v1.PeerKind``."""
 
     CLIENT = 1
     OPERATOR = 2
@@ -308,7 +313,7 @@ class Identity:
 
     @property
     def is_console(self) -> bool:
-        """Whether this is the console: a client whose name is reserved, and which many people use at once."""
+        """Whether this is the web console, which is a client with a reserved name that many people use at once."""
         return self.name == "console" and self.kind is PeerKind.CLIENT
 
     @property

@@ -1,14 +1,11 @@
-"""The outbox: a SQLite file that holds each payment from before its first attempt until its outcome is known.
+"""The outbox, a SQLite file that stores each payment from before its first attempt until its outcome is known.
 
-    NEVER_SENT   No attempt can have reached the gateway. The item can be cancelled, and expires after a day.
-    UNKNOWN      An attempt is unanswered, so the payment may have happened. It is retried with the same
-                 idempotency key for as long as it takes.
-    final        COMMITTED, DECLINED, REJECTED, EXPIRED or CANCELLED. The state never changes again.
+`OutboxState` describes the states of a stored payment. `interbank.outbox_sender` sends each user's payments in the
+order in which they were saved. A program can mark each outcome that it has processed with `Outbox.acknowledge`, so
+that it can find the unprocessed outcomes after a crash.
 
-`interbank.outbox_sender` sends a user's items in the order in which they were saved. A program can
-`acknowledge` each outcome that it has passed on, and after a crash find those that it has not.
-
-Processes can share an outbox: each operation opens the file with an exclusive lock, and the others wait.
+Several processes can share an outbox. Each operation opens the file with an exclusive lock, and the other
+processes wait for that lock.
 """
 
 import errno
@@ -32,7 +29,10 @@ from interbank.names import fold_user, id_from_name, split_transaction_id, trans
 
 EXPIRES_AFTER_S = 24 * 3600
 IN_FLIGHT_MAX_S = 300.0
-"""A request arrives within this time or never: no connection buffers data for longer."""
+"""The longest time that a request can take to reach the gateway, in seconds.
+
+No connection buffers data for longer.
+"""
 
 _LOCK_TIMEOUT_S = 10.0
 _VFS_WRITE_BYTES_MAX = 64 * 1024
@@ -75,15 +75,28 @@ _ONE = "WHERE user = ? AND payment_id = ?"
 
 
 class OutboxState(IntEnum):
-    """The state of an item. The values are stored in the file."""
+    """The state of a payment in an `Outbox`.
+
+    Every state except ``NEVER_SENT`` and ``UNKNOWN`` is final. The numeric values are stored in the outbox file.
+    """
 
     NEVER_SENT = 1
+    """No attempt can have reached the gateway. The payment can be cancelled, and expires after one day."""
     UNKNOWN = 2
+    """An attempt received no response, so the payment may have been made.
+
+    The payment is retried with the same idempotency key until its outcome is known, however long that takes.
+    """
     COMMITTED = 3
+    """The payment was made."""
     DECLINED = 4
+    """The gateway processed the payment and declined it, for example because of insufficient funds."""
     REJECTED = 5
+    """The gateway rejected the request without starting the payment, for example because it was invalid."""
     EXPIRED = 6
+    """The payment was not sent within one day of being saved, and will not be sent."""
     CANCELLED = 7
+    """The payment was cancelled with `Outbox.cancel` before it was sent."""
 
     @property
     def is_final(self) -> bool:
@@ -92,15 +105,19 @@ class OutboxState(IntEnum):
 
 
 class OutboxError(Exception):
-    """The outbox file cannot be used. The message names it and gives the remedy."""
+    """The outbox file cannot be read, written or locked. The message describes the problem and the remedy."""
 
 
 class CannotCancel(Exception):
-    """The item does not exist, was sent, or is final."""
+    """`Outbox.cancel` failed, because the payment is not in the outbox, was already sent, or is already final."""
 
 
 class PriorState(NamedTuple):
-    """An item's state before a change. ``sent_at`` is the uptime of its last unanswered attempt, if any."""
+    """The state that an outbox item had before a change.
+
+    ``sent_at`` is the system uptime, in seconds, at the item's last unanswered attempt, or None if there was no
+    such attempt.
+    """
 
     state: OutboxState
     sent_at: float | None
@@ -108,27 +125,39 @@ class PriorState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class OutboxItem:
-    """A payment in the outbox. ``reason`` says why it was not committed; ``saved_at`` is Unix time."""
+    """A payment that is stored in an `Outbox`, together with its state at the time when it was read."""
 
     user: str
+    """The name of the user who makes the payment, in lower case."""
     request: PaymentOrder
+    """The payment order that is sent to the gateway."""
     state: OutboxState
+    """The progress of the payment, or its final outcome."""
     reason: str
+    """Why the payment has not been committed, as a decline reason or an error message. It may be empty."""
     saved_at: float
+    """The time at which the payment was saved, in seconds since the Unix epoch."""
 
     @property
     def transaction_id(self) -> str:
-        """The public id that the payment has, or will have once the gateway receives it."""
+        """The transaction ID of the payment, which is known even before the gateway has received the payment."""
         return transaction_id_from_key(self.request.payment_id, self.user)
 
 
 class Outbox:
-    """The outbox at ``path``. Every change is durable when its method returns.
+    """A durable queue of payments, stored in a SQLite file.
 
-    All methods raise `OutboxError` if the file cannot be read or written, or stays locked for 10 s.
+    Save each payment with `save` before its first attempt, and send the saved payments with an `OutboxSender`. A
+    payment then survives an outage of the gateway or a crash of your program. Every change is on disk by the time
+    its method returns, and several processes can share one file.
 
-    ``clock`` returns Unix time, and decides when items expire. ``uptime`` returns seconds since boot, and decides
-    whether an attempt may still be in flight, which must not depend on changes of the clock.
+    All methods raise `OutboxError` if the file cannot be read or written, or if it stays locked for 10 seconds.
+
+    Args:
+        path: The path of the SQLite file, which is created when it is first needed.
+        clock: A function that returns the Unix time. It determines when unsent payments expire.
+        uptime: A function that returns the seconds since the system started. It determines whether an attempt may
+            still be in flight, which must not depend on adjustments of the clock.
     """
 
     def __init__(
@@ -138,14 +167,23 @@ class Outbox:
         uptime: Callable[[], float] = time.monotonic,
     ) -> None:
         self.path = Path(path)
+        """The path of the outbox file."""
         self._clock = clock
         self._uptime = uptime
 
     def save(self, user: str, request: PaymentOrder) -> OutboxItem:
-        """Save a payment before its first attempt. Saving it again returns the existing item.
+        """Store a payment in the outbox. Call this before the payment's first attempt.
 
-        Raises `IdempotencyConflict` if the user has saved a different payment with this id, and `InvalidArgument`
-        if the payment cannot be encoded.
+        Args:
+            user: The name of the user who makes the payment.
+            request: The payment to store.
+
+        Returns:
+            The new item, or the existing item if the same payment has already been saved.
+
+        Raises:
+            IdempotencyConflict: The user has already saved a different payment with the same idempotency key.
+            InvalidArgument: A field of the payment has the wrong type or is out of range.
         """
         message = request.to_proto()  # also normalizes, for example a memo of None
         details = [getattr(message, name) for name in _DETAILS.split(", ")]
@@ -157,7 +195,7 @@ class Outbox:
             for known in list(_select_items(connection, _ONE, (user, request.payment_id))):
                 if known.request != request:
                     raise IdempotencyConflict(
-                        "this payment id is in the outbox for another payment, which may be paid"
+                        "the outbox already contains a different payment with this ID, which may have been paid"
                     )
                 return known
             failpoint("client.outbox.before-save")
@@ -169,35 +207,59 @@ class Outbox:
         return item
 
     def mark_sent(self, item: OutboxItem) -> PriorState:
-        """Record the start of an attempt, after which the payment may have happened; return the prior state.
+        """Record that an attempt is about to start, and return the item's previous state.
 
-        If that state is final, the item is unchanged and must not be sent. EXPIRED is also returned for an item
-        that has only now become too old, which the caller must then `settle`.
+        `OutboxSender` calls this method before each attempt. The item becomes ``UNKNOWN``, because from now on the
+        payment may have been made.
+
+        If the returned state is final, the item was not changed and must not be sent. The returned state is also
+        ``EXPIRED`` if the item has only just become too old. The caller must then record the expiry with `settle`.
         """
         earlier = self._set(item, OutboxState.UNKNOWN, "", self._uptime())
         if earlier is None:
             raise OutboxError(
-                f"payment {item.request.payment_id} is no longer in the outbox, and is not sent:"
-                f" {self.path} was removed, or replaced by an older one"
+                f"payment {item.request.payment_id} is no longer in the outbox, and will not be sent:"
+                f" {self.path} was removed, or replaced by an older copy"
             )
         return earlier
 
     def unmark_sent(self, item: OutboxItem, earlier: PriorState) -> None:
-        """Restore the ``earlier`` state after an attempt that started nothing."""
+        """Undo `mark_sent` after an attempt that is known not to have started the payment.
+
+        ``earlier`` is the state that `mark_sent` returned.
+        """
         # An uptime from before a reboot may lie days ahead, and the attempt would count as in flight until then.
         sent_at = None if earlier.sent_at is None else min(earlier.sent_at, self._uptime())
         self._set(item, earlier.state, "", sent_at)
 
     def may_be_in_flight(self, earlier: PriorState) -> bool:
-        """Return whether an unanswered attempt may still reach the gateway."""
+        """Return whether an earlier attempt that received no response may still reach the gateway.
+
+        ``earlier`` is the state that `mark_sent` returned. An attempt counts as in flight for five minutes.
+        """
         return earlier.sent_at is not None and self._uptime() - earlier.sent_at < IN_FLIGHT_MAX_S
 
     def settle(self, item: OutboxItem, state: OutboxState, reason: str) -> PriorState | None:
-        """Record a final state, unless the item has one; return the prior state, or None if the item is gone."""
+        """Record the final state of an item and the reason for it. An item that is already final is not changed.
+
+        Returns:
+            The item's previous state, or None if the item is no longer in the outbox.
+        """
         return self._set(item, state, reason, None)
 
     def cancel(self, user: str, key: UUID | str) -> OutboxItem:
-        """Cancel an item that was never sent, by its key or id. Raises `CannotCancel` for any other."""
+        """Cancel a payment that has never been sent.
+
+        Args:
+            user: The name of the user who saved the payment.
+            key: The payment's idempotency key, payment ID or transaction ID.
+
+        Returns:
+            The cancelled item.
+
+        Raises:
+            CannotCancel: The payment is not in the outbox, has already been sent, or is already final.
+        """
         user, payment_id = fold_user(user), _own_payment_id(user, key)
         with self._open() as connection:
             connection.execute(
@@ -216,41 +278,50 @@ class Outbox:
         return item
 
     def acknowledge(self, item: OutboxItem) -> None:
-        """Record that whoever requested the payment has its outcome. An item that is not final is unchanged."""
+        """Record that your program has processed the outcome of an item, so that `unacknowledged` omits it.
+
+        The call has no effect if the item is not final.
+        """
         if item.state.is_final:
             with self._open() as connection:
                 query = f"UPDATE item SET is_acknowledged = 1 {_ONE}"  # noqa: S608 - a constant
                 connection.execute(query, (item.user, item.request.payment_id))
 
     def discard_unstarted(self, user: str, payment_id: str) -> None:
-        """Remove the item if it is REJECTED, EXPIRED or CANCELLED, so that it can be saved and sent anew."""
+        """Remove a ``REJECTED``, ``EXPIRED`` or ``CANCELLED`` item, so that it can be saved and sent again.
+
+        An item in any other state is kept.
+        """
         states = OutboxState.REJECTED, OutboxState.EXPIRED, OutboxState.CANCELLED
         with self._open() as connection:
             query = f"DELETE FROM item {_ONE} AND state IN (?, ?, ?)"  # noqa: S608 - a constant
             connection.execute(query, (user, payment_id, *map(int, states)))
 
     def unacknowledged(self, user: str) -> list[OutboxItem]:
-        """Return a user's items of the last 24 hours that were not acknowledged, oldest first."""
+        """Return the items that a user saved in the last 24 hours and that are not acknowledged, oldest first.
+
+        After a crash, use this method to find the outcomes that your program has not processed yet.
+        """
         clauses = "WHERE user = ? AND saved_at > ? AND is_acknowledged = 0 ORDER BY saved_at, number"
         return self._select(clauses, (user, self._clock() - EXPIRES_AFTER_S))
 
     def find(self, user: str, key: UUID | str) -> OutboxItem | None:
-        """Return the user's item with this idempotency key or id, or None."""
+        """Return the user's item with this idempotency key, payment ID or transaction ID, or else None."""
         return next(iter(self._select(_ONE, (fold_user(user), _own_payment_id(user, key)))), None)
 
     def items(self, user: str, limit: int = 50) -> list[OutboxItem]:
-        """Return a user's newest ``limit`` items and all older ones that are not final, oldest first."""
+        """Return a user's newest ``limit`` items, plus any older items that are not final, oldest first."""
         # Scans the table from its end: the only index with all of a user's items is ordered by payment id.
         newest = "SELECT number FROM item NOT INDEXED WHERE user = ? ORDER BY number DESC LIMIT ?"
         clauses = f"WHERE number IN ({newest}) OR user = ? AND state <= 2 ORDER BY number"
         return self._select(clauses, (fold_user(user), limit, fold_user(user)))
 
     def waiting(self, user: str) -> list[OutboxItem]:
-        """Return a user's items that are not final, oldest first."""
+        """Return a user's items that are still waiting for a final outcome, oldest first."""
         return self._select("WHERE user = ? AND state <= 2 ORDER BY number", (fold_user(user),))
 
     def items_with_id(self, payment_id: str) -> list[OutboxItem]:
-        """Return each user's item with this payment id, oldest first."""
+        """Return the items of all users that have this payment ID, oldest first."""
         return self._select("WHERE payment_id = ? ORDER BY number", (payment_id,))
 
     def all_items(self) -> list[OutboxItem]:
@@ -258,17 +329,22 @@ class Outbox:
         return self._select("ORDER BY number", ())
 
     def is_expired(self, item: OutboxItem) -> bool:
-        """Return whether an item has waited too long without being sent."""
+        """Return whether an item has never been sent and was saved more than one day ago."""
         return item.state is OutboxState.NEVER_SENT and self._clock() - item.saved_at > EXPIRES_AFTER_S
 
     def is_overdue(self, item: OutboxItem) -> bool:
-        """Return whether an item would have expired had it not been sent."""
+        """Return whether an item was saved more than one day ago and has been sent, but its outcome is unknown."""
         return item.state is OutboxState.UNKNOWN and self._clock() - item.saved_at > EXPIRES_AFTER_S
 
     def copy_to(self, path: Path, *, without: Iterable[tuple[str, str]] = ()) -> None:
-        """Copy the outbox to ``path``, which must not exist. Raises OSError if that disk is full.
+        """Copy the outbox to a new file.
 
-        ``without`` lists the items to leave out, as (user, payment id).
+        Args:
+            path: The path of the copy, which must not exist yet.
+            without: The items to omit from the copy, as ``(user, payment_id)`` pairs.
+
+        Raises:
+            OSError: The file already exists or cannot be created, or its disk is full.
         """
         with self._open() as connection:
             for _ in _select_items(connection, "", ()):  # reports corruption now, and not when the copy is needed
@@ -317,12 +393,14 @@ class Outbox:
                 yield connection
         except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError) as error:
             raise OutboxError(
-                f"the outbox {self.path} is corrupt: move it away, and check the history before you pay again"
+                f"the outbox {self.path} is corrupt: move the file away, and check the payment history before you"
+                " pay again"
             ) from error
         except apsw.Error as error:
             # The error may have come after the commit.
             raise OutboxError(
-                f"the outbox {self.path} failed: {error}; check what is in it before you pay again"
+                f"an operation on the outbox {self.path} failed: {error}; check which payments it contains before"
+                " you pay again"
             ) from error
 
 

@@ -1,10 +1,11 @@
-"""Delivery of the payments in an outbox: in order, one at a time, each until its outcome is known.
+"""Sends the payments in an outbox in order, one at a time, and retries each until its outcome is known.
 
-Every attempt uses the same idempotency key, so a payment happens once, however often it is sent. Attempts are
-separated by capped exponential back-off with full jitter, and by at least the delay that the gateway asks for.
+Every attempt uses the same idempotency key, so a payment is made at most once, however often it is sent. Between
+attempts, the sender waits with capped exponential back-off and full jitter, and for at least as long as the
+gateway requests.
 
-An API key that has ended, lacks the scope ``pay`` or has too little left of its daily limit stops the delivery.
-The payments stay in the outbox, because another key or a session could still make them.
+Delivery stops if the API key is no longer valid, lacks the ``pay`` scope, or has too little of its daily limit
+left. The payments stay in the outbox, because another API key or a logged-in session could still make them.
 """
 
 import fcntl
@@ -52,7 +53,7 @@ from interbank.retry import is_transient, wait_for_retry_info
 BACKOFF = wait_random_exponential(multiplier=0.2, max=5.0)
 
 _LOCK_POLL_S = 0.05
-_ENDED_UNSENT = "it ended before it was sent"
+_ENDED_UNSENT = "the payment was already final, so it was not sent"
 
 
 class _InsufficientKey(ClientError):
@@ -73,7 +74,10 @@ class Disposition(NamedTuple):
 
 
 class DeliveryError(Exception):
-    """Delivery has stopped on an error that no retry can fix. ``__cause__`` is that `ClientError`."""
+    """An `OutboxSender` has stopped because of an error that retrying cannot fix, such as a revoked API key.
+
+    The unsent payments stay in the outbox. The ``__cause__`` attribute contains the underlying `ClientError`.
+    """
 
 
 class _Retry(Exception):
@@ -84,9 +88,10 @@ class _Retry(Exception):
 
 
 def classify(answer: PaymentResult | ClientError) -> Disposition:
-    """Decide what the result of an attempt means for its item. Raises `DeliveryError`.
+    """Decide what the result of an attempt means for its outbox item.
 
-    A state is final only if the result proves that the payment has ended or will never happen.
+    The returned state is final only if the result proves that the payment has been decided or will never be made.
+    Raises `DeliveryError` if delivery must stop.
     """
     match answer:
         case PaymentResult(outcome="committed"):
@@ -120,21 +125,29 @@ def _checking_key() -> Iterator[None]:
 
 
 def lock_path(outbox: Outbox, user: str) -> Path:
-    """Return the lock file of a user's sender. Senders of different users run in parallel."""
+    """Return the path of the file that a user's sender locks. Senders for different users can run in parallel."""
     path = outbox.path.resolve()  # every symlink to the outbox must lead to the same lock
     return path.with_name(f"{path.name}.{user}.delivering")
 
 
 class OutboxSender:
-    """Sends one user's items through a client that is logged in as that user, or has one of that user's API keys.
+    """Sends one user's payments from an `Outbox`, in the order in which they were saved.
 
-    A payment may need the funds of an earlier one, so later items wait while an item's bank is unavailable. Only
-    an item that needs an operator (`DataLoss`) is skipped: it is returned as UNKNOWN and retried by the next call.
-    Nothing is sent once another user logs in on the client.
+    A payment may depend on the money from an earlier payment, so later payments wait while the bank of an earlier
+    payment is unavailable. The only exception is a payment that fails with `DataLoss`, which needs an operator.
+    The sender skips that payment, returns it in the ``UNKNOWN`` state, and retries it in the next call to
+    `deliver_all`.
 
-    ``report`` is called with the item and a reason after each failed attempt, and when the item becomes final.
-    ``is_new`` says whether a person has only just ordered an item, and is waiting for its outcome. Such an item is
-    sent even if it exceeds the key's daily limit, so that the person gets a decline at once.
+    Args:
+        outbox: The outbox that contains the payments.
+        client: A client that is logged in as ``user``, or that uses one of that user's API keys. If another user
+            logs in on the client, nothing more is sent.
+        user: The name of the user whose payments are sent.
+        report: A function that is called as ``report(item, reason)`` after each failed attempt, and when an item
+            becomes final.
+        is_new: A function that returns whether a person has just ordered the given item and is waiting for its
+            outcome. Such an item is sent even if it exceeds the API key's daily limit, so that the person sees the
+            decline immediately. Any other item that exceeds the limit stays in the outbox.
     """
 
     def __init__(
@@ -153,10 +166,22 @@ class OutboxSender:
         self._is_new = is_new
 
     def deliver_all(self, *, until: Event | None = None, patience_s: float = math.inf) -> list[OutboxItem]:
-        """Send the waiting items in order, and return them with their new states.
+        """Send the user's waiting payments in order, and retry each payment until its outcome is known.
 
-        Returns early, leaving the rest in the outbox, when ``until`` is set or when one item has been retried for
-        ``patience_s``. An attempt in flight is not interrupted. Raises `DeliveryError` and `OutboxError`.
+        If the method stops early, the remaining payments stay in the outbox. An attempt that is in flight is never
+        interrupted.
+
+        Args:
+            until: An event that another thread can set to stop the delivery early.
+            patience_s: How long to retry a single payment before stopping early, in seconds. By default, there is
+                no limit.
+
+        Returns:
+            The items that were processed, with their new states.
+
+        Raises:
+            DeliveryError: An error occurred that retrying cannot fix, such as a revoked API key.
+            OutboxError: The outbox file cannot be read, written or locked.
         """
         ended: list[OutboxItem] = []
         until = until or Event()
@@ -241,7 +266,7 @@ class OutboxSender:
         amount, left = (format_money(minor, order.currency) for minor in (order.amount_minor, left_minor))
         cause = f"a queued payment of {amount} exceeds the {left} that the API key may still pay today"
         if self._outbox.may_be_in_flight(earlier):
-            raise NotStarted(f"{cause}, but an earlier attempt is unanswered and may still have made it")
+            raise NotStarted(f"{cause}, but an earlier attempt got no response and may have made the payment")
         raise _InsufficientKey(f"{cause}: send it tomorrow, or with another key")
 
     def _check_prior_attempt(self, item: OutboxItem, earlier: PriorState, reason: str) -> Disposition:
@@ -252,7 +277,7 @@ class OutboxSender:
             view = self._client.payment(item.transaction_id, item.user)
         except NotFound:
             if may_arrive:
-                return Disposition(None, f"{reason}; an earlier attempt is unanswered and may still arrive")
+                return Disposition(None, f"{reason}; an earlier attempt got no response and may still arrive")
             return Disposition(OutboxState.REJECTED, reason)
         except ClientError as error:
             return classify(error) if not isinstance(error, PermissionDenied) else Disposition(None, str(error))

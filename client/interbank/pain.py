@@ -1,7 +1,10 @@
-"""ISO 20022 payment initiation: reading pain.001 and writing pain.002. `interbank.payment_files` is the interface.
+"""Reads ISO 20022 pain.001 payment files and writes pain.002 status reports.
 
-A file is streamed: libxml2 validates each chunk, then Expat extracts its payments. A tree of 100,000
-payments would take several hundred megabytes, and libxml2 knows an element's line only up to 65,535.
+`interbank.payment_files` is the public interface to this module.
+
+A file is processed as a stream. First libxml2 validates each chunk, and then Expat extracts the payments from it.
+Building a tree is not an option, because 100,000 payments would need several hundred megabytes, and libxml2
+records the line numbers of elements only up to 65,535.
 """
 
 import re
@@ -41,7 +44,7 @@ _TAG_OR_TEXT = re.compile(r"<[^<>]*>?|[ \t\n]+|[^<]+")
 _ACCOUNT = {"Acct/Id/IBAN": "iban", "Acct/Id/Othr/Id": "user", "Agt/FinInstnId/ClrSysMmbId/MmbId": "bank"}
 _ACCOUNT |= {"Agt/FinInstnId/BIC": "bic", "Agt/FinInstnId/BICFI": "bic", "Acct/Ccy": "currency"}
 _UNSUPPORTED = {
-    "ChqInstr": "asks for a check",
+    "ChqInstr": "asks for a cheque",
     "XchgRateInf": "asks for a currency conversion",
     "InstrForCdtrAgt": "gives an instruction to the payee's bank",
     "InstrForDbtrAgt": "gives an instruction to the payer's bank",
@@ -68,10 +71,11 @@ _FIELDS = {
 
 
 class Reader:
-    """Calls ``add(line, fields)`` for each payment, and ``note(line, code, text)`` for each mistake.
+    """Reads a pain.001 file, and reports its payments and mistakes through callbacks.
 
-    ``chunks`` returns the file's text from its start, in parts of at most 65,535 characters. ``defer`` is like
-    ``note``, for `PaymentFile.deferred_mistakes`.
+    ``chunks`` returns the file's text from the beginning, in parts of at most 65,535 characters. The reader calls
+    ``add(line, fields)`` for each payment, and ``note(line, code, text)`` for each mistake. It calls ``defer``
+    instead of ``note`` for the mistakes that belong in `PaymentFile.deferred_mistakes`.
     """
 
     def __init__(
@@ -177,7 +181,7 @@ class Reader:
                     for error in islice(parser.feed_error_log.filter_from_errors(), len(errors), MISTAKES_MAX):
                         if error.type_name == "SCHEMAV_CVC_COMPLEX_TYPE_2_3":  # reported at the next tag
                             first = describe_character(last_text[1])
-                            errors.append((last_text[0], f"remove the text between elements, from {first} on"))
+                            errors.append((last_text[0], f"remove the text between elements, starting at {first}"))
                         else:
                             errors.append((line, _shorten(error.message)))
                     line += piece.count("\n")
@@ -313,7 +317,7 @@ class _Walker:
         if self._skipped_depth > _DEPTH_MAX:
             raise _TooLarge("the elements are nested too deeply")
         if len(self._names) > _NAMES_MAX or self._chunks_without_element > _CHUNKS_WITHOUT_ELEMENT_MAX:
-            raise _TooLarge("too many different names, or too long a tag or text")
+            raise _TooLarge("the file has too many different XML names, or a tag or text that is too long")
 
     def _start(self, name: str, attributes: dict[str, str]) -> None:
         self._chunks_without_element = 0
@@ -407,7 +411,11 @@ def reason(code: str, text: str) -> str:
 
 
 def status_report(name: str, version: str, group: str, batches: Iterable[str] = ()) -> bytes:
-    """Return the pain.002 for a pain.001. The XML ``group`` ends OrgnlGrpInfAndSts, and ``batches`` follow."""
+    """Return the pain.002 status report for the pain.001 file with the MsgId ``name`` and the format ``version``.
+
+    ``group`` is the XML that completes the ``OrgnlGrpInfAndSts`` element, and ``batches`` is the XML that follows
+    that element.
+    """
     report = bytearray(
         '<?xml version="1.0" encoding="UTF-8"?>\n'
         f'<Document xmlns="{_URN}pain.002.001.{"03" if version.endswith(".03") else "10"}"><CstmrPmtStsRpt>\n'

@@ -1,4 +1,7 @@
-"""Payment files, which are ISO 20022 pain.001 or CSV, and the reports of their outcomes. Nothing here connects."""
+"""Reads payment files in the ISO 20022 pain.001 and CSV formats, and writes reports of their outcomes.
+
+Nothing in this module contacts the gateway.
+"""
 
 import csv
 import io
@@ -69,34 +72,45 @@ _ERROR_CODES: dict[type, str] = {PermissionDenied: "AG01", IdempotencyConflict: 
 
 
 class Mistake(NamedTuple):
-    """A reason to refuse a file. ``line`` counts from 1, and ``code`` is an ISO 20022 status reason code."""
+    """A mistake that makes a payment file invalid."""
 
     line: int
+    """The number of the line that contains the mistake, counted from 1."""
     code: str
+    """The ISO 20022 status reason code of the mistake, such as ``AM12`` for an invalid amount."""
     message: str
+    """A description of the mistake that you can show to a person."""
 
 
 class Instruction(NamedTuple):
-    """A payment in a file. An account is ``user@BANK``, ``user@bic:BIC`` or ``iban:IBAN``."""
+    """One payment in a payment file."""
 
     line: int
+    """The number of the line on which the payment begins, counted from 1."""
     payer: str
+    """The account to debit, written as ``user@BANK``, ``user@bic:BIC`` or ``iban:IBAN``."""
     payee: str
+    """The account to credit, written as ``user@BANK``, ``user@bic:BIC`` or ``iban:IBAN``."""
     amount_minor: int
+    """The amount in minor units."""
     currency: str
+    """The currency, as an ISO 4217 code."""
     memo: str
+    """The note that both parties see, or an empty string."""
     end_to_end_id: str
+    """The payer's reference, or an empty string."""
     instruction_id: str
-    """The InstrId of a pain.001, if any."""
+    """The payment's ``InstrId`` in a pain.001 file, or an empty string."""
     batch_id: str
-    """The PmtInfId of a pain.001."""
+    """The ``PmtInfId`` of the payment's batch in a pain.001 file. It is empty for a CSV file."""
     creditor_reference: str = ""
+    """The payee's own reference from its invoice, or an empty string."""
     date: str = ""
-    """The day of the ReqdExctnDt of a pain.001."""
+    """The requested execution date (``ReqdExctnDt``) in a pain.001 file. It is empty for a CSV file."""
 
 
 class Agent(NamedTuple):
-    """What a pain.001 says about the bank of an ``account``. ``role`` is payer or payee."""
+    """The bank that a pain.001 file specifies for an ``account``. ``role`` is ``payer`` or ``payee``."""
 
     role: str
     account: str
@@ -106,49 +120,76 @@ class Agent(NamedTuple):
 
 @dataclass(frozen=True)
 class PaymentFile:
-    """A valid file. ``name`` is its MsgId or key; ``format`` is csv or a version, such as pain.001.001.03.
+    """A payment file that `read_payment_file` has read and validated. Pass it to `Client.pay_file` to pay it.
 
-    Its accounts, agents and dates are checked when it is paid, because they depend on the cluster.
+    Whether the accounts exist, and whether their banks and the execution dates are acceptable, depends on the
+    cluster. These checks are made only when the file is paid.
     """
 
     name: str
+    """The name that identifies the file, which is the ``MsgId`` of a pain.001 file or the key of a CSV file."""
     sha256: bytes
+    """The SHA-256 hash of the file's content, as 32 bytes."""
     format: str
+    """The format of the file, which is ``"csv"`` or a pain.001 version such as ``"pain.001.001.03"``."""
     currency: str
+    """The currency of all payments in the file, as an ISO 4217 code."""
     instructions: Sequence[Instruction] = field(repr=False)
+    """The payments, in the order in which they appear in the file.
+
+    Each item is a named tuple whose fields include ``line``, ``payer``, ``payee``, ``amount_minor``, ``currency``,
+    ``memo``, ``end_to_end_id`` and ``creditor_reference``.
+    """
     ignored: Sequence[str] = ()
-    """The elements of a pain.001 whose content is neither used nor passed on, such as ``UltmtCdtr``."""
+    """The elements of a pain.001 file whose content is neither used nor passed on, such as ``UltmtCdtr``."""
     dates: Sequence[tuple[int, str]] = field(default=(), repr=False)
-    """The line and the text of each ReqdExctnDt."""
+    """The requested execution dates (``ReqdExctnDt``) in a pain.001 file, as ``(line, text)`` pairs."""
     agents: Mapping[Agent, int] = field(default_factory=dict, repr=False)
-    """The first line of each."""
+    """Maps each bank that a pain.001 file specifies for an account to the line on which it first appears."""
     deferred_mistakes: Sequence[tuple[int, str, str]] = field(default=(), repr=False)
-    """Mistakes that release 1.0.0 accepted. They refuse a new file, but one that was begun can be completed."""
+    """The mistakes in the file that release 1.0.0 did not detect, as ``(line, code, message)`` tuples.
+
+    `Client.pay_file` rejects a new file that has such mistakes, but completes a file that was already partly paid.
+    """
     legacy_memos: Mapping[int, str] = field(default_factory=dict, repr=False)
-    """The memos that release 1.0.0 sent, by position, where they differ."""
+    """The memos that release 1.0.0 would have sent, by the position of the payment, where they differ.
+
+    They are needed to complete a file that was first submitted with that release.
+    """
 
     @property
     def count(self) -> int:
-        """The number of payments, at least 1."""
+        """The number of payments in the file, which is at least 1."""
         return len(self.instructions)
 
     @property
     def total_minor(self) -> int:
-        """The sum of the payments."""
+        """The total of all payments in the file, in minor units."""
         return sum(each.amount_minor for each in self.instructions)
 
 
 class InvalidFile(InvalidArgument):
-    """A file is refused whole. ``mistakes`` holds the first 20, by line. ``name`` and ``format`` may be empty."""
+    """A payment file contains mistakes, so the whole file was rejected and this call made none of its payments."""
 
     def __init__(self, mistakes: Iterable[tuple[int, str, str]], name: str = "", format: str = "") -> None:  # noqa: A002
         self.mistakes = sorted({Mistake(*each) for each in mistakes})[: pain.MISTAKES_MAX]
-        self.name, self.format = name, format
+        """Up to 20 mistakes, ordered by line.
+
+        Each is a named tuple with a ``line`` number, an ISO 20022 reason ``code`` and a ``message``.
+        """
+        self.name = name
+        """The ``MsgId`` of a pain.001 file or the key of a CSV file. It is empty if it could not be determined."""
+        self.format = format
+        """``"csv"`` or a version such as ``"pain.001.001.03"``. It is empty if it could not be determined."""
         violations = [(f"line {each.line}", each.message) for each in self.mistakes]
         super().__init__("\n".join(map(": ".join, violations)), violations)
 
     def report(self) -> bytes | None:
-        """Return a pain.002 that rejects the file, or None for a CSV and for a file without a readable MsgId."""
+        """Return an ISO 20022 pain.002 status report that rejects the file and lists its mistakes.
+
+        Returns:
+            The XML document in UTF-8, or None for a CSV file and for a file without a readable ``MsgId``.
+        """
         if self.format == "csv" or not self.name or _check_text(self.name, _REFERENCE_MAX):
             return None
         reasons = "".join(pain.reason(code, f"line {line}: {message}") for line, code, message in self.mistakes)
@@ -156,13 +197,18 @@ class InvalidFile(InvalidArgument):
 
 
 class DuplicateFile(InvalidFile):
-    """A file of the last three days, which the message names, has the same payments and dates."""
+    """A payment file contains the same payments and dates as another file from the last three days.
+
+    The message identifies the earlier file. If you really intend to make the payments again, call
+    `Client.pay_file` with ``force=True``.
+    """
 
 
 def file_payment_id(user: str, name: str, position: int) -> str:
-    """Return the id of a payment in a user's file: a UUID version 8 that ends with the position.
+    """Return the payment ID for the payment at ``position`` in a user's file.
 
-    The ids of one file are thus neighbors in an index.
+    The ID is a version 8 UUID that ends with the position, so the IDs of one file are adjacent in a database
+    index.
     """
     return f"{_id_prefix(user, name)}{position:08x}"
 
@@ -182,16 +228,28 @@ def read_payment_file(
     encoding: str = "",
     encoding_option: str = _ENCODING_OPTION,
 ) -> PaymentFile:
-    """Read and validate a pain.001 or a CSV, given its path or its content.
+    """Read and validate an ISO 20022 pain.001 file or a CSV file, without contacting the gateway.
 
-    A CSV has a header row with payer, payee and amount, and optionally currency, memo, end_to_end_id and
-    creditor_reference. It needs a ``key``, which names it as the MsgId names a pain.001.
-    ``currency`` applies to rows that state none.
+    A CSV file must begin with a header row. The columns ``payer``, ``payee`` and ``amount`` are required. The
+    columns ``currency``, ``memo``, ``end_to_end_id`` and ``creditor_reference`` are optional.
 
-    ``encoding``, such as windows-1252, applies to a file that has no byte order mark and is not valid in UTF-8 or
-    in the encoding that it declares. An error quotes ``encoding_option`` as the way to state it.
+    Args:
+        source: The path of the file, or its content as bytes.
+        key: A unique name for a CSV file, such as ``"salaries-2027-01"``, which acts as the file's idempotency
+            key. Omit it for a pain.001 file, which is identified by its ``MsgId`` element.
+        currency: The ISO 4217 code to use for rows that do not specify a currency.
+        encoding: A fallback character encoding, such as ``"windows-1252"``. It is used only if the file has no
+            byte order mark, and is not valid in UTF-8 or in the encoding that it declares.
+        encoding_option: The example that an error message gives for how to specify an encoding. A command-line
+            program can pass its own option, such as ``"--encoding windows-1252"``.
 
-    Raises `InvalidFile`, OSError, and `FailedPrecondition` for a pain.001 without the extra ``iso20022``.
+    Returns:
+        The validated file, which you can inspect and then pass to `Client.pay_file`.
+
+    Raises:
+        InvalidFile: The file contains at least one mistake.
+        OSError: The file cannot be read.
+        FailedPrecondition: The file is XML, and the library was installed without the ``iso20022`` extra.
     """
     if not isinstance(source, bytes):
         with Path(source).open("rb") as file:
@@ -283,7 +341,7 @@ class _Reader:
             if problem := _check_text(self._xml.name, _REFERENCE_MAX) if self._xml.name else "must not be blank":
                 self._note(self._xml.name_line, "FF01", f"the MsgId {problem}")
             elif key not in ("", self._xml.name):
-                self._note(self._xml.name_line, "FF01", "a pain.001 is named by its MsgId; omit the key")
+                self._note(self._xml.name_line, "FF01", "a pain.001 is identified by its MsgId; omit the key")
 
     def _lines(self) -> Iterator[str]:
         """Yield the lines of a CSV. The parser blocks all other threads for as long as it works on one."""
@@ -314,7 +372,7 @@ class _Reader:
                     rule = "payer, payee and amount, and optionally currency, memo, end_to_end_id and"
                     found = quote(delimiter.join(row))
                     return self._note(
-                        line, "FF01", f"the header must name {rule} creditor_reference; it is {found}"
+                        line, "FF01", f"the header must contain {rule} creditor_reference, but it is {found}"
                     )
         except csv.Error as error:
             self._note(end + 1, "FF01", f"the row is not valid CSV ({error}); check its quotation marks")
@@ -323,13 +381,13 @@ class _Reader:
     def _add_row(self, line: int, header: list[str], cells: list[str], delimiter: str) -> None:
         # In a longer or shorter row, an unquoted separator may have moved the amount, or the file may be cut off.
         if len(cells) != len(header) or any(cell for cell, name in zip(cells, header, strict=True) if not name):
-            advice = f"give one for each column, and quote a value that contains {delimiter!r}"
+            advice = f"give one value for each column, and quote a value that contains {delimiter!r}"
             self._note(line, "FF01", f"the row's values do not match the header; {advice}")
             return
         fields = {name: (line, cell) for name, cell in zip(header, cells, strict=True) if name}
         amount, rest = fields["amount"][1], ",".join(cells[header.index("amount") :])
         if delimiter == "," and "," not in amount and (split := _SPLIT_AMOUNT.match(rest)):
-            advice = "if that is one amount, quote it; if not, give the amount its decimals"
+            advice = "if that is one amount, quote it; otherwise write the amount with its decimal places"
             self._note(line, "AM12", f"{quote(split[0])} is split at its comma; {advice}")
         fields["amount"] = line, self._delocalize(line, amount, delimiter)
         self._add(line, fields, amount)
@@ -361,7 +419,7 @@ class _Reader:
             other = "," if mark == "." else "."
             if not self._mistakes and (other in self._decimal_marks or other in self._assumed_marks):
                 problem = f"{quote(text)} is ambiguous, because other amounts have the decimal mark {other!r}"
-                self._defer(line, "AM12", f"{problem}; write all amounts alike, with their decimals")
+                self._defer(line, "AM12", f"{problem}; write all amounts in the same format, with their decimals")
 
     def _add(self, line: int, fields: pain.Fields, amount_as_written: str = "") -> None:
         if len(self._instructions) == FILE_PAYMENTS_MAX:
@@ -369,7 +427,7 @@ class _Reader:
             raise _TooManyMistakes
         payer, payee = self._account(*fields["payer"], "payer"), self._account(*fields["payee"], "payee")
         if payer and payer == payee:
-            self._note(fields["payee"][0], "AC03", f"the payee {payee} is also the payer; name another account")
+            self._note(fields["payee"][0], "AC03", f"the payee {payee} is also the payer; use another account")
         amount_minor = self._amount(*fields["amount"], fields.get("currency", (line, ""))[1], amount_as_written)
         texts = self._memo(fields), self._text(fields, "end_to_end_id", _REFERENCE_MAX)
         reference = self._text(fields, "creditor_reference", _REFERENCE_MAX)
@@ -412,7 +470,9 @@ class _Reader:
             currency = normalize_currency(currency)
             self._currency = self._currency or currency
             if currency != self._currency:
-                raise ValueError(f"this payment is in {currency}, the first in {self._currency}; split the file")
+                raise ValueError(
+                    f"this payment is in {currency}, but the first payment is in {self._currency}; split the file"
+                )
             code = "AM12"
             amount_minor = parse_amount(Decimal(text) if self._xml else text, currency)
         except ValueError as error:
@@ -438,7 +498,7 @@ class _Reader:
 def _check_text(text: str, length_max: int) -> str:
     """Return why the gateway would reject a memo or a reference, or nothing."""
     if len(text) > length_max:
-        return f"must have at most {length_max} characters, has {len(text)}"
+        return f"must have at most {length_max} characters, but has {len(text)}"
     try:
         validate_memo(text)
     except ValueError as error:
@@ -456,14 +516,19 @@ def _normalize_account(text: str) -> str:
 
 @dataclass(frozen=True)
 class FileResult:
-    """What became of a file. ``outcomes`` has one item for each instruction, in order."""
+    """The outcomes of the payments in a file, as returned by `Client.pay_file`."""
 
     file: PaymentFile
+    """The file that was paid."""
     outcomes: Sequence[PaymentResult | ClientError] = field(repr=False)
+    """A `PaymentResult` or a `ClientError` for each payment, in the order of ``file.instructions``.
+
+    It is empty after a dry run.
+    """
 
     @property
     def committed(self) -> int:
-        """The number of payments that are made, by this run or an earlier one."""
+        """The number of payments that have been made, including those made by an earlier call for this file."""
         return self._counts["ACSC"]
 
     @property
@@ -473,12 +538,12 @@ class FileResult:
 
     @property
     def pending(self) -> int:
-        """The number of payments without a known outcome. Send the same file again to complete them."""
+        """The number of payments whose outcome is not known. Submit the same file again to complete them."""
         return self._counts["PDNG"]
 
     @property
     def replayed(self) -> int:
-        """The number of outcomes that an earlier run had already recorded."""
+        """The number of payments whose outcome had already been recorded by an earlier attempt."""
         return sum(isinstance(each, PaymentResult) and each.replayed for each in self.outcomes)
 
     @cached_property
@@ -486,7 +551,11 @@ class FileResult:
         return Counter(_status(each)[0] for each in self.outcomes)
 
     def report(self) -> bytes:
-        """Return each payment's status in UTF-8: a pain.002.001.03 or .10 for a pain.001, a CSV for a CSV."""
+        """Return a report with the status of each payment, encoded in UTF-8.
+
+        For a CSV file, the report is also a CSV file. For a pain.001 file, it is an ISO 20022 status report, in
+        the format pain.002.001.03 if the file has version 03, and in pain.002.001.10 otherwise.
+        """
         if self.file.format != "csv":
             group = f"<OrgnlNbOfTxs>{self.file.count}</OrgnlNbOfTxs><GrpSts>{_summary(self.outcomes)}</GrpSts>"
             return pain.status_report(self.file.name, self.file.format, group, self._batches())

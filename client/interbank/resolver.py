@@ -1,7 +1,8 @@
-"""Turns an address, or a comma-separated list of the addresses of replicas, into the target of a gRPC channel.
+"""Converts an address, or a comma-separated list of replica addresses, to the target of a gRPC channel.
 
-gRPC balances calls over a list only if it holds IP addresses, so host names are resolved here, in the background.
-A channel keeps its target: whoever keeps a channel for long opens another when `resolve` returns a new one.
+gRPC balances calls across a list only if the list contains IP addresses, so this module resolves host names
+itself, in the background. The target of a channel cannot change. Code that keeps a channel for a long time must
+therefore open a new channel when `resolve` returns a different target.
 """
 
 import socket
@@ -20,7 +21,7 @@ _FIRST_LOOKUP_S = 0.5
 
 
 class Target(NamedTuple):
-    """What a channel connects to. ``is_replicated`` means that another server can take the place of one."""
+    """The URI that a channel connects to. ``is_replicated`` is true if another server can replace a failed one."""
 
     uri: str
     is_replicated: bool

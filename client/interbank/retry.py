@@ -1,4 +1,4 @@
-"""When both clients retry a call, and what they report about a payment after several attempts."""
+"""The retry policy of both clients, and the error that they report for a payment after several attempts."""
 
 import math
 import time
@@ -31,7 +31,7 @@ _LAST_START = 0.9
 
 
 def is_transient(error: object) -> bool:
-    """Return whether the same call may succeed later without anybody's intervention."""
+    """Return whether an error is temporary, so that the same call may succeed later without intervention."""
     if isinstance(error, ResourceExhausted):
         return error.retry_after_s is not None  # otherwise the request is too large
     return isinstance(error, Unavailable | OutcomeUnknown | Internal) and not isinstance(error, DataLoss)
@@ -68,9 +68,10 @@ def policy(timeout: float, only: type[ClientError] = ClientError) -> dict[str, A
 
 
 class Attempts(Generic[Request, Result]):
-    """The attempts at some payments with distinct ids. ``remaining`` are those that need another.
+    """Tracks the attempts to make a group of payments with distinct IDs.
 
-    ``unknown`` holds the ids of the payments to which the client has had no response, also in earlier calls.
+    ``remaining`` contains the payments that need another attempt. ``unknown`` contains the IDs of the payments for
+    which the client has received no response, including in earlier calls.
     """
 
     def __init__(self, requests: Sequence[Request], deadline: float, unknown: set[str]) -> None:
@@ -85,7 +86,10 @@ class Attempts(Generic[Request, Result]):
         return attempt_timeout(self._deadline)
 
     def record(self, answers: Sequence[Result | ClientError]) -> None:
-        """Record an answer for each remaining payment. If any remains, raise the error with the longest delay."""
+        """Record a result or an error for each remaining payment.
+
+        If any payment needs another attempt, raise the error that asks for the longest delay.
+        """
         attempted, self.remaining, errors = self.remaining, [], []
         for request, answer in zip(attempted, answers, strict=True):
             self.answers[request.payment_id] = self._qualify(request, answer)
@@ -103,21 +107,24 @@ class Attempts(Generic[Request, Result]):
         if error.may_have_moved:
             self._unknown.add(request.payment_id)
         elif request.payment_id in self._unknown:
-            error = OutcomeUnknown(f"an earlier attempt got no response, and the last failed: {error.message}")
+            error = OutcomeUnknown(
+                f"an earlier attempt got no response, and the last attempt failed: {error.message}"
+            )
         return error.for_payment(request.payment_id)
 
 
 def unwrap(answer: Result | ClientError) -> Result:
-    """Return a result, or raise an error."""
+    """Return ``answer`` if it is a result, or raise it if it is an error."""
     if isinstance(answer, ClientError):
         raise answer
     return answer
 
 
 def split_batches(requests: Iterable[PaymentOrder]) -> Iterator[list[PaymentOrder] | ClientError]:
-    """Yield batches that fit into one message, and in its place the error of a request that cannot be sent.
+    """Split payments into batches that each fit into one message.
 
-    Results are matched by id, so a repeated id starts a new batch.
+    For a payment that cannot be sent, its error is yielded at its position. Results are matched to payments by ID,
+    so a repeated ID starts a new batch.
     """
     listed = list(requests)  # if the iterable raises, nothing has been paid
     if strangers := [each for each in listed if not isinstance(each, PaymentOrder)]:

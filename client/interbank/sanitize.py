@@ -1,6 +1,7 @@
-"""Text from outside: decoding files, validating memos, and showing untrusted text in a terminal.
+"""Handles untrusted text by decoding files, validating memos, and escaping text for terminals and spreadsheets.
 
-Characters are classified by fixed ranges, not by the Unicode database, whose version depends on Python's.
+Characters are classified by fixed ranges, because the version of the Unicode database depends on the version of
+Python.
 """
 
 import codecs
@@ -21,9 +22,12 @@ _QUOTED_MAX = 80
 
 
 def validate_memo(memo: str) -> None:
-    """Raise ValueError unless ``memo`` is one line of text. The message continues "the memo ..."."""
+    """Raise ValueError unless ``memo`` is one line of at most `MEMO_MAX` characters.
+
+    The error message is written to follow the words "the memo".
+    """
     if len(memo) > MEMO_MAX:
-        raise ValueError(f"must have at most {MEMO_MAX} characters, has {len(memo)}")
+        raise ValueError(f"must have at most {MEMO_MAX} characters, but has {len(memo)}")
     if match := _FORBIDDEN_IN_MEMO.search(memo):
         raise ValueError(
             "must be one line of text without control characters,"
@@ -37,7 +41,7 @@ def is_one_line(text: str) -> bool:
 
 
 def escape_unprintable(text: str) -> str:
-    """Replace each character that could move the cursor, change colors or reverse text by its escape sequence."""
+    """Escape each character that could move the cursor, change colours or reverse text in a terminal."""
     return _UNPRINTABLE.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
@@ -65,9 +69,10 @@ def detect_encoding(start: bytes) -> str:
 
 
 def decode_text(content: bytes) -> str:
-    """Return the text of a file in UTF-8 or UTF-16, without a byte order mark and with LF line endings.
+    """Decode a UTF-8 or UTF-16 file, remove any byte order mark, and convert its line endings to LF.
 
-    Raises UnicodeError, a ValueError, for other encodings. The message continues "the file ...".
+    Raises UnicodeError, a subclass of ValueError, for any other encoding. The error message is written to follow
+    the words "the file".
     """
     try:
         text = content.decode(detect_encoding(content))

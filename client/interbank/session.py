@@ -1,8 +1,8 @@
-"""Who is logged in on a client, and what each login, renewal and logout changes about that.
+"""Tracks which user is logged in on a client, and how each login, renewal and logout changes that.
 
-Both clients make their own calls, and report them to a `SessionState`, which does no IO. Another thread or task
-may log in or out during any call. A response is therefore reported with the session in which its call began, and
-changes nothing if that session has been superseded.
+Both clients make their own calls and report the results to a `SessionState`, which performs no I/O. Another thread
+or task may log in or out while a call is in progress. Each response is therefore reported together with the
+session in which its call began, and is ignored if that session has been replaced.
 """
 
 from collections.abc import Iterator
@@ -18,14 +18,17 @@ from interbank.v1 import payment_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The user, the token as gRPC metadata, and the password if it is kept. Threads replace it as a whole."""
+    """The logged-in user, the session token as gRPC metadata, and the password if it is kept for renewals.
+
+    The object is immutable, so a thread always replaces the whole session at once.
+    """
 
     user: str = ""
     metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     password: str = field(default="", repr=False)
     is_logging_out: bool = False
     api_key_id: str = ""
-    """The id of the API key that takes the place of the token, if any."""
+    """The ID of the API key that is used instead of a session token, or an empty string."""
 
     def password_change(self, password: str, new_password: str) -> pb.LoginRequest:
         """Return the request that changes the user's password."""
@@ -37,9 +40,9 @@ class Session:
 
 
 class SessionState:
-    """The ``current`` session of one client. An ``api_key`` takes the place of one, until a login.
+    """Holds the ``current`` session of one client. An ``api_key`` is used instead of a session until a login.
 
-    Raises `InvalidArgument` if the key is malformed.
+    Raises `InvalidArgument` if the API key is malformed.
     """
 
     def __init__(self, api_key: str | None = None) -> None:
@@ -47,7 +50,10 @@ class SessionState:
         self.use_api_key(api_key)
 
     def use_api_key(self, api_key: str | None) -> None:
-        """Replace the current session with a key, or with nothing. Raises `InvalidArgument` if it is malformed."""
+        """Replace the current session with an API key, or clear it.
+
+        Raises `InvalidArgument` for a malformed key.
+        """
         if api_key is None:
             self.current = Session()
             return
@@ -58,21 +64,24 @@ class SessionState:
         self.current = Session(user, (("authorization", f"Bearer {api_key}"),), api_key_id=api_key_id(api_key))
 
     def require(self, user: str) -> Session:
-        """Return the current session. Raises `Unauthenticated` if ``user`` is given and is not its user."""
+        """Return the current session. Raises `Unauthenticated` if ``user`` is given and is not logged in."""
         session = self.current
         if user not in ("", session.user):
             raise Unauthenticated(f"{user} is not logged in on this client")
         return session
 
     def begin_login(self, user: str, password: str) -> Session:
-        """Drop the current session unless it has these credentials, so that it ends even if the login fails."""
+        """Discard the current session unless it has these credentials, so that a failed login also logs out."""
         session = self.current
         if not password or (session.user, session.password) != (fold_user(user), password):
             self.current = session = Session()
         return session
 
     def switch_user(self, user: str, password: str) -> Session:
-        """Begin a login with a session that has no token yet. A call made meanwhile renews it, and succeeds."""
+        """Begin a login with a session that has no token yet.
+
+        A concurrent call renews that session and succeeds.
+        """
         self.current = session = Session(fold_user(user), password=password)
         return session
 
@@ -98,7 +107,7 @@ class SessionState:
 
     @contextmanager
     def logging_out(self, *, everywhere: bool) -> Iterator[Session]:
-        """Yield the session for the block to end. If the block fails, the token is kept for another attempt."""
+        """Yield the session that the block must revoke. If the block fails, the token is kept for a retry."""
         # Forget the password first, or a call rejected for the ended session would log in again.
         self.current = session = replace(self.current, password="", is_logging_out=True)
         try:

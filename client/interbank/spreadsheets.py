@@ -1,4 +1,4 @@
-"""What spreadsheets and banks' tools do to a CSV file: its encoding, its separator and its header."""
+"""Detects the encoding, the separator and the column names of CSV files from spreadsheets and banking tools."""
 
 import codecs
 import io
@@ -22,7 +22,7 @@ _SEPARATOR_HINT = re.compile(r'"?sep=."?\n', re.IGNORECASE)
 
 
 class EncodingError(UnicodeError):
-    """A file cannot be decoded at ``line``, which counts from 1. The message continues "the file ..."."""
+    """A file cannot be decoded at ``line``, counted from 1. The message is written to follow "the file"."""
 
     def __init__(self, line: int, message: str) -> None:
         super().__init__(message)
@@ -30,11 +30,12 @@ class EncodingError(UnicodeError):
 
 
 def choose_encoding(content: bytes, stated: str, option: str) -> str:
-    """Return the codec that decodes a CSV or XML file. Raises `EncodingError`.
+    """Return the name of the codec that decodes a CSV or XML file. Raises `EncodingError` if there is none.
 
-    The file's own encoding comes first: its byte order mark, its XML declaration, or else UTF-8. The ``stated``
-    encoding applies only if that fails, because many HTTP clients state a default charset whatever they send.
-    ``option`` tells the user how to state Windows-1252, such as ``--encoding windows-1252``.
+    The encoding is taken from the file's byte order mark or XML declaration, and defaults to UTF-8. The ``stated``
+    encoding is used only if that fails, because many HTTP clients send a default charset regardless of the
+    content. ``option`` is the example that an error message gives for how to specify an encoding, such as
+    ``--encoding windows-1252``.
     """
     own = _WIDE_ENCODINGS.get(content[:4], detect_encoding(content))
     # A declaration that can be read as ASCII is not in UTF-16, although .NET programs often claim so.
@@ -46,12 +47,14 @@ def choose_encoding(content: bytes, stated: str, option: str) -> str:
     line = _find_undecodable_line(content, own)
     if stated and not has_mark and (line or is_doubtful):
         if not _is_character_set(stated):
-            raise EncodingError(1, f"has the unknown encoding {quote(stated)}; state one as in {option}")
+            raise EncodingError(
+                1, f"has the unknown encoding {quote(stated)}; specify a known one, as in {option}"
+            )
         own, line = stated, _find_undecodable_line(content, stated)
     elif b"\0" in content[:4] and own == "utf-8-sig":
         line = 1
     if line:
-        advice = "" if has_mark else f", or state its encoding, as in {option}"
+        advice = "" if has_mark else f", or specify its encoding, as in {option}"
         raise EncodingError(
             line, f"cannot be read as {own.removesuffix('-sig').upper()[:40]}; save it as UTF-8{advice}"
         )

@@ -1,12 +1,19 @@
-"""A pytest plugin that gives a test a temporary cluster, and its faults.
+"""A pytest plugin that runs a temporary cluster for your tests, and lets them inject faults into it.
+
+pytest loads the plugin automatically when the library is installed. To use it, request the `interbank_cluster`
+fixture::
 
     def test_a_payment_survives_a_crash(interbank_cluster):
         client = interbank_cluster.client("alice")
         interbank_cluster.kill("HDFC")
         assert client.pay("alice@ICICI", "bob@HDFC", "499.00", "INR").outcome == "committed"
 
-Everything goes through the server's `cluster` command, which may be installed in another environment. pytest
-imports this module wherever the library is installed, so it loads nothing slow and starts nothing by itself.
+The plugin controls the cluster through the server's ``cluster`` command, which can be installed in a different
+Python environment. If the command is not on the ``PATH``, pass its path with the pytest option
+``--interbank-cluster`` or in the environment variable ``INTERBANK_CLUSTER``. The option ``--interbank-web`` adds
+the HTTP API, webhooks and the approval page to the cluster.
+
+Importing this module is fast and starts nothing, so it does not affect tests that do not use its fixtures.
 """
 
 import json
@@ -34,30 +41,50 @@ _COMMAND_TIMEOUT_S = 300
 
 
 class ClusterError(Exception):
-    """The `cluster` command is missing, or has failed."""
+    """The ``cluster`` command could not be found, failed or timed out."""
 
 
 class Cluster:
-    """The banks and users of `cluster init` in ``folder``, on free ports and with ``profile: test``.
+    """A temporary cluster for tests, with the example banks and users that ``cluster init`` creates.
 
-    ``command`` is the path of the `cluster` command. Edit cluster.yaml and users.json if need be, then call `up`.
-    The cluster stops at the end of a ``with`` block, or when this process ends, even by ``kill -9``. All methods
-    raise `ClusterError`.
+    The cluster uses free ports and has ``profile: test``, which allows fault injection. Most tests get a running
+    cluster from the `interbank_cluster` fixture. If you need a different configuration, create an instance
+    yourself, edit cluster.yaml and users.json in its directory, and then call `up`.
 
-    With ``web``, it also has the console with its approval page, and the HTTP API, whose webhooks reach loopback.
+    The cluster stops at the end of a ``with`` block. It also stops when the test process exits, even if the
+    process is killed with ``kill -9``. The methods raise `ClusterError` if a ``cluster`` command fails.
+
+    Args:
+        folder: The directory for the cluster's configuration and data. It is created if it does not exist.
+        command: The path of the ``cluster`` command. By default, the path is taken from the environment variable
+            ``INTERBANK_CLUSTER``, or the command is looked up in the current Python environment and on the
+            ``PATH``.
+        web: Whether to also run the web console with its approval page, and the HTTP API. The API is allowed to
+            send webhooks to loopback addresses.
     """
 
     address: str
-    """The gateway's ``host:port``, set by `up`. Network faults of ``client`` affect only this address."""
+    """The gateway's address as ``host:port``, which is available after `up`.
+
+    Network faults that involve ``client`` affect only connections to this address.
+    """
     api_url: str
-    """Such as ``https://localhost:5443``, set by `up`, and empty without ``web``. Trust ``certs/ca/ca.crt``."""
+    """The URL of the HTTP API, such as ``https://localhost:5443``, which is available after `up`.
+
+    It is empty unless the cluster was created with ``web=True``. An HTTP client must trust the CA certificate
+    ``certs/ca/ca.crt`` in the cluster's directory.
+    """
 
     def __init__(
         self, folder: str | os.PathLike[str], command: str | os.PathLike[str] | None = None, *, web: bool = False
     ) -> None:
         self.folder = Path(folder).absolute()
+        """The absolute path of the cluster's directory, which contains cluster.yaml and users.json."""
         self.certs = self.folder / "certs"
-        """The ``certs`` of `interbank.Client`, with a certificate for the name ``shell``."""
+        """The cluster's certificate directory.
+
+        Pass it to `interbank.Client` as ``certs``, with ``name="shell"``.
+        """
         self._command = _find_command(command)
         self._clients = ExitStack()
         self._is_disturbed = False
@@ -81,7 +108,7 @@ class Cluster:
                 os.close(fd)
 
     def up(self) -> None:
-        """Start the cluster if it is down, and wait until all nodes serve."""
+        """Start the cluster if it is not running, and wait until all of its nodes are ready."""
         done = self.run("up", "--wait=120s", "--output=json", check=False)
         status = json.loads(done.stdout or "{}")
         # The exit code also reports warnings, which a test may have caused on purpose.
@@ -91,28 +118,57 @@ class Cluster:
         self.api_url = next((node["url"] for node in status["nodes"] if node["node"] == "api"), "")
 
     def client(self, user: str = "alice", password: str | None = None) -> "Client":
-        """Return a client that is logged in, and is closed after the test. Alice's password is ``alice123``."""
+        """Return a client that is logged in as ``user``. The client is closed automatically after the test.
+
+        Args:
+            user: The name of the user.
+            password: The user's password. The default is the user's name followed by ``123``, such as
+                ``alice123``.
+        """
         client = self._clients.enter_context(interbank.Client(self.address, certs=self.certs, name="shell"))
         client.login(user, f"{user}123" if password is None else password)
         return client
 
     def set_merchant(self, user: str, name: str, *origins: str) -> None:
-        """Make a customer a merchant, or change one. ``origins`` replace those to which its payers may return."""
+        """Register a customer as a merchant, or update an existing merchant.
+
+        Args:
+            user: The name of the customer.
+            name: The merchant name that payers see.
+            *origins: The origins, such as ``https://shop.example``, that the merchant may use in return URLs. They
+                replace any origins that were registered before.
+        """
         self.run("user", "set", user, f"--merchant={name}", *(f"--origin={origin}" for origin in origins))
 
     def set_ledger(self, bank: str, ledger: str | Mapping[str, object]) -> None:
-        """Give a bank its own ledger, before the first `up`. See `write_ledger`."""
+        """Configure a bank to keep its accounts in its own ledger. Call this before the first call to `up`.
+
+        The arguments are the same as for `write_ledger`.
+        """
         write_ledger(self.folder, bank, ledger)
 
     def checkout(self, link: str) -> "Checkout":
-        """Return what a customer sees at a request's link, with the ``return_url`` that the browser would open."""
+        """Return the details that a customer sees after opening the link of a payment request.
+
+        The result includes the ``return_url`` to which the customer's browser would be sent afterwards.
+        """
         with interbank.Client(self.address, certs=self.certs, name="shell") as client:
             return client.checkout(link)
 
     def approve(self, link: str, account: str = "alice@ICICI", password: str | None = None) -> "TransactionResult":
-        """Approve a request as the owner of ``account``, with any mandate that it asks for, as on its page.
+        """Approve a payment request as a customer would on the approval page, and grant any mandate it asks for.
 
-        The result is committed or declined, and has the ``mandate_id``. Raises `interbank.ClientError`.
+        Args:
+            link: The ``url`` of the payment request.
+            account: The account to pay from. The method logs in as the owner of this account.
+            password: The owner's password. The default is the owner's name followed by ``123``.
+
+        Returns:
+            The approval, which is either committed or declined. If it granted a mandate, it contains the
+            ``mandate_id``.
+
+        Raises:
+            interbank.ClientError: The login or the approval failed.
         """
         from tenacity import Retrying  # noqa: PLC0415 - slow to import
 
@@ -125,12 +181,20 @@ class Cluster:
             return customer.approve(link, account, grants_mandate=customer.checkout(link).mandate is not None)
 
     def kill(self, node: str) -> None:
-        """Kill ``gateway`` or a bank with SIGKILL. The supervisor restarts it within about a second."""
+        """Kill a node with SIGKILL. The cluster's supervisor restarts the node within about a second.
+
+        Args:
+            node: ``"gateway"``, or the name of a bank.
+        """
         self.run("chaos", "kill", node)
 
     @contextmanager
     def pause(self, node: str) -> Iterator[None]:
-        """Keep ``gateway`` or a bank from running during a ``with`` block."""
+        """Suspend a node's process for the duration of a ``with`` block.
+
+        Args:
+            node: ``"gateway"``, or the name of a bank.
+        """
         self.run("chaos", "pause", node, "--hold")
         try:
             yield
@@ -138,16 +202,31 @@ class Cluster:
             self.run("chaos", "resume", node)
 
     def cut(self, direction: str) -> AbstractContextManager[None]:
-        """Block one direction, such as ``gateway->client`` or ``HDFC->gateway``, during a ``with`` block."""
+        """Block network traffic in one direction for the duration of a ``with`` block.
+
+        Args:
+            direction: The sender and the receiver, such as ``"gateway->client"`` or ``"HDFC->gateway"``.
+        """
         return self.fault("cut", direction)
 
     def delay(self, direction: str, seconds: float) -> AbstractContextManager[None]:
-        """Delay everything in one direction during a ``with`` block."""
+        """Delay network traffic in one direction for the duration of a ``with`` block.
+
+        Args:
+            direction: The sender and the receiver, such as ``"gateway->client"`` or ``"HDFC->gateway"``.
+            seconds: The delay to add, in seconds.
+        """
         return self.fault("delay", direction, f"--by={round(seconds * 1000)}ms")
 
     @contextmanager
     def fault(self, kind: str, direction: str, *options: str) -> Iterator[None]:
-        """Apply any network fault of `cluster chaos` during a ``with`` block."""
+        """Inject any network fault that ``cluster chaos`` supports, for the duration of a ``with`` block.
+
+        Args:
+            kind: The subcommand of ``cluster chaos``, such as ``"cut"`` or ``"delay"``.
+            direction: The sender and the receiver, such as ``"gateway->client"``.
+            *options: Further command-line options of that subcommand, such as ``"--by=200ms"``.
+        """
         with self._spawn("chaos", kind, direction, "--for=1h", "--output=json", *options) as process:
             try:
                 assert process.stdout is not None
@@ -163,7 +242,16 @@ class Cluster:
                 process.kill()
 
     def run(self, *args: str, check: bool = True, stdin: str = "") -> "subprocess.CompletedProcess[str]":
-        """Run any `cluster` command and capture its output. With ``check``, its exit code must be 0."""
+        """Run any ``cluster`` command against this cluster, and capture its output.
+
+        Args:
+            *args: The command-line arguments, such as ``"status", "--output=json"``.
+            check: Whether to raise `ClusterError` if the exit code is not 0.
+            stdin: The text to send to the command's standard input.
+
+        Returns:
+            The completed process, with its standard output and standard error as strings.
+        """
         with self._spawn(*args) as process:
             try:
                 stdout, stderr = process.communicate(stdin, _COMMAND_TIMEOUT_S)
@@ -176,7 +264,10 @@ class Cluster:
         return subprocess.CompletedProcess(process.args, process.returncode, stdout, stderr)
 
     def reset(self) -> None:
-        """Close the clients, end all faults, and wait until all nodes serve. The ledgers stay as they are."""
+        """Close the clients, remove all injected faults, and wait until all nodes are ready.
+
+        Balances and transactions are not reset. The `interbank_cluster` fixture calls this method after each test.
+        """
         self._clients.close()
         if self._is_disturbed:
             self.run("chaos", "heal", "--all", check=False)  # the cluster may be down
@@ -196,10 +287,20 @@ class Cluster:
 
 
 def write_ledger(folder: Path, bank: str, ledger: str | Mapping[str, object]) -> None:
-    """Write ``ledger``, which is ``example`` or a block, for a bank into a new folder of `cluster init`.
+    """Configure a bank to use its own ledger, in a directory that ``cluster init`` has just created.
 
-    Except for the example, the bank's balances in users.json become 0: link and fund the accounts in the ledger.
-    A connector's module may be put into the folder. Raises `ClusterError` if there is no such bank.
+    Unless you use the example ledger, this function sets the bank's opening balances in users.json to 0. You must
+    then link and fund the accounts in your ledger. You can put the Python module of your connector in the
+    cluster's directory.
+
+    Args:
+        folder: The cluster's directory.
+        bank: The name of the bank, as it is written in cluster.yaml.
+        ledger: The value of the bank's ``ledger`` setting in cluster.yaml, which is either ``"example"`` or a
+            mapping of settings.
+
+    Raises:
+        ClusterError: cluster.yaml has no bank with this name.
     """
     config, users = folder / "cluster.yaml", folder / "users.json"
     before, heading, after = config.read_text(encoding="utf-8").partition(f"\n  {bank}:\n")
@@ -231,10 +332,13 @@ def _failure(command: Any, code: int, output: str) -> ClusterError:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options of the fixture."""
-    text = f"the `cluster` command for the fixture interbank_cluster (default: ${_VARIABLE}, or on the PATH)"
+    """Add the options ``--interbank-cluster`` and ``--interbank-web`` to pytest. pytest calls this hook itself."""
+    text = (
+        "The path of the `cluster` command that the interbank_cluster fixture uses to run a test cluster."
+        f" The default is ${_VARIABLE}, or else the `cluster` command on the PATH."
+    )
     parser.addoption(_OPTION, metavar="PATH", help=text)
-    text = "give interbank_cluster the HTTP API, webhooks and the approval page"
+    text = "Also run the HTTP API, webhooks and the approval page in the interbank_cluster fixture's cluster."
     parser.addoption(_WEB_OPTION, action="store_true", help=text)
 
 
@@ -242,7 +346,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def interbank_session_cluster(
     pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
-    """Start the one cluster of this test process. Fixtures of a wider scope than a test use it."""
+    """Provide the running `Cluster` that all tests in this pytest process share.
+
+    Use this session-scoped fixture in your own fixtures that have a wider scope than a single test. Tests should
+    use `interbank_cluster`, which also cleans up after each test.
+    """
     with ExitStack() as stack:
         try:
             command, web = pytestconfig.getoption(_OPTION), pytestconfig.getoption(_WEB_OPTION)
@@ -255,6 +363,9 @@ def interbank_session_cluster(
 
 @pytest.fixture
 def interbank_cluster(interbank_session_cluster: Cluster) -> Iterator[Cluster]:
-    """Provide a running `interbank.testing.Cluster`, and end its faults after the test. Balances carry over."""
+    """Provide a running `Cluster` to a test, and remove the test's faults and close its clients afterwards.
+
+    All tests share one cluster, so balances and transactions carry over from one test to the next.
+    """
     yield interbank_session_cluster
     interbank_session_cluster.reset()

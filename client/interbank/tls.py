@@ -1,20 +1,24 @@
-"""Mutual TLS for clients: certificates, the revocation list, and channels.
+"""Mutual TLS for clients, including loading certificates, checking the revocation list and opening channels.
 
-A client verifies that the server's certificate has the DNS name of the expected identity (`interbank.names`), so
-no node can answer for another. The proxy's certificate has the gateway's name too, so that it can answer clients.
-Banks, replicas and operators therefore require a name that only the gateway has (`direct_name`).
+A client verifies that the server's certificate contains the DNS name of the expected identity (see
+`interbank.names`), so no node can impersonate another. The proxy's certificate also contains the gateway's name,
+so that the proxy can serve clients. Banks, replicas and operators therefore require a second name that only the
+gateway has (see `direct_name`).
 
-The files may change at any time. The CA file holds two CAs during a CA rotation. A key file holds two keys while a
-certificate is replaced, and `load_tls` picks the one that matches, so a crash never leaves a mismatched pair.
+The files may change at any time. During a CA rotation, the CA file contains two CAs. While a certificate is being
+replaced, its key file contains two keys, and `load_tls` selects the key that matches the certificate. A crash
+therefore never leaves a certificate without its key.
 
 The revocation list is a JSON file::
 
     {"revoked": [{"identity": "spiffe://payments.local/bank/HDFC", "before": 1764030000}]}
 
-It revokes every certificate of that identity whose validity starts before that Unix time. gRPC for Python cannot
-load a CRL in its place. Servers check the list on each call. A client learns from gRPC only
-that the server's name matched, so a certificate issued after a revocation has a second DNS name that contains the
-revocation time (`reissued_name`). Clients require that name, and a revoked certificate fails the handshake.
+Each entry revokes every certificate of that identity whose validity starts before the given Unix time. A standard
+certificate revocation list (CRL) cannot be used, because gRPC for Python cannot load one.
+
+Servers check the list on each call. A client cannot do that, because gRPC tells it only whether the server's name
+matched. Instead, a certificate that is issued after a revocation has an additional DNS name that contains the
+revocation time (see `reissued_name`). Clients require that name, so a revoked certificate fails the handshake.
 
 gRPC is imported on first use, so that commands that only handle certificates start quickly.
 """
@@ -83,7 +87,7 @@ PRIVATE_KEY_BLOCK = re.compile(
 )
 
 RevocationList = Mapping[Identity, int]
-"""For each identity, the Unix time before which a certificate's validity must not start."""
+"""Maps each revoked identity to a Unix time. Certificates whose validity starts before that time are revoked."""
 NO_REVOCATIONS: RevocationList = MappingProxyType({})
 
 PathLike = str | os.PathLike[str]
@@ -93,14 +97,17 @@ Pem = PathLike | bytes
 _LOAD_ATTEMPTS = 5
 _UNIX_TIME_MAX = 2**40
 _RESTORE_REVOCATIONS = (
-    "copy it from the cluster's own machine, or copy it from a backup and repeat each later `cluster certs"
-    " revoke`; if there is no copy, run `cluster down` and `cluster up` without it, which accepts the revoked"
-    " certificates again"
+    "copy the file from the cluster's own machine, or restore it from a backup and repeat each `cluster certs"
+    " revoke` since that backup; if there is no copy, run `cluster down` and `cluster up` without the file, but"
+    " note that the revoked certificates are then accepted again"
 )
 
 
 class CertificateError(Exception):
-    """A certificate, its key or the revocation list cannot be used. The message names the file and the remedy."""
+    """A certificate, its private key or the revocation list is missing or invalid.
+
+    The message identifies the file and explains how to fix the problem.
+    """
 
 
 class CertificateValidityError(CertificateError):
@@ -128,7 +135,7 @@ class Tls:
     files: TlsFiles
     identity: Identity
     serial: str
-    """Hexadecimal."""
+    """The serial number of the certificate, in hexadecimal."""
     not_before: datetime
     not_after: datetime
     thumbprint: str
@@ -141,7 +148,7 @@ class Tls:
     key_pem: bytes = field(repr=False)
     revoked: RevocationList
     contents: Mapping[Path, bytes] = field(default_factory=dict, repr=False)
-    """What was given as bytes, by the placeholder that stands for it in ``files``."""
+    """The PEM data that was passed as bytes, keyed by the placeholder path that represents it in ``files``."""
 
     @property
     def is_revoked(self) -> bool:
@@ -172,11 +179,12 @@ def fast_ping_options(timeout_s: float) -> list[tuple[str, Any]]:
 
 
 def dial(address: str, tls: Tls, peer: Identity, *, ping_timeout_s: float | None = None) -> "grpc.aio.Channel":
-    """Open a channel to ``peer`` at ``address`` (host:port). Any other certificate fails the handshake.
+    """Open a channel to ``peer`` at ``address``. A server with any other identity fails the handshake.
 
-    A comma-separated list, or a name with several IP addresses, stands for replicas (`interbank.resolver`). Calls
-    go to each in turn, except to one that is down or has been silent for 2 s, or to a gateway that is not ready.
-    With ``ping_timeout_s``, a single server is watched as closely as replicas are (`fast_ping_options`).
+    A comma-separated list of ``host:port`` addresses, or a name with several IP addresses, is treated as a set of
+    replicas (see `interbank.resolver`). Calls go to each replica in turn. A replica is skipped if it is down, has
+    been silent for 2 seconds, or is a gateway that is not ready. With ``ping_timeout_s``, the channel pings a
+    single server as often as it would ping replicas (see `fast_ping_options`).
     """
     import grpc
 
@@ -237,7 +245,10 @@ def load_client_tls(
     paths, contents = [], {}
     for role, pem in zip(TlsFiles._fields, pems, strict=False):
         if pem is None:
-            raise CertificateError('give certs="certs" and name="shell", or all of ca=, certificate= and key=')
+            raise CertificateError(
+                'a client needs a certificate: give certs="certs" and name="shell", or all of ca=, certificate='
+                " and key="
+            )
         # Text from an environment variable is content too. As a path, a key would appear in the error.
         if isinstance(pem, bytes) or (isinstance(pem, str) and "-----BEGIN" in pem):
             paths.append(Path(f"the given {role}"))
@@ -314,7 +325,7 @@ def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None, contents: Mappi
     def read(path: Path, what: str, source: str) -> bytes:
         purpose = f"the {owner} needs {what}"
         if kind is PeerKind.CLIENT:
-            purpose += f"; copy certs/{source} from the cluster's folder, where `cluster up` creates it"
+            purpose += f"; copy certs/{source} from the cluster's directory, where `cluster up` creates it"
             purpose += "" if path is files.ca else " for each name under `clients` in cluster.yaml"
         content = contents[path] if path in contents else _read(path, purpose, is_secret=path is files.key)
         try:
@@ -322,7 +333,7 @@ def _load_tls(files: TlsFiles, kind: PeerKind, name: str | None, contents: Mappi
         except UnicodeError as error:
             raise CertificateError(f"{path} is not PEM text in UTF-8 or UTF-16: replace it") from error
 
-    authorities = _valid_authorities(files.ca, read(files.ca, "its authority", "ca/ca.crt"))
+    authorities = _valid_authorities(files.ca, read(files.ca, "the CA certificate", "ca/ca.crt"))
     pem = read(files.certificate, "its own certificate", f"client/{name or 'NAME'}.crt")
     leaf, *chain = _parse_certificates(files.certificate, pem)
     key_pem = _matching_key(files, read(files.key, "its own key", f"client/{name or 'NAME'}.key"), leaf)
@@ -367,10 +378,16 @@ def _read(path: Path, purpose: str, *, is_secret: bool = False) -> bytes:
 
 
 def check_key_permissions(path: Path, status: os.stat_result) -> str | None:
-    """Return the problem and its remedy if others can access a key. As in PostgreSQL, root's group may read."""
+    """Return a description of the problem and its remedy if other users can access a private key, or else None.
+
+    As in PostgreSQL, a key that root owns may be readable by its group.
+    """
     if not status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
         return None
-    remedy = "mount it as root's, with mode 0640 or 0440 and a group of this user, or use a copy with mode 0600"
+    remedy = (
+        "mount it with root as its owner, one of this user's groups as its group, and mode 0640 or 0440,"
+        " or use a copy with mode 0600"
+    )
     if status.st_uid == os.geteuid() and os.access(path.parent, os.W_OK):
         remedy = f"chmod 600 {path}"
     return f"{path} can be read by others: {remedy}"
@@ -441,7 +458,8 @@ def _require_key_usage(path: Path, leaf: x509.Certificate, kind: PeerKind) -> No
 def load_revocations(path: Path) -> RevocationList:
     """Read a revocation list.
 
-    Raises `CertificateError`, also if the file is missing: losing it must not undo a revocation.
+    Raises `CertificateError` if the file is invalid or missing. A missing file is an error because losing the file
+    must not undo a revocation.
     """
     try:
         return _parse_revocations(decode_text(path.read_bytes()))
@@ -461,9 +479,10 @@ def reload_revocations(tls: Tls) -> Tls:
 
 
 def refresh_for_peer(tls: Tls, peer: Identity) -> Tls:
-    """Return ``tls`` itself, unless ``peer`` was revoked since it was loaded and needs a new channel.
+    """Return updated TLS settings if ``peer`` has been revoked since ``tls`` was loaded, or else ``tls`` itself.
 
-    Costs one system call, so it can precede every RPC.
+    The caller must open a new channel if the result is not ``tls``. The check costs one system call, so it can
+    precede every RPC.
     """
     current = reload_revocations(tls)
     return tls if current is tls or current.revoked.get(peer) == tls.revoked.get(peer) else current

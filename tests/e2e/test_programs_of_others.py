@@ -26,7 +26,7 @@ def run(folder, *command, password=""):
 
 def test_the_client_librarys_first_example_pays_as_written(cluster):
     assert interbank.__doc__ is not None
-    example = textwrap.dedent("\n".join(interbank.__doc__.split("\n\n")[1:3]))
+    example = textwrap.dedent("\n".join(interbank.__doc__.split("\n\n")[2:4]))
     example = example.replace("50052", str(cluster.gateway_port))
     program = f"{example}\nprint(payment.outcome)"
     done = run(cluster.folder, sys.executable, "-c", program)

@@ -151,7 +151,7 @@ async def test_a_late_response_is_never_taken_for_that_of_another_payment(client
     asked = request(7)
     with pytest.raises(OutcomeUnknown, match="did not respond in time"):
         await client.send(asked, 0.01)
-    with pytest.raises(NotStarted, match="in flight for another payment"):
+    with pytest.raises(NotStarted, match="a different payment with this ID is in flight"):
         await client.send(request(**other, payment_id=asked.payment_id))
     again = begin(client, asked)
     (await has_sent(gateway, 7)).answer()
@@ -166,7 +166,7 @@ async def test_the_id_of_a_cancelled_caller_cannot_be_reused_while_its_payment_i
     cancelled.cancel()
     with pytest.raises(asyncio.CancelledError):
         await cancelled
-    with pytest.raises(NotStarted, match="in flight for another payment"):
+    with pytest.raises(NotStarted, match="a different payment with this ID is in flight"):
         await client.send(request(8, payment_id=asked.payment_id), 0.05)
 
 
@@ -215,7 +215,7 @@ async def test_when_a_stream_breaks_sent_payments_are_unknown_and_others_use_the
 async def test_a_payment_without_a_response_at_the_end_of_its_stream_is_unknown(client, gateway):
     paying = begin(client, request(1))
     (await has_sent(gateway, 1)).end()
-    with pytest.raises(OutcomeUnknown, match="the gateway ended the stream"):
+    with pytest.raises(OutcomeUnknown, match="the gateway closed the stream"):
         await paying
 
 

@@ -125,7 +125,7 @@ def test_the_document_has_every_field_and_value_of_the_contract():
         (ok("[]"), 'must be an object with "answers"'),
         (ok("<html>"), "invalid response"),
         (ok("[" * 100_000), "invalid response"),
-        (ok(" " * (BODY_MAX + 1)), "more than 4,194,304 bytes"),
+        (ok(" " * (BODY_MAX + 1)), "larger than 4,194,304 bytes"),
         (b"HTTP/1.1 307 Moved\r\nLocation: https://example.org/\r\nContent-Length: 0\r\n\r\n", "HTTP 307"),
         (b"nonsense\r\n", "BadStatusLine"),
     ],

@@ -153,7 +153,7 @@ async def test_an_unknown_outcome_is_neither_committed_nor_declined(client):
         answer = await first_answer(call, client)
         if name in ORDERS:
             assert isinstance(answer, OutcomeUnknown), name
-            assert f"upgrade it (money may have moved: retry payment {answer.payment_id}" in str(answer)
+            assert f"upgrade the client (money may have moved: retry payment {answer.payment_id}" in str(answer)
         elif any(field.enum_type.name == "Outcome" for field in enum_fields(METHODS[name].output_type)):
             assert "outcome='pending'" in repr(answer), name
 

@@ -183,7 +183,9 @@ def test_concurrent_writers_of_an_outbox_wait_for_each_other(outbox):
 def test_a_file_that_is_not_an_outbox_is_named(outbox):
     outbox.path.parent.mkdir()
     outbox.path.write_text("not a database, but long enough to be taken for one" * 100)
-    with pytest.raises(OutboxError, match=r"outbox\.db is corrupt: move it away, and check the history"):
+    with pytest.raises(
+        OutboxError, match=r"outbox\.db is corrupt: move the file away, and check the payment history"
+    ):
         outbox.items("alice")
 
 
@@ -194,7 +196,7 @@ def test_a_truncated_outbox_is_reported_and_shows_nothing(outbox):
     for left in (0.9, 0.6, 0.3):
         os.truncate(outbox.path, int(size * left))
         for read in (outbox.waiting, outbox.items):
-            with pytest.raises(OutboxError, match=r"outbox\.db .* move it away"):
+            with pytest.raises(OutboxError, match=r"outbox\.db .* move the file away"):
                 read("alice")
 
 
@@ -203,7 +205,9 @@ def test_a_damaged_outbox_is_reported_by_its_own_name_also_when_it_is_copied(out
     with outbox.path.open("r+b") as file:
         file.seek(4096)  # after the first page, which has the schema
         file.write(bytes(4096))
-    with pytest.raises(OutboxError, match="move it away, and check the history before you pay again"):
+    with pytest.raises(
+        OutboxError, match="move the file away, and check the payment history before you pay again"
+    ):
         outbox.items("alice")
     with pytest.raises(OutboxError, match=str(outbox.path)):
         outbox.copy_to(tmp_path / "copy.db")
@@ -233,7 +237,7 @@ def test_a_full_disk_saves_no_payment_and_reports_it(outbox, inject):
 
 def test_a_disk_that_fails_after_the_commit_leaves_the_payment_saved(outbox, inject):
     inject("client.outbox.after-save", "commit-then-error")
-    with pytest.raises(OutboxError, match="check what is in it before you pay again"):
+    with pytest.raises(OutboxError, match="check which payments it contains before you pay again"):
         outbox.save("alice", request())
     assert [item.state for item in outbox.waiting("alice")] == [OutboxState.NEVER_SENT]
 

@@ -146,12 +146,12 @@ XML_MISTAKES = [
     (">10.50<", ">1000000000000.01<", 16, "AM02", "at most"),
     ('"INR"', '"ABC"', 16, "AM03", "ISO 4217"),
     ("<Amt>", "<Amount/><Amt>", 16, "FF01", "'Amount': This element is not expected"),
-    ("café", "x" * 140, 19, "FF01", "at most 140 characters, has 148"),
+    ("café", "x" * 140, 19, "FF01", "at most 140 characters, but has 148"),
     ("café", "&#x202e;", 19, "FF01", "RIGHT-TO-LEFT OVERRIDE"),
     ("café", "A & B", 19, "FF01", "not well-formed"),
     ("café", "&secret;", 19, "FF01", "Entity 'secret' not defined"),
     ("café", "\udce9", 19, "FF01", "cannot be read as UTF-8"),
-    ('"INR">2', '"EUR">2', 22, "AM03", "in EUR, the first in INR"),
+    ('"INR">2', '"EUR">2', 22, "AM03", "in EUR, but the first payment is in INR"),
     ("DE89", "DE88", 23, "AC03", "check digits"),
     ("<NbOfTxs>1", "<NbOfTxs>3", 27, "AM18", "PmtInf's payments is 1"),
     (
@@ -258,7 +258,7 @@ def test_a_file_with_endless_names_is_refused_before_it_takes_much_memory(form):
     data = f"<a>{names}</a>" if "<" in form else f"<a{names}/>"
     end = "</CstmrCdtTrfInitn>"
     error = refusal(pain001("09").replace(end, f"<SplmtryData><Envlp>{data}</Envlp></SplmtryData>{end}"))
-    assert "too many different names" in error.message
+    assert "too many different XML names" in error.message
 
 
 def test_a_csv_needs_a_key_and_a_pain001_takes_none():
@@ -315,7 +315,7 @@ def test_a_csv_in_another_encoding_is_read_only_if_that_is_stated(encoding, memo
     content = memo_csv(memo).encode(encoding)
     [payment] = read_payment_file(content, "k", "INR", encoding=encoding).instructions
     assert (payment.amount_minor, payment.memo) == (120_050, memo)
-    assert 'state its encoding, as in encoding="windows-1252"' in refusal(content, "k").message
+    assert 'specify its encoding, as in encoding="windows-1252"' in refusal(content, "k").message
 
 
 @pytest.mark.parametrize("stated", ["ISO-8859-1", "binary"])
@@ -411,7 +411,7 @@ def test_every_element_whose_content_is_not_used_is_listed():
     [
         ("café", "&amp;" * 20_000, "more than 10,000"),
         ("café", "</Ustrd><Ustrd>a" * 20_000, "more than 10,000"),
-        ("<Dbtr/>", f"<Dbtr><Nm>{'&amp;' * 100_000}</Nm></Dbtr>", "too long a tag or text"),
+        ("<Dbtr/>", f"<Dbtr><Nm>{'&amp;' * 100_000}</Nm></Dbtr>", "a tag or text that is too long"),
         ("rent", "," * 70_000, "more than 65,535"),
     ],
     ids=["entities", "elements", "ignored element", "line"],
@@ -428,9 +428,9 @@ def test_accounts_that_invite_backtracking_are_refused():
 
 CSV_MISTAKES = [
     (CSV, "", 1, "AM18", "no payments"),
-    ("payee,", "", 1, "FF01", "header must name"),
+    ("payee,", "", 1, "FF01", "header must contain"),
     ("currency", "curency", 1, "FF01", "curency"),
-    ("memo", "amount", 1, "FF01", "header must name"),
+    ("memo", "amount", 1, "FF01", "header must contain"),
     ("10.50", "1,000.50", 2, "FF01", "quote a value"),
     ("10.50", '"1050,000"', 2, "AM12", "decimal mark"),
     ("10.50", "-1", 2, "AM12", "not an amount"),

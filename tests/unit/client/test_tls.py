@@ -49,7 +49,9 @@ def test_pem_files_may_come_from_windows(files, encoding):
 def test_a_missing_file_is_reported_with_the_node_that_needs_it(files, missing):
     path = getattr(files, missing)
     path.unlink()
-    with pytest.raises(CertificateError, match=rf"there is no file .*{path.name}: the bank HDFC needs its"):
+    with pytest.raises(
+        CertificateError, match=rf"there is no file .*{path.name}: the bank HDFC needs (its own|the CA)"
+    ):
         load(files)
 
 
@@ -206,5 +208,5 @@ def test_a_clients_files_are_given_as_paths_or_as_their_content(authority, give)
 
 
 def test_a_client_without_its_files_is_told_what_to_copy(tmp_path):
-    with pytest.raises(CertificateError, match=r"ca\.crt: .* copy certs/ca/ca\.crt from the cluster's folder"):
+    with pytest.raises(CertificateError, match=r"ca\.crt: .* copy certs/ca/ca\.crt from the cluster's directory"):
         load_client_tls(str(tmp_path), "till", [None] * 3, None)

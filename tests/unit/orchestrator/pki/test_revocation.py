@@ -85,7 +85,7 @@ def test_a_lost_revocation_list_is_reported(folder):
 
 def test_a_revocation_without_the_earlier_ones_is_rejected_since_it_would_undo_them(folder):
     folder.revoked.unlink()
-    with pytest.raises(CertificateError, match="copy it from a backup"):
+    with pytest.raises(CertificateError, match="restore it from a backup"):
         revoke_hdfc(folder)
     assert not folder.revoked.exists()
 
