@@ -1,4 +1,4 @@
-# The kit's settings for the connector of django-hordak. See ../README.md.
+# The settings with which `cluster conform` tests the django-hordak connector. See ../README.md.
 ledger: {url: "https://127.0.0.1:8443", ca: ca.crt, certificate: node.crt, key: node.key}
 currency: INR
 accounts: {first: alice, second: bob, closed: carol, unlinked: treasury}

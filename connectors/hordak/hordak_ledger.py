@@ -1,9 +1,15 @@
-"""A connector (`interbank.connector`) for django-hordak on PostgreSQL, served over HTTP. See ../README.md.
+"""A connector (see `interbank.connector`) for django-hordak on PostgreSQL, served over HTTPS. See ../README.md.
+
+Usage::
 
     hordak_ledger.py setup
     hordak_ledger.py serve HOST PORT CA CERTIFICATE KEY
 
-DATABASE_URL names the database, and CURRENCY the currency of the linked accounts.
+``setup`` creates the tables and the internal accounts. ``serve`` listens on HOST and PORT with the server's
+CERTIFICATE and KEY, and accepts clients whose certificates were issued by CA.
+
+Both commands need two environment variables. Set DATABASE_URL to the URL of the database, and CURRENCY to the ISO
+4217 code of the linked accounts' currency.
 """
 
 import os
@@ -59,7 +65,7 @@ class _Link(NamedTuple):
 
 
 class HordakLedger:
-    """The linked accounts, all of which are in ``currency``. Django must have been set up."""
+    """A connector for the linked hordak accounts, which must all be in ``currency``. Set up Django first."""
 
     def __init__(self, currency: str) -> None:
         self._currency, self._minor_per_unit = currency, get_currency(currency).sub_unit
@@ -68,7 +74,7 @@ class HordakLedger:
             raise ValueError(f"hordak has two decimal places, and {currency} needs more")
 
     def transfer(self, transfers: Sequence[Transfer]) -> list[Answer]:
-        """Answer all transfers in one database transaction."""
+        """Apply or refuse all the transfers in one database transaction."""
         names = {name for each in transfers for name in (each.debit, each.credit)}
         with _cursor() as cursor, atomic():
             # Every call locks suspense until it commits. That orders the calls, their ids and their positions.
@@ -85,7 +91,7 @@ class HordakLedger:
                     answered[each.id] = each, refusal
                     new.append((each, refusal))
                 elif answered[each.id][0] != each:
-                    raise ValueError(f"transfer {each.id} was first sent with other content")
+                    raise ValueError(f"transfer {each.id} was first sent with different content")
             if new:
                 self._book([each for each, refusal in new if refusal is None], links)
                 rows = [(*astuple(each), refusal) for each, refusal in new]
@@ -154,7 +160,7 @@ def _cursor() -> Iterator[CursorWrapper]:
 
 
 def set_up(currency: str) -> None:
-    """Create whatever is missing of hordak's tables, the connector's tables and the own accounts."""
+    """Create hordak's tables, the connector's tables and the four internal accounts, unless they already exist."""
     call_command("migrate", verbosity=0)
     with _cursor() as cursor, atomic():
         cursor.execute(_SCHEMA)

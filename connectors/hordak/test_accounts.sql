@@ -1,4 +1,5 @@
--- The accounts that conform.yaml names, and the other business that its commands do.
+-- Creates the test accounts that conform.yaml refers to, and the routines that its commands call to open an account
+-- and to withdraw cash without going through the connector.
 CREATE FUNCTION open_account(account_name text) RETURNS bigint LANGUAGE sql AS $$
     INSERT INTO hordak_account (uuid, name, type, is_bank_account, currencies, lft, rght, tree_id, level)
     SELECT gen_random_uuid(), account_name, 'LI', false, '["INR"]', 1, 2, max(tree_id) + 1, 0 FROM hordak_account

@@ -1,4 +1,4 @@
-# The kit's settings for this connector. See ../README.md.
+# The settings with which `cluster conform` tests the Node.js connector. See ../README.md.
 ledger: {url: "https://127.0.0.1:8443", ca: ca.crt, certificate: node.crt, key: node.key}
 currency: INR
 accounts: {first: alice, second: bob, closed: carol, unlinked: "4", foreign: dave}
@@ -9,5 +9,5 @@ commands:
   open: number=$(date +%s%N) && ./bank open "$number" && ./bank link "$number" "$ACCOUNT"
   close: ./bank close "$ACCOUNT"
   restart: ./bank crash
-# The ledger has no holds, and runs in the connector's process.
+# These cases do not apply, because the ledger has no holds of its own and runs inside the connector's process.
 not_applicable: [held-funds, paused-ledger, lost-connection]

@@ -1,5 +1,6 @@
-// Sends its arguments to the server. It does not write the journal itself, because then the server's check of funds
-// would not see a withdrawal (rule 4). Exits with 0 if it is done, 1 if it is refused, and 2 if the outcome is unknown.
+// Sends a command such as `withdraw alice 500` to the running server. This script does not write to the journal
+// itself, because the server would then not see a withdrawal when it checks the funds (rule 4).
+// The exit code is 0 if the command succeeded, 1 if it was refused, and 2 if the outcome is unknown.
 import http from "node:http";
 
 http

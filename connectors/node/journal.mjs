@@ -17,20 +17,20 @@ export class Journal {
     const bytes = fs.readFileSync(this.#fd);
     let start = 0;
     for (let end; (end = bytes.indexOf("\n", start)) >= 0; start = end + 1) {
-      // A whole line that does not parse may have been answered. So it throws, and is not skipped.
+      // A complete line may contain results that were already sent, so a parse error must not be skipped.
       for (const record of JSON.parse(bytes.toString("utf8", start, end))) replay(record);
     }
-    // A line without its end was cut off by a crash, so nobody has been told of it.
+    // An incomplete last line was cut off by a crash. Its results were never sent, so it is safe to discard.
     fs.ftruncateSync(this.#fd, start);
-    // The last process may have died between write and sync, and we are about to answer from what it wrote.
+    // The previous process may have died between writing and syncing, and our responses will rely on its writes.
     fs.fsyncSync(this.#fd);
-    // The name of a new file is durable only once its folder is.
+    // A new file survives a crash only after its directory has been synced.
     const folder = fs.openSync(path.dirname(file), "r");
     fs.fsyncSync(folder);
     fs.closeSync(folder);
   }
 
-  /** Records that arrive while the disk is busy share the next commit, and so one sync. */
+  /** Queues a record. Records that arrive while the disk is busy are committed together, with a single sync. */
   append(record) {
     if (this.#waiting.push(record) === 1) this.#lastCommit = this.#lastCommit.then(() => this.#commit());
   }
@@ -45,7 +45,8 @@ export class Journal {
       await appendFile(this.#fd, JSON.stringify(this.#waiting.splice(0)) + "\n");
       await fdatasync(this.#fd);
     } catch (error) {
-      // Memory is now ahead of the disk, and a second sync can succeed although the data is lost. Only a replay is safe.
+      // The state in memory is now ahead of the disk, and a second sync could succeed even though the data is lost.
+      // The only safe recovery is to restart and replay the journal.
       console.error("cannot write the journal:", error);
       process.exit(1);
     }

@@ -1,8 +1,8 @@
-// The ledger, and the rules of docs/how-to/own-ledger.md.
+// A ledger that follows the connector rules in docs/how-to/own-ledger.md. The comments refer to the rules by number.
 //
-// Nothing here is async, and that is the lock: no other call can run between a check and its debit (rule 4), or between
-// looking up an id and answering it (rule 2). Memory changes at once and the disk follows, so pass no result on before
-// `durable()` has resolved.
+// The ledger needs no lock, because all of its code is synchronous. No other call can run between checking the funds
+// and debiting them (rule 4), or between looking up a transfer ID and recording its result (rule 2). Changes are made
+// in memory first and written to disk afterwards, so do not send a result until `durable()` has resolved.
 import { Journal } from "./journal.mjs";
 
 const OWN = ["@suspense", "@clearing", "@settlement", "@unapplied"];
@@ -10,14 +10,14 @@ const MAY_BE_NEGATIVE = ["@clearing", "@settlement", "@unapplied"];
 const MAX = 2n ** 63n - 1n;
 const FIELDS = {
   id: /^[0-9a-f]{32}$/,
-  debit: /^/, // any text: a strange name is not found, and is no error
+  debit: /^/, // any text is valid: an unknown name is refused with account_not_found, and is not an error
   credit: /^/,
   amount_minor: /^[1-9][0-9]{0,18}$/,
   currency: /^[A-Z]{3}$/,
   reference: /^[ -~]{1,255}$/,
 };
 
-/** The caller's mistake, with its HTTP status. */
+/** An error that the caller caused, with the HTTP status to respond with. */
 export class Rejected extends Error {
   constructor(status, message) {
     super(message);
@@ -42,14 +42,14 @@ function parseTransfer(sent) {
 }
 
 export class Ledger {
-  // Maps and not objects, in which a user named `constructor` or `__proto__` would be found.
+  // These are Maps because a plain object would appear to contain users named `constructor` and `__proto__`.
   #byNumber = new Map(); // every account, by the bank's own number
-  #byName = new Map(); // the linked and the own accounts: all that the connector knows (rule 5)
-  #answers = new Map(); // id -> { transfer, refusal }, for ever (rule 2)
-  #applied = []; // position n is at index n - 1. That is the journal's order, so a replay gives the same (rule 7)
+  #byName = new Map(); // the linked and the internal accounts, which are all that the connector exposes (rule 5)
+  #answers = new Map(); // transfer ID -> { transfer, refusal }; entries are never deleted (rule 2)
+  #applied = []; // position n is at index n - 1, in journal order, so a replay restores the same positions (rule 7)
   #journal;
 
-  /** The currency is that of the accounts which are opened from now on. */
+  /** Loads the ledger from the journal `file`. `currency` is the default currency of new accounts. */
   constructor(file, currency) {
     this.currency = currency;
     this.#journal = new Journal(file, (record) => this.#apply(record));
@@ -67,11 +67,11 @@ export class Ledger {
 
   transfer(list) {
     return list.map(parseTransfer).map((transfer) => {
-      // The id comes before any check: a repeat gets its first answer, although the money may be gone by now.
+      // Look up the ID first. A repeated transfer must return its original result, even if the funds are now gone.
       if (!this.#answers.has(transfer.id)) this.#record({ kind: "answer", transfer, refusal: this.#refusal(transfer) });
       const first = this.#answers.get(transfer.id);
       const same = Object.keys(FIELDS).every((field) => first.transfer[field] === transfer[field]);
-      check(same, `${transfer.id} has been sent with other content`, 409);
+      check(same, `${transfer.id} was first sent with different content`, 409);
       return { id: transfer.id, refusal: first.refusal };
     });
   }
@@ -102,20 +102,20 @@ export class Ledger {
     return null;
   }
 
-  // The bank's other business. It names an account by its number, or by the user that it is linked to.
+  // The bank's own operations, which bypass the connector. They identify an account by its number or its linked user.
 
   open(number, currency = this.currency) {
-    check(matches(FIELDS.currency, currency), "a currency is three capital letters");
-    check(matches(/^[0-9]{1,20}$/, number), "an account's number is up to 20 digits");
-    check(!this.#byNumber.has(number) && !this.#byName.has(number), `${number} is taken`);
+    check(matches(FIELDS.currency, currency), "the currency must be three capital letters");
+    check(matches(/^[0-9]{1,20}$/, number), "the account number must be 1 to 20 digits");
+    check(!this.#byNumber.has(number) && !this.#byName.has(number), `${number} is already in use`);
     this.#record({ kind: "open", number, currency });
   }
 
   link(number, name) {
-    check(matches(/^[a-z0-9._-]{1,64}$/, name), "that is not a user's name");
-    check(!this.#byName.has(name) && !this.#byNumber.has(name), `${name} is taken`);
+    check(matches(/^[a-z0-9._-]{1,64}$/, name), "the user name must be 1 to 64 characters from a-z, 0-9, ., _ and -");
+    check(!this.#byName.has(name) && !this.#byNumber.has(name), `${name} is already in use`);
     const account = this.#customer(number);
-    check(!account.name, `${number} is linked already`);
+    check(!account.name, `${number} is already linked to a user`);
     this.#record({ kind: "link", number: account.number, name });
   }
 
@@ -148,7 +148,7 @@ export class Ledger {
 
   #cash(who, amount, sign) {
     const account = this.#customer(who);
-    check(matches(FIELDS.amount_minor, amount), "an amount is a positive integer");
+    check(matches(FIELDS.amount_minor, amount), "the amount must be a positive integer in minor units");
     check(account.status === "active", `${who} is ${account.status}`);
     const change = sign * BigInt(amount);
     check(account.balance + change >= 0n, "insufficient funds", 409);
@@ -167,8 +167,9 @@ export class Ledger {
     this.#journal.append(record);
   }
 
-  // The only place where the ledger changes, live and in a replay. It decides nothing, so new rules cannot change old answers.
-  // One record is both an answer and its two bookings, so a crash cannot part them (rules 1 and 2).
+  // This is the only method that changes the ledger, both in normal operation and during a replay. It makes no
+  // decisions, so changing the rules later cannot change earlier results. A single record contains a transfer's result,
+  // its debit and its credit, so a crash cannot separate them (rules 1 and 2).
   #apply(record) {
     const account = this.#byNumber.get(record.number);
     switch (record.kind) {

@@ -1,4 +1,5 @@
-// Serves the ledger in the current folder: to the node over mutual TLS, and to `bank` on a Unix socket. Run it with `bank start`.
+// Serves the ledger in the current directory. The bank's node connects over mutual TLS, and the `bank` script connects
+// through a Unix socket. Start the server with `bank start`.
 import fs from "node:fs";
 import http from "node:http";
 import https from "node:https";
@@ -9,7 +10,7 @@ const MAX_BODY = 4 * 1024 * 1024;
 const ledger = new Ledger("journal.jsonl", CURRENCY);
 
 function list(items) {
-  check(Array.isArray(items) && items.length >= 1 && items.length <= 1000, "a list has 1 to 1,000 items");
+  check(Array.isArray(items) && items.length >= 1 && items.length <= 1000, "the list must have 1 to 1,000 items");
   return items;
 }
 
@@ -26,7 +27,7 @@ function connector(method, url, body) {
       return { postings: ledger.transfers(Number(after), Number(limit)) };
     }
     default:
-      throw new Rejected(404, "no such call");
+      throw new Rejected(404, "there is no endpoint with this method and path");
   }
 }
 
@@ -56,12 +57,13 @@ const serve = (route) => async (request, response) => {
     const body = await readJson(request);
     result = route(request.method, new URL(request.url, "https://localhost"), body);
   } catch (error) {
-    // An error stays an error, which the node repeats. It never becomes a refusal, which would be final.
+    // Report an error as an error, so that the node retries the call. Never report it as a refusal, which is final.
     if (!(error instanceof Rejected)) console.error(error);
     status = error.status ?? 500;
     result = { error: error.message };
   }
-  // Every response waits, also a repeat, a lookup or a page: it may show what another call has not yet got onto the disk.
+  // Every response waits for the disk. Even a repeated transfer, a lookup or a listing could reveal a change that
+  // another call has made but that is not durable yet.
   await ledger.durable();
   response.writeHead(status, { "Content-Type": "application/json" }).end(JSON.stringify(result));
 };
@@ -70,12 +72,12 @@ const tls = {
   key: fs.readFileSync("server.key"),
   cert: fs.readFileSync("server.crt"),
   ca: fs.readFileSync("ca.crt"), // in place of the public CAs
-  requestCert: true, // without this, Node asks for no certificate and lets everybody in
+  requestCert: true, // without this, Node.js does not ask for a client certificate and accepts every client
   rejectUnauthorized: true,
 };
 const server = https.createServer(tls, serve(connector));
 server.listen(Number(PORT), HOST, () => {
-  // The other business is not on the node's port. Only this Unix user can reach it.
+  // The bank's own operations are served on a Unix socket that only this user can open, not on the node's port.
   process.umask(0o077);
   fs.rmSync("counter.sock", { force: true });
   http.createServer(serve(counter)).listen("counter.sock");

@@ -1,9 +1,11 @@
-"""Runs a trial pretix with one event on this machine. docs/how-to/pretix.md explains how to use it.
+"""Runs a trial installation of pretix with one event on the local machine. See docs/how-to/pretix.md.
 
-    python trial.py FOLDER [PORT]
+Usage::
 
-It stands in for what a real installation has around pretix: the web server, the cron job and the mail server. The
-data is kept in FOLDER, in SQLite. It listens only on localhost, and is not meant for real sales.
+    python trial.py DIRECTORY [PORT]
+
+The script replaces the web server, the cron job and the mail server that a real installation needs. It stores its
+data in a SQLite database in DIRECTORY. It listens only on localhost, and is not meant for real sales.
 """
 
 import os
@@ -117,7 +119,7 @@ def main(folder: str, port: str = "8000") -> None:
 
 if __name__ == "__main__":
     if len(sys.argv) not in (2, 3):
-        sys.exit("usage: python trial.py FOLDER [PORT]")
+        sys.exit("usage: python trial.py DIRECTORY [PORT]")
     try:
         main(*sys.argv[1:])
     except KeyboardInterrupt:

@@ -1,5 +1,6 @@
-"""A provider for django-payments. Add this package to INSTALLED_APPS, and `InterbankProvider` to PAYMENT_VARIANTS.
+"""A django-payments provider that accepts payments through the gateway's HTTP API.
 
-The provider's path is ``payments_interbank.provider.InterbankProvider``. The module `state` has the rules that
-translate the gateway's record into a payment's status.
+To use it, add ``payments_interbank`` to ``INSTALLED_APPS``, and add a variant with the provider
+``payments_interbank.provider.InterbankProvider`` to ``PAYMENT_VARIANTS``. The module ``payments_interbank.state``
+contains the rules that derive a payment's status from the gateway's payment request.
 """

@@ -19,7 +19,7 @@ _OPTION_NAMES = {"ca_pem": "ca_file", "return_url": "PAYMENT_HOST or PAYMENT_USE
 
 
 def check_settings(**_arguments) -> list[CheckMessage]:
-    """Report what is wrong with the settings, as far as that can be known without the gateway."""
+    """Report the mistakes in the settings that can be detected without contacting the gateway."""
     variants = configured_variants()
     problems = [problem for variant in variants if (problem := _check_variant(variant))]
     return [*problems, *_check_project()] if variants else []
@@ -47,11 +47,12 @@ def check_gateway(**_arguments) -> list[CheckMessage]:
 def _check_variant(variant: str) -> Error | None:
     path, options = settings.PAYMENT_VARIANTS[variant]
     if not re.fullmatch("[a-z-]+", variant):
-        return _error(variant, "Rename it: django-payments routes webhooks only to names of a-z and -.", "E003")
+        message = "Rename this variant. django-payments routes webhooks only to names that consist of a-z and -."
+        return _error(variant, message, "E003")
     try:
         inspect.signature(import_string(path)).bind(**options)
     except TypeError as error:
-        return _error(variant, f"The options do not fit the provider: {error}.", "E001")
+        return _error(variant, f"The options do not match the provider's parameters: {error}.", "E001")
     try:
         provider = provider_factory(variant)
     except SettingsError as error:
@@ -69,11 +70,15 @@ def _check_project() -> list[Error]:
         reverse("process_payment", kwargs={"token": uuid4()})
     except NoReverseMatch:
         hint = 'Add path("payments/", include("payments.urls")) to urlpatterns.'
-        problems.append(Error("No URL receives customers and webhooks.", hint, id="payments_interbank.E005"))
+        message = "The URLs of django-payments are missing, so returning customers and webhooks cannot be handled."
+        problems.append(Error(message, hint, id="payments_interbank.E005"))
     connection = connections[router.db_for_write(get_payment_model())]
     mode = connection.settings_dict["OPTIONS"].get("transaction_mode") or ""
     if connection.vendor == "sqlite" and mode.upper() not in ("IMMEDIATE", "EXCLUSIVE"):
-        message = "SQLite cannot lock a row, so a webhook and a customer's return would fail when they coincide."
+        message = (
+            "SQLite cannot lock a row, so a request would fail if a webhook arrived at the same time as the"
+            " customer returned to the shop."
+        )
         hint = (
             'Add "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 60} to the database, or use PostgreSQL.'
         )

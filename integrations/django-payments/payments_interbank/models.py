@@ -4,14 +4,15 @@ from django.db import models
 
 
 class KeySequence(models.Model):
-    """The next idempotency key for one operation on one payment, such as a refund of 100.00.
+    """Generates the idempotency keys for one operation on one payment, such as a refund of 100.00.
 
-    django-payments gives a refund no id, and a key that was merely stored before the call would be lost if the
-    caller's transaction were rolled back. The key is therefore derived from ``prefix`` and ``number``, and the
-    number advances only in the transaction that gives the caller a final outcome. After a lost response, a crash
-    or a rollback, the next attempt uses the same key.
+    django-payments does not assign an ID to a refund. Storing a random key before the call would not work either,
+    because the key would be lost if the caller's database transaction were rolled back. The key is therefore
+    derived from ``prefix`` and ``number``. The number advances only in the database transaction that reports a
+    final outcome to the caller. After a lost response, a crash or a rollback, the next attempt uses the same key.
 
-    The numbers are not in the payment's ``extra_data``, where saving an outdated instance would reset them.
+    The numbers are not stored in the payment's ``extra_data``, because saving an outdated instance of the payment
+    would reset them.
     """
 
     prefix = models.CharField(max_length=100, unique=True)
@@ -27,6 +28,6 @@ class KeySequence(models.Model):
         return f"{self.prefix}/{self.number}"
 
     def advance(self) -> None:
-        """Move on from a key whose outcome is final."""
+        """Switch to the next key, after the current key has received a final outcome."""
         self.number += 1
         self.save(update_fields=["number"])

@@ -1,7 +1,11 @@
-"""The provider. Each payment has one payment request at the gateway, whose idempotency key is the payment's token.
+"""The django-payments provider.
 
-Only `InterbankProvider._synchronize` changes a payment. It reads the request from the API while the payment's row
-is locked, so a webhook or a customer's return is only a hint, and their order and number do not matter.
+Each payment in the shop corresponds to one payment request at the gateway. The payment's token is the idempotency
+key of that request.
+
+Only ``InterbankProvider._synchronize`` changes a payment. It reads the request from the API while the payment's
+row is locked. A webhook or a returning customer only triggers this synchronization, so it does not matter how
+often or in which order they arrive.
 """
 
 import logging
@@ -31,7 +35,7 @@ logger = logging.getLogger("payments_interbank")
 
 SCOPES = ("requests", "refunds")
 SITE_KEY = "django_payments_site"
-"""The metadata that tells this shop's requests from those of the merchant's other shops."""
+"""The metadata key that distinguishes this shop's payment requests from those of the merchant's other shops."""
 
 _EXPIRES_IN_MAX_S = 30 * 24 * 3600
 _SYNCHRONIZED_FIELDS = ("status", "message", "captured_amount", "transaction_id")
@@ -39,14 +43,30 @@ _REFUNDED_BY = "_interbank_refunded_by"
 
 
 class OutcomeUnknown(PaymentError):
-    """The gateway did not answer, so the call may or may not have taken effect. It is safe to repeat the call."""
+    """The gateway did not respond, so the call may or may not have taken effect. It is safe to repeat the call."""
 
 
 class InterbankProvider(BasicProvider):
-    """Takes payments through the gateway's HTTP API at ``url``. See docs/how-to/django-payments.md.
+    """Accepts payments through the gateway's HTTP API. For a guide, see docs/how-to/django-payments.md.
 
-    The constructor raises `interbank_http.SettingsError` for a malformed option, and contacts nobody. The methods
-    raise `OutcomeUnknown`, or another `PaymentError` whose ``code`` is the gateway's reason.
+    Creating the provider does not contact the gateway. Its methods raise `OutcomeUnknown` if the gateway does not
+    respond. If the gateway rejects or declines an operation, they raise a ``PaymentError`` whose ``code`` is the
+    gateway's reason.
+
+    Args:
+        url: The base URL of the HTTP API.
+        api_key: The merchant's API key, which needs the scopes ``requests`` and ``refunds``.
+        webhook_secret: The signing secret of the shop's webhook endpoint.
+        currency: The currency of the payments, as an ISO 4217 code.
+        ca_file: The path of the cluster's CA certificate. Omit it if the API has a publicly trusted certificate.
+        payee_account: The account that receives the payments. You can omit it if the merchant has only one
+            account.
+        expires_in: How long a customer has to approve a payment, in seconds, up to 30 days.
+        capture: Whether an approval moves the money immediately. If it is false, the amount is only reserved until
+            you capture or release it.
+
+    Raises:
+        interbank_http.SettingsError: An option is malformed.
     """
 
     @sensitive_variables()
@@ -79,7 +99,11 @@ class InterbankProvider(BasicProvider):
         self._webhook_secret, self._expires_in_s = webhook_secret, expires_in
 
     def get_form(self, payment, data=None):
-        """Raise `RedirectNeeded` with the approval page, or with the shop's own page if the payment has ended."""
+        """Raise ``RedirectNeeded`` to send the customer to the gateway's approval page.
+
+        If the payment can no longer be approved, the customer is sent to the shop's success or failure page
+        instead.
+        """
         with _locked(payment):
             if payment.status in UNPAID and not payment.transaction_id:
                 self._create_request(payment)
@@ -95,7 +119,9 @@ class InterbankProvider(BasicProvider):
         token = event["data"].get("id" if event["type"].startswith("payment_request.") else "request_id")
         if not token or not get_payment_model()._default_manager.filter(token=token).exists():
             # The framework's own answer would be 400 or 404, which makes the gateway resend the event for days.
-            raise PaymentError("The event concerns no payment of this shop, and was ignored.", code=HTTPStatus.OK)
+            raise PaymentError(
+                "The event is not about a payment in this shop, and was ignored.", code=HTTPStatus.OK
+            )
         return token
 
     def process_data(self, payment, request: HttpRequest) -> HttpResponse:
@@ -119,7 +145,7 @@ class InterbankProvider(BasicProvider):
             self._synchronize(payment, cancel_if_open=cancel_if_open)
 
     def cancel(self, payment) -> None:
-        """End the payment's request, so that its link can no longer be paid."""
+        """Cancel the payment request at the gateway, so that the customer can no longer pay through its link."""
         with _locked(payment):
             request = self._synchronize(payment, cancel_if_open=True, announced_by_caller=PaymentStatus.CANCELLED)
         if request and request["status"] == "paid":
@@ -127,10 +153,10 @@ class InterbankProvider(BasicProvider):
             raise PaymentError(message, code="request_already_paid")
 
     def capture(self, payment, amount=None) -> None:
-        """Capture all or a part of an authorization, and release the rest.
+        """Capture all or part of an authorization, and release the rest.
 
-        It returns no amount, because the payment is already updated. With an amount, the framework would send
-        ``status_changed`` a second time.
+        The method returns None because it has already updated the payment. If it returned the amount,
+        django-payments would send the ``status_changed`` signal a second time.
         """
         with _locked(payment):
             result = self._transact(payment, "capture", amount)
@@ -138,7 +164,7 @@ class InterbankProvider(BasicProvider):
         _require_commit(result)
 
     def release(self, payment) -> None:
-        """Release an authorization. One that has already been released or has expired is not an error."""
+        """Release an authorization. The call also succeeds if it was already released or has expired."""
         with _locked(payment):
             result = self._transact(payment, "void")
             self._synchronize(payment, announced_by_caller=PaymentStatus.REFUNDED)
@@ -146,7 +172,11 @@ class InterbankProvider(BasicProvider):
             _require_commit(result)
 
     def refund(self, payment, amount=None) -> Decimal:
-        """Refund an amount, or all that remains. After `OutcomeUnknown`, the same amount means the same refund."""
+        """Refund ``amount``, or everything that has not been refunded yet, and return the refunded amount.
+
+        After `OutcomeUnknown`, calling this method again with the same amount retries the same refund and does not
+        make a second one.
+        """
         with _locked(payment):
             amount_before = payment.captured_amount
             result = self._transact(payment, "refund", amount)
@@ -265,10 +295,10 @@ def provider_of(payment) -> InterbankProvider | None:
 
 
 def synchronize_after_refund(instance, **_arguments) -> None:
-    """Repair a payment that ``BasePayment.refund`` has just saved.
+    """Synchronize a payment again after ``BasePayment.refund`` has saved it.
 
-    The framework saves every field after the provider has returned and has released its lock. That would undo
-    another refund that was recorded in between.
+    django-payments saves every field of the payment after the provider has returned and released its lock. That
+    save would overwrite another refund that was recorded in the meantime.
     """
     if provider := vars(instance).pop(_REFUNDED_BY, None):
         try:

@@ -1,16 +1,19 @@
-"""The rules that translate a payment request of the gateway into the state of a shop's payment. They do no IO.
+"""The rules that derive the state of a shop's payment from its payment request at the gateway. They do no I/O.
 
-    the payment request                     the payment
-    open                                    unchanged
-    cancelled                               cancelled, if it was waiting
-    expired                                 rejected, if it was waiting
-    paid, and the amount is reserved        preauth
-    paid, and some money remains            confirmed
-    paid, and all is refunded or released   refunded
-    paid, but not for the payment's total   error
+=============================================  ==============================
+State of the payment request                   Status of the payment
+=============================================  ==============================
+open                                           unchanged
+cancelled                                      cancelled, if it was waiting
+expired                                        rejected, if it was waiting
+paid, and the amount is reserved               preauth
+paid, and the shop still has some of it        confirmed
+paid, and everything is refunded or released   refunded
+paid, but the amount differs from the total    error
+=============================================  ==============================
 
-As in the rest of django-payments, ``captured_amount`` is what was captured, less what was refunded. It is always
-copied from the gateway and never added to or subtracted from, so no event can be counted twice.
+As elsewhere in django-payments, ``captured_amount`` is the captured amount minus the refunded amount. It is always
+copied from the gateway and never adjusted incrementally, so no event can be counted twice.
 """
 
 from decimal import Decimal
@@ -28,7 +31,7 @@ PAID = (PaymentStatus.PREAUTH, PaymentStatus.CONFIRMED)
 
 
 class State(NamedTuple):
-    """What a payment should show. ``needs_attention`` means that a person should read the ``message``."""
+    """The state that a payment should have. If ``needs_attention`` is true, staff should read the ``message``."""
 
     status: str
     captured_amount: Decimal
@@ -41,7 +44,7 @@ class State(NamedTuple):
 
 
 def is_obsolete(payment, request: PaymentRequest) -> bool:
-    """Return whether a request can still be paid, although the shop has ended its payment or changed the total."""
+    """Return whether a request is open although its payment is no longer waiting or has a different total."""
     return request["status"] == "open" and not (payment.status in UNPAID and _asks_for_total(payment, request))
 
 

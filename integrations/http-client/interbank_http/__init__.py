@@ -1,11 +1,16 @@
 """A small client for the HTTP API of the payment gateway. It needs only the API's URL and an API key.
 
+This example creates a payment request for 499 rupees, and redirects the customer to its approval page::
+
     client = Client("https://api.pay.example.org", api_key)
     request = client.post("payment_requests", body={"amount_minor": "49900"}, idempotency_key=order.key)
     redirect(request["url"])
 
-Responses are the API's JSON, as plain dictionaries. Store each idempotency key before you send it. After an
-`OutcomeUnknown`, repeat the call with the same key, because the first attempt may have succeeded.
+The client returns the API's JSON responses as plain dictionaries.
+
+Store each idempotency key before you send it. If a call raises `OutcomeUnknown`, it may have succeeded anyway, so
+repeat the call with the same key. The API then returns the original result and does not perform the operation
+twice.
 """
 
 from interbank_http.client import Client

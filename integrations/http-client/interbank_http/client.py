@@ -1,4 +1,4 @@
-"""The calls to the API, their retries, and the check of a shop's settings."""
+"""The client class, which calls the API, retries failed calls and checks a shop's settings."""
 
 import json
 import re
@@ -26,20 +26,29 @@ _PAUSE_S = 0.5
 
 
 class Client:
-    """Calls the API at ``url`` with ``api_key``. It is safe to share between threads.
+    """A client for the gateway's HTTP API, which authenticates with an API key. Threads can share one client.
 
-    ``ca_pem`` is the text of the cluster's CA certificate, which is then the only one that the client trusts.
-    Leave it out if the API is behind a reverse proxy with a public certificate. Each call makes up to ``attempts``
-    attempts, and each attempt waits up to ``timeout_s`` seconds. The client honours ``HTTPS_PROXY``.
+    Creating a client does not contact the API. A call raises `ApiError` if the API rejects the request and a retry
+    would not help. It raises `OutcomeUnknown` if it fails for any other reason. The client uses the proxy in the
+    environment variable ``HTTPS_PROXY``, if that is set.
 
-    The constructor raises `SettingsError` for a malformed value, and contacts nobody. Every call raises `ApiError`
-    if the API refuses the request for good, and otherwise `OutcomeUnknown` if the call does not succeed.
+    Args:
+        url: The base URL of the API, such as ``https://api.pay.example.org``.
+        api_key: The API key, which begins with ``ibk_``.
+        ca_pem: The cluster's CA certificate as PEM text. If you pass it, the client trusts no other CA. Omit it if
+            the API is behind a reverse proxy with a publicly trusted certificate.
+        timeout_s: The timeout of each attempt, in seconds.
+        attempts: The maximum number of attempts for each call.
+
+    Raises:
+        SettingsError: The URL, the API key or the CA certificate is malformed.
     """
 
     def __init__(
         self, url: str, api_key: str, ca_pem: str | None = None, timeout_s: float = 10, attempts: int = 3
     ) -> None:
         self.url = _parse_url(url)
+        """The base URL of the API, without a trailing slash or ``/v1``."""
         if not _API_KEY.fullmatch(api_key := (api_key or "").strip()):
             raise SettingsError(
                 "api_key",
@@ -52,11 +61,21 @@ class Client:
         self._pool = _proxy_pool(proxy, options) if proxy else urllib3.PoolManager(**options)
 
     def get(self, *path: str, **query: object) -> _Json:
-        """Return the object at ``/v1/PATH``, as in ``get("payment_requests", key)``."""
+        """Send a GET request, and return the JSON response.
+
+        Args:
+            *path: The segments of the path after ``/v1/``. For example, ``get("payment_requests", key)`` requests
+                ``/v1/payment_requests/KEY``.
+            **query: The query parameters. A parameter whose value is None is omitted, and a list is sent as a
+                repeated parameter.
+        """
         return self._call("GET", path, query)
 
     def list(self, *path: str, **query: object) -> Iterator[_Json]:
-        """Yield every item of a list, and fetch its pages as they are needed. A list in ``query`` is repeated."""
+        """Iterate over all items of a list endpoint, fetching further pages as they are needed.
+
+        The arguments are the same as for `get`, as in ``list("payments", kind="refund")``.
+        """
         while True:
             page = self.get(*path, **query)
             yield from page["data"]
@@ -65,18 +84,28 @@ class Client:
             query["cursor"] = page["next_cursor"]
 
     def post(self, *path: str, body: Mapping[str, object] | None = None, idempotency_key: str = "") -> _Json:
-        """Send ``body`` to ``/v1/PATH``, and return the response. Raises `Declined` for a declined transaction.
+        """Send a POST request, and return the JSON response.
 
-        Without ``idempotency_key``, only a cancellation or a revocation is attempted more than once.
+        Args:
+            *path: The segments of the path after ``/v1/``.
+            body: The request body, which is sent as JSON.
+            idempotency_key: The value of the ``Idempotency-Key`` header. Without a key, the client does not retry
+                the request, unless it is a cancellation or a revocation, which is always safe to repeat.
+
+        Raises:
+            Declined: The request ordered a transaction, and the transaction was declined.
         """
         return self._call("POST", path, {}, body, idempotency_key)
 
     def patch(self, *path: str, body: Mapping[str, object]) -> _Json:
-        """Change the object at ``/v1/PATH``, and return it."""
+        """Send a PATCH request with a JSON ``body``, and return the updated object.
+
+        ``path`` contains the segments of the path after ``/v1/``.
+        """
         return self._call("PATCH", path, {}, body)
 
     def delete(self, *path: str) -> None:
-        """Delete the object at ``/v1/PATH``."""
+        """Send a DELETE request. ``path`` contains the segments of the path after ``/v1/``."""
         self._call("DELETE", path, {})
 
     def check(
@@ -87,9 +116,26 @@ class Client:
         return_url: str | None = None,
         payee_account: str | None = None,
     ) -> _Json:
-        """Confirm that a shop with these settings can take payments, and return what the API says of the key.
+        """Ask the API whether a shop with the given settings can accept payments.
 
-        Raises `SettingsError` for the first setting that is wrong, and also if the API cannot be reached.
+        The method always checks that the API key is valid and belongs to a merchant.
+
+        Args:
+            scopes: The scopes that the API key must have.
+            currency: The ISO 4217 code of the shop's currency, which must be the gateway's currency. If you omit
+                it, the currency is not checked.
+            return_url: A URL to which customers return after paying. Its origin must be registered for the
+                merchant. If you omit it, the origins are not checked.
+            payee_account: The merchant's account that receives the payments. If you omit it, the merchant must
+                have exactly one account.
+
+        Returns:
+            The API's description of the key, which includes its ``user``, ``scopes``, ``accounts`` and
+            ``merchant``.
+
+        Raises:
+            SettingsError: A setting is wrong, or the API cannot be reached. The error describes the first problem
+                that was found.
         """
         key = self._read_current_key()
         user, accounts = key["user"], ", ".join(key["accounts"])
@@ -110,7 +156,9 @@ class Client:
                 "currency", f"The gateway settles only in {key['currency']}, but the shop sells in {currency}."
             )
         if payee_account and payee_account.strip().lower() not in map(str.lower, key["accounts"]):
-            raise SettingsError("payee_account", f"{payee_account} is not an account of {user}: {accounts}.")
+            raise SettingsError(
+                "payee_account", f"{payee_account} is not one of the accounts of {user}: {accounts}."
+            )
         if not payee_account and len(key["accounts"]) != 1:
             problem = f"Choose the account that receives the payments: {accounts}."
             raise SettingsError("payee_account", problem if accounts else f"{user} has no account yet.")
@@ -190,7 +238,9 @@ class Client:
             return document
         # Only the API's own problem documents are believed. A proxy's error page says nothing about the outcome.
         if not (isinstance(document, dict) and {"status", "code", "detail", "retry"} <= document.keys()):
-            raise OutcomeUnknown(f"{self.url} answered with status {response.status}, but not as the API does.")
+            raise OutcomeUnknown(
+                f"{self.url} returned status {response.status}, but the response is not from the API."
+            )
         if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             raise AccessDenied(f"The gateway refused the API key: {document['detail']}.")
         if document["retry"] == "same_key" or (document["code"] == "unknown_host" and method != "GET"):

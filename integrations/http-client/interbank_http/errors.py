@@ -1,55 +1,71 @@
-"""The errors of the client. No message contains an API key or a webhook secret."""
+"""The exceptions of the HTTP client. Their messages never contain an API key or a webhook secret."""
 
 from typing import Any
 
 
 class Error(Exception):
-    """The base class of all errors of this package."""
+    """The base class of all exceptions that the ``interbank_http`` package defines."""
 
 
 class SettingsError(Error):
-    """A setting is wrong. The message tells the shop's administrator how to correct it.
-
-    ``setting`` is one of ``url``, ``api_key``, ``ca_pem``, ``currency``, ``payee_account``, ``return_url`` and
-    ``webhook_secret``.
-    """
+    """One of the shop's settings is wrong. The message tells the shop's administrator how to correct it."""
 
     def __init__(self, setting: str, message: str) -> None:
         super().__init__(message)
         self.setting = setting
+        """The name of the setting that is wrong.
+
+        It is ``url``, ``api_key``, ``ca_pem``, ``currency``, ``payee_account``, ``return_url`` or
+        ``webhook_secret``.
+        """
 
 
 class InvalidWebhook(Error):
-    """A webhook is forged, damaged, or more than five minutes old. Answer it with 400, and change nothing."""
+    """A webhook is forged, damaged or more than five minutes old.
+
+    Ignore its content, and respond with status 400.
+    """
 
 
 class OutcomeUnknown(Error):
-    """The call may or may not have taken effect. Repeat it later with the same idempotency key."""
+    """A call to the API failed, and may or may not have taken effect.
+
+    Repeat the call later with the same idempotency key.
+    """
 
 
 class AccessDenied(OutcomeUnknown):
-    """The API refused the API key, or the key lacks a scope.
+    """The API rejected the API key, or the key lacks a scope that the call requires.
 
-    This is a kind of `OutcomeUnknown`, because an earlier attempt with the same idempotency key may have
+    This is a subclass of `OutcomeUnknown`, because an earlier attempt with the same idempotency key may have
     succeeded while the API key was still valid.
     """
 
 
 class ApiError(Error):
-    """The API refused the request, and will refuse it again. ``problem`` is the problem document (RFC 9457)."""
+    """The API rejected the request, and would reject the same request again."""
 
     def __init__(self, problem: dict[str, Any]) -> None:
         super().__init__(problem["detail"])
         self.problem = problem
+        """The body of the error response, which is a problem document as defined in RFC 9457."""
         self.status: int = problem["status"]
+        """The HTTP status code of the response."""
         self.code: str = problem["code"]
+        """The machine-readable error code, such as ``not_found`` or ``idempotency_conflict``."""
 
 
 class Declined(ApiError):
-    """The transaction was declined, which is final for its idempotency key. ``payment["reason"]`` says why."""
+    """The gateway declined the transaction, for example because of insufficient funds.
+
+    The decline is final for its idempotency key. To try again, use a new key.
+    """
 
     @property
     def payment(self) -> dict[str, Any]:
-        """The declined transaction."""
+        """The declined transaction, as the API returned it.
+
+        Its ``"reason"`` item contains the cause of the decline.
+        """
         payment: dict[str, Any] = self.problem["payment"]
         return payment

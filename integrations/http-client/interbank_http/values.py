@@ -1,4 +1,4 @@
-"""Conversions between a shop's values and the values of the API."""
+"""Converts amounts and text between a shop's formats and the formats that the API uses."""
 
 import re
 from decimal import Decimal
@@ -10,9 +10,13 @@ _FORBIDDEN_IN_A_LINE = re.compile(r"[\x00-\x1f\x7f-\x9f\u202d\u202e\ud800-\udfff
 
 
 def to_minor(amount: Decimal, currency: str) -> str:
-    """Return an amount as the API writes it: ``Decimal("499.00")`` in INR is ``"49900"``.
+    """Convert a decimal amount to a string in minor units, which is how the API represents amounts.
 
-    Raises `ValueError` if the amount has more decimals than ISO 4217 gives the currency. Nothing is rounded.
+    For example, ``to_minor(Decimal("499.00"), "INR")`` returns ``"49900"``. The amount is never rounded.
+
+    Raises:
+        ValueError: The currency is unknown, or the amount has more decimal places than ISO 4217 defines for the
+            currency.
     """
     minor = amount.scaleb(_exponent_of(currency))
     if not minor.is_finite() or minor != minor.to_integral_value():
@@ -21,12 +25,22 @@ def to_minor(amount: Decimal, currency: str) -> str:
 
 
 def from_minor(amount_minor: str, currency: str) -> Decimal:
-    """Return an amount of the API as a decimal number: ``"49900"`` in INR is ``Decimal("499.00")``."""
+    """Convert an amount from the API, which is a string in minor units, to a decimal amount.
+
+    For example, ``from_minor("49900", "INR")`` returns ``Decimal("499.00")``.
+
+    Raises:
+        ValueError: The currency is unknown or has no minor unit.
+    """
     return Decimal(amount_minor).scaleb(-_exponent_of(currency))
 
 
 def one_line(text: object, length: int = _DESCRIPTION_MAX) -> str:
-    """Return any text as one line of at most ``length`` characters, which is valid as a description or a memo."""
+    """Convert any value to a single line of text that the API accepts as a description or a memo.
+
+    Control characters and runs of white space are replaced with single spaces, and the result is truncated to
+    ``length`` characters.
+    """
     return " ".join(_FORBIDDEN_IN_A_LINE.sub(" ", str(text)).split())[:length].rstrip()
 
 

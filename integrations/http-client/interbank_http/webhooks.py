@@ -1,4 +1,4 @@
-"""The verification of webhooks, which are signed as https://www.standardwebhooks.com specifies."""
+"""Verifies webhooks, which are signed according to the specification at https://www.standardwebhooks.com."""
 
 import re
 from collections.abc import Mapping
@@ -12,7 +12,11 @@ _SECRET = re.compile(r"whsec_(?:[A-Za-z0-9+/]{4}){8,}(?:[A-Za-z0-9+/]{2}==|[A-Za
 
 
 def check_webhook_secret(secret: str) -> None:
-    """Raise `SettingsError` unless ``secret`` has the form of a webhook endpoint's secret."""
+    """Check that ``secret`` has the format of a webhook endpoint's signing secret, without contacting the API.
+
+    Raises:
+        SettingsError: The secret does not begin with ``whsec_``, or is incomplete.
+    """
     if not _SECRET.fullmatch(secret.strip()):
         raise SettingsError(
             "webhook_secret",
@@ -21,10 +25,19 @@ def check_webhook_secret(secret: str) -> None:
 
 
 def verify_webhook(body: bytes, headers: Mapping[str, str], secret: str) -> dict[str, Any]:
-    """Return the event in a webhook, given the request's body exactly as it arrived.
+    """Verify the signature of a webhook request, and return the event that it contains.
 
-    Raises `InvalidWebhook` if the signature is wrong or more than five minutes old. It also does so if ``secret``
-    is empty or malformed, because anybody could sign with such a secret.
+    Args:
+        body: The raw body of the request, exactly as it was received.
+        headers: The headers of the request.
+        secret: The signing secret of the webhook endpoint, which begins with ``whsec_``.
+
+    Returns:
+        The event, as a dictionary.
+
+    Raises:
+        InvalidWebhook: The signature is wrong or more than five minutes old. This error is also raised if
+            ``secret`` is empty or malformed, because anyone could create a signature with such a secret.
     """
     try:
         check_webhook_secret(secret or "")

@@ -1,10 +1,10 @@
-"""A payment provider for pretix that takes payments through the gateway's HTTP API.
+"""A payment provider for pretix that accepts payments through the gateway's HTTP API.
 
-payment.py       the provider, which pretix calls
-connection.py    the settings of an event, their check, and the webhook endpoint
-synchronize.py   everything that copies the gateway's state into pretix's payments and refunds
-urls.py          the customer's return, and the webhook
-signals.py       the periodic task, and the expiry of an order
+- payment.py contains the provider class, which pretix calls.
+- connection.py checks and stores an event's settings, and registers the webhook endpoint.
+- synchronize.py copies the gateway's state into pretix's payments and refunds.
+- urls.py handles returning customers and webhooks.
+- signals.py runs the periodic task, and cancels the payment links of expired orders.
 """
 
 __version__ = "1.0.0"

@@ -1,10 +1,10 @@
-"""The connection of an event to the gateway: its settings, their check, and the webhook endpoint.
+"""Connects a pretix event to the gateway by checking its settings and registering the webhook endpoint.
 
-A merchant may have only ten webhook endpoints, so all events of an organizer that use the same merchant share one.
-Its secret is therefore a setting of the organizer.
+A merchant can have only ten webhook endpoints, so all of an organizer's events that use the same merchant share
+one endpoint. The endpoint's secret is therefore stored in the organizer's settings.
 
-pretix saves the form of a disabled payment method without validating it. The plugin therefore never uses the
-form's settings, but only the copy that `connect` makes after it has checked them.
+pretix saves the settings form of a disabled payment method without validating it. For that reason, the plugin
+never uses the values from the form directly. It uses only the copy that `connect` stores after checking them.
 """
 
 import hashlib
@@ -24,7 +24,7 @@ SCOPES = ("requests", "refunds", "read", "webhooks")
 FIELDS = ("url", "api_key", "ca_pem", "payee_account")
 """The settings that an administrator enters. They are named as in `SettingsError.setting`."""
 EVENT_TYPES = ("payment_request.paid", "refund.committed")
-"""The gateway's events that move money. Requests that end unpaid are found by the periodic task."""
+"""The gateway's event types that move money. The periodic task finds the cancelled and expired requests."""
 
 
 def settings_of(event: Event) -> SettingsSandbox:
@@ -44,13 +44,16 @@ def client_for(event: Event) -> Client:
 
 
 def have_changed(event: Event, values: Mapping[str, str | None], *names: str) -> bool:
-    """Return whether any of the named ``values`` differs from the connected one in more than white space."""
+    """Return whether any of the named ``values`` differs from the connected value, ignoring white space."""
     connected = connected_values(event)
     return any((values[name] or "").split() != connected[name].split() for name in names)
 
 
 def check(event: Event, values: Mapping[str, str | None]) -> dict:
-    """Return the API's description of the key, or raise `SettingsError`. ``values`` has each of `FIELDS`."""
+    """Check the settings with the gateway, and return the API's description of the key.
+
+    ``values`` must contain each of the `FIELDS`. Raises `SettingsError` if a setting is wrong.
+    """
     client = Client(values["url"], values["api_key"], values["ca_pem"], timeout_s=5, attempts=1)
     try:
         return client.check(
@@ -70,9 +73,10 @@ def check(event: Event, values: Mapping[str, str | None]) -> dict:
 
 
 def connect(event: Event, values: Mapping[str, str | None], before_move: Callable[[Client], None]) -> None:
-    """Check new settings, and register the webhook endpoint. Raises `SettingsError`.
+    """Check new settings, register the webhook endpoint, and store the settings. Raises `SettingsError`.
 
-    If the URL or the merchant changes, ``before_move`` is first called with the new client, and may refuse.
+    If the URL or the merchant changes, ``before_move`` is first called with the new client. It can raise
+    `SettingsError` to prevent the change.
     """
     merchant = check(event, values)["user"]
     client, saved = Client(values["url"], values["api_key"], values["ca_pem"]), settings_of(event)

@@ -35,7 +35,7 @@ from pretix_interbank.synchronize import (
 logger = logging.getLogger(__name__)
 
 RETURN_TAG = "plugins:pretix_interbank"
-"""Derives the secret in the return URL from the order's own secret."""
+"""The tag with which the secret in the return URL is derived from the order's own secret."""
 UNCHECKED = (
     "The Interbank settings have not been checked for this event's currency and domain, so customers cannot choose"
     " this payment method. Enable it and save its settings."
@@ -56,20 +56,22 @@ class Interbank(BasePaymentProvider):
     @property
     def settings_form_fields(self) -> OrderedDict:
         common = super().settings_form_fields
+        url_help = "The URL of the gateway's HTTP API, such as https://api.pay.example.org."
         own = {
             "_enabled": common.pop("_enabled"),
-            "url": forms.CharField(label="API URL", help_text="For example, https://api.pay.example.org."),
+            "url": forms.CharField(label="API URL", help_text=url_help),
             "api_key": SecretKeySettingsField(
                 label="API key",
-                help_text=f"A key of your merchant with the scopes {', '.join(connection.SCOPES)}. Create it in"
-                " the gateway's console, under Account, API keys.",
+                help_text="An API key that belongs to your merchant user and has the scopes"
+                f" {', '.join(connection.SCOPES)}. To create one, log in to the gateway's console and go to"
+                " Account, then API keys.",
             ),
             "ca_pem": forms.CharField(
                 label="CA certificate",
                 required=False,
                 widget=forms.Textarea(attrs={"rows": 4}),
-                help_text="The text of the gateway's certs/ca/ca.crt. Leave it empty if the API has a public"
-                " certificate.",
+                help_text="Paste the contents of the gateway's file certs/ca/ca.crt. Leave this field empty if"
+                " the API has a publicly trusted certificate.",
             ),
             "payee_account": forms.CharField(
                 label="Account",
@@ -101,9 +103,9 @@ class Interbank(BasePaymentProvider):
         if payment := find_stranded(self.event, client):
             raise SettingsError(
                 "api_key",
-                f"This key belongs to another merchant or gateway than the payment {payment.full_id}, which can"
-                " still be paid or is being refunded. Disable this payment method, and change the key when all"
-                " such payments have ended. A payment link expires after an hour.",
+                f"This key belongs to another merchant or gateway, but the payment {payment.full_id} can still be"
+                " paid or is being refunded through the current one. Disable this payment method, and change the"
+                " key when all such payments have finished. A payment link expires after an hour.",
             )
 
     def settings_content_render(self, request: HttpRequest) -> str:
@@ -226,7 +228,7 @@ class Interbank(BasePaymentProvider):
         rows = {"Transaction": refund.info_data.get("transaction_id"), "Error": refund.info_data.get("error")}
         if refund.state == OrderRefund.REFUND_STATE_TRANSIT:
             rows["Next step"] = (
-                "pretix repeats this refund automatically. Do not refund the amount in another way."
+                "pretix retries this refund automatically. Do not refund the amount in another way."
             )
         return _details(rows)
 

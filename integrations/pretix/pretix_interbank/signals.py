@@ -31,7 +31,7 @@ def require_checked_settings(sender: Event, **_: object) -> str | None:
 
 @receiver(order_expired, dispatch_uid="interbank_order_expired")
 def close_payments(order: Order, **_: object) -> None:
-    """End the payment links of an order that has expired. pretix itself does that only for a cancellation."""
+    """Cancel the payment links of an expired order. pretix itself does this only when an order is cancelled."""
     for payment in order.payments.filter(provider=PROVIDER, state__in=OPEN_STATES):
         try:
             close(payment)
@@ -57,8 +57,8 @@ def reconcile_events(**_: object) -> None:
 
 @log_entry_types.new_from_dict(
     {
-        UNKNOWN_PAYMENT: "The gateway has received {amount} for the payment {payment}, which pretix does not have."
-        " Refund the transaction {id} in the gateway's console, or create the order again."
+        UNKNOWN_PAYMENT: "The gateway has received {amount} for the payment {payment}, but pretix has no record of"
+        " that payment. Refund the transaction {id} in the gateway's console, or create the order again."
     }
 )
 class InterbankLogEntryType(NoOpShredderMixin, EventLogEntryType):

@@ -1,21 +1,25 @@
 """Copies the gateway's state into pretix's payments and refunds.
 
-A webhook, a customer's return and the periodic task are only hints: each calls `synchronize`, which reads the
-state from the API. The gateway's state only moves forwards, because a request ends once and a committed refund
-stays committed. An outdated response can therefore omit something, but cannot undo anything. For that reason the
-API is called before the payment is locked, and a slow gateway blocks nobody else in pretix.
+A webhook, a returning customer and the periodic task all just trigger `synchronize`, which reads the current state
+from the API. The gateway's state never moves backwards, because a payment request reaches its final status only
+once and a committed refund stays committed. An outdated response can therefore lack a recent change, but cannot
+undo one. This makes it safe to call the API before locking the payment, so a slow gateway does not block anything
+else in pretix.
 
-``info_data`` contains no secret and no personal data:
+The plugin stores no secrets and no personal data in ``info_data``. For a payment, it stores these keys:
 
-    payment   key                      the idempotency key of its payment request
-              asked_at                 when the plugin last tried to create that request
-              request_id               the request's transaction id, once the request is paid
-              transaction_id           the transaction id of the payment, once the request is paid
-    refund    key, declines            it is sent under the idempotency key "KEY/DECLINES"
-              transaction_id           once it has committed
-              error                    why the last attempt did not succeed
+- ``key``: the idempotency key of the payment request.
+- ``asked_at``: the time at which the plugin last tried to create that request.
+- ``request_id``: the transaction ID of the request, once it is paid.
+- ``transaction_id``: the transaction ID of the payment, once the request is paid.
 
-Unless a docstring says otherwise, each function raises `interbank_http.Error` if it cannot ask the gateway.
+For a refund, it stores these keys:
+
+- ``key`` and ``declines``: the two parts of the refund's idempotency key, which is ``KEY/DECLINES``.
+- ``transaction_id``: the transaction ID of the refund, once it is committed.
+- ``error``: the reason why the last attempt failed.
+
+Unless its docstring says otherwise, a function raises `interbank_http.Error` if a call to the gateway fails.
 """
 
 import logging
@@ -53,10 +57,12 @@ def new_key() -> str:
 
 
 def request_key(payment: OrderPayment) -> str | None:
-    """Return the key of a payment's request, or None if the plugin has not chosen one.
+    """Return the idempotency key of a payment's request, or None if the plugin has not chosen a key.
 
-    pretix's REST API lets its callers write ``info_data``, and the gateway accepts a request's public id in place
-    of its key. A key with the prefix cannot name somebody else's request, whose key is random.
+    Only a key with the plugin's prefix is accepted. Callers of pretix's REST API can write ``info_data``, and the
+    gateway accepts a request's public ID in place of its key. Without the check, a caller could point a payment at
+    someone else's request. A key with the prefix cannot be used that way, because the other request's key is
+    random.
     """
     key = payment.info_data.get("key")
     return key if isinstance(key, str) and key.startswith(_KEY_PREFIX) else None
@@ -153,7 +159,7 @@ def _record_refund(payment: OrderPayment, committed: dict) -> None:
 
 
 def withdraw(payment: OrderPayment) -> bool:
-    """Cancel the request of a payment, so that its link stops working. Returns False if it is already paid."""
+    """Cancel a payment's request, so that its link stops working. Return False if the request is already paid."""
     if key := request_key(payment):
         try:
             client_for(payment.order.event).post("payment_requests", key, "cancel")
@@ -166,7 +172,7 @@ def withdraw(payment: OrderPayment) -> bool:
 
 
 def close(payment: OrderPayment) -> None:
-    """End an open payment: cancel it, or confirm it if the customer has paid in the meantime."""
+    """Cancel an open payment, or confirm it if the customer has paid in the meantime."""
     if not withdraw(payment):
         synchronize(payment)
         return
@@ -179,10 +185,11 @@ def close(payment: OrderPayment) -> None:
 
 
 def send_refund(refund: OrderRefund) -> None:
-    """Send a refund that is in transit, and record the result. Errors of the API are recorded, and not raised.
+    """Send a refund that is in transit, and record the result. API errors are recorded instead of being raised.
 
-    Only a decline proves that no money has moved. After any other error the refund stays in transit, and the
-    periodic task repeats it under the same key. After a bank's temporary decline, it uses the next key.
+    Only a decline proves that no money has moved. After any other error, the refund stays in transit, and the
+    periodic task retries it with the same idempotency key. If a bank declined the refund for a temporary reason,
+    the retry uses the next key.
     """
     refund.refresh_from_db()
     if refund.state != OrderRefund.REFUND_STATE_TRANSIT or "key" not in refund.info_data:
@@ -239,7 +246,7 @@ def find_stranded(event: Event, client: Client) -> OrderPayment | None:
 
 
 def follow_hint(payments: QuerySet, hint: dict) -> bool:
-    """Synchronize the one of ``payments`` that an event of the gateway is about. Returns whether there is one."""
+    """Synchronize the payment in ``payments`` that a gateway event refers to, and return whether there is one."""
     # A request has its payment's id, such as "ABC12-P-1", as its end-to-end id, and its refunds inherit that id.
     code, _, local_id = (hint["data"].get("end_to_end_id") or "").rpartition("-P-")
     if not (local_id.isascii() and local_id.isdigit()):

@@ -1,4 +1,4 @@
-"""The customer's return from the approval page, and the webhook."""
+"""The views that handle customers who return from the approval page, and webhooks from the gateway."""
 
 import logging
 from http import HTTPStatus
@@ -48,7 +48,7 @@ def return_to_order(request: HttpRequest, code: str, secret: str, **_: str) -> H
 @csrf_exempt
 @require_POST
 def webhook(request: HttpRequest, organizer_id: int, connection: str) -> HttpResponse:
-    """Receive an event of the gateway, for any of an organizer's events."""
+    """Handle a webhook from the gateway, which can concern any of the organizer's pretix events."""
     organizer = get_object_or_404(Organizer, pk=organizer_id)
     try:
         hint = verify_webhook(request.body, request.headers, webhook_secret(organizer, connection))

@@ -690,7 +690,9 @@ def test_only_the_explicit_checks_ask_the_gateway_about_the_settings(shop):
     assert "no issues" in shop.manage("check", **variables)
     output = shop.manage("interbank_check", expect=1, **variables)
     assert_reports(output, url="url: No response", key="revoked", scope="needs: refunds", ca="ca_file: ")
-    assert_reports(output, currency="only in INR", account="not an account", origin="https://other.example")
+    assert_reports(
+        output, currency="only in INR", account="not one of the accounts", origin="https://other.example"
+    )
     assert_reports(shop.manage("check", "--deploy", expect=1, SHOP_HOST="other.example"), interbank="PAYMENT_HOST")
 
 

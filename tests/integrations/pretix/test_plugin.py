@@ -132,7 +132,7 @@ def endpoints(shop):
         ({"api_key": "ibk_shop_123"}, "The API key is incomplete"),
         ({"api_key": f"ibk_shop_{'0' * 56}"}, "The gateway refused the API key"),
         ({"scopes": ("requests", "read")}, "missing scopes that the shop needs: refunds, webhooks"),
-        ({"account": "bob@HDFC"}, "bob@HDFC is not an account of shop"),
+        ({"account": "bob@HDFC"}, "bob@HDFC is not one of the accounts of shop"),
     ],
     ids=["scheme", "port", "certificate", "short key", "unknown key", "scopes", "account"],
 )
@@ -438,7 +438,7 @@ def test_a_payment_for_a_deleted_order_is_reported_in_the_events_log(cluster, sh
     shop.run_periodic_tasks()
     shop.run_periodic_tasks()
     staff.goto("/control/event/club/festival/logs/")
-    expect(staff.get_by_text("which pretix does not have")).to_contain_text(f"250.00 INR for the payment {code}")
+    expect(staff.get_by_text("pretix has no record of that")).to_contain_text(f"250.00 INR for the payment {code}")
 
 
 # Refunds

@@ -74,7 +74,7 @@ def test_a_newcomer_connects_sells_and_refunds_while_a_bank_is_away(cluster, bro
         cluster.run("chaos", "pause", "HDFC", "--hold")
         try:
             refund_in_back_office(page)
-            expect(page.get_by_text("pretix repeats this refund automatically.")).to_be_visible()
+            expect(page.get_by_text("pretix retries this refund automatically.")).to_be_visible()
         finally:
             cluster.run("chaos", "resume", "HDFC")
         wait_until(lambda: "in transit" not in page.request.get(page.url).text(), "the refund is done")

@@ -1,4 +1,4 @@
-"""``manage.py interbank_check``."""
+"""The management command ``interbank_check``, which checks the shop's settings against the gateway."""
 
 from django.core.management import BaseCommand, CommandError
 from django.urls import reverse
@@ -10,7 +10,7 @@ from payments_interbank.provider import configured_variants
 class Command(BaseCommand):
     """Runs the provider's system checks, including the one that uses the network."""
 
-    help = "Ask the payment gateway whether the shop's settings are right."
+    help = "Check the shop's settings against the payment gateway, and print the webhook URL of each variant."
     requires_system_checks = []
 
     def handle(self, **_options):

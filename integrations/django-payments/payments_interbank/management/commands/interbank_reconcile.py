@@ -1,4 +1,4 @@
-"""``manage.py interbank_reconcile``."""
+"""The management command ``interbank_reconcile``, which updates the payments whose webhooks were missed."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -16,16 +16,19 @@ _PAGE_SIZE = 500
 
 
 class Command(BaseCommand):
-    """Compares the merchant's payment requests with the shop's payments, one page at a time.
+    """Compares the merchant's payment requests at the gateway with the shop's payments, one page at a time.
 
-    It begins with the gateway's list, so that it also finds money for which the shop has no payment.
+    The command starts from the gateway's list, so that it also finds money for which the shop has no payment.
     """
 
-    help = "Update the payments whose webhooks were missed, and report money that belongs to no payment."
+    help = (
+        "Compare the shop's payments with the payment gateway's records. Update the payments whose webhooks were"
+        " missed, and report any money that the gateway received for a payment that the shop does not have."
+    )
 
     def add_arguments(self, parser):
         """Add ``--days``."""
-        text = "check the payments that were started in this many days (default: %(default)s)"
+        text = "Check the payments that were started within the last DAYS days (default: %(default)s)."
         parser.add_argument("--days", type=int, default=90, help=text)
 
     def handle(self, *, days: int, verbosity: int, **_options):
