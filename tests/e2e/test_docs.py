@@ -3,6 +3,7 @@
 The code blocks of a page run in order, in a new cluster folder with free ports:
 
     console   each ``$`` line runs in bash and must succeed, unless it ends with ``# exits N``
+    json      is the response to the last command of the console block before it, if that command shows no output
     session   the lines after a prompt are typed into ``cluster shell``
     python    runs as a program, or with pytest if it defines a test
     yaml      is appended to cluster.yaml, if its first line is ``# cluster.yaml``
@@ -12,9 +13,11 @@ The code blocks of a page run in order, in a new cluster folder with free ports:
 The API and the console run only for a page that mentions the default address of either.
 
 Every line of output that a page shows must appear, in that order. Numbers and ids may differ, except amounts of
-money, and ``...`` stands for any text.
+money, and ``...`` stands for any text. The same applies to the values in a response, which may also contain more
+members and list items than the page shows.
 """
 
+import json
 import re
 import shlex
 import subprocess
@@ -54,11 +57,32 @@ def normalize(line):
     return " ".join(VARIABLE.sub(lambda match: match["amount"] or "N", line).split())
 
 
+def shows(shown, actual):
+    return re.fullmatch(".*".join(re.escape(part.strip()) for part in shown.split("...")), actual) is not None
+
+
 def assert_shows(expected, output):
     remaining = map(normalize, output.splitlines())
     for line in filter(None, map(normalize, expected.splitlines())):
-        pattern = ".*".join(re.escape(part.strip()) for part in line.split("..."))
-        assert line == "..." or any(re.fullmatch(pattern, actual) for actual in remaining), f"{line}\n\n{output}"
+        assert line == "..." or any(shows(line, actual) for actual in remaining), f"{line}\n\n{output}"
+
+
+def find_difference(shown, actual, path="response"):
+    """Return where a JSON value that a page shows differs from the actual one, or None if it does not."""
+    if isinstance(shown, dict) and isinstance(actual, dict):
+        differences = (
+            find_difference(value, actual[name], f"{path}.{name}") if name in actual else f"{path}.{name}"
+            for name, value in shown.items()
+        )
+        return next(filter(None, differences), None)
+    if isinstance(shown, list) and shown and isinstance(actual, list):
+        remaining = iter(actual)
+        is_same = all(any(not find_difference(item, other, path) for other in remaining) for item in shown)
+    elif isinstance(shown, str) and isinstance(actual, str) and not path.endswith("_minor"):
+        is_same = shows(normalize(shown), normalize(actual))
+    else:
+        is_same = shown == actual
+    return None if is_same else path
 
 
 class Reader:
@@ -67,6 +91,7 @@ class Reader:
     def __init__(self, cluster):
         self.cluster = cluster
         self.functions = ""  # of the shell, for later blocks too
+        self.response = None  # the output of the last command, if the page has not shown it yet
         launcher = cluster.folder / "cluster"
         launcher.write_text(f'#!/bin/sh\nexec {shlex.join(forked_command())} "$@"\n')
         launcher.chmod(0o700)
@@ -94,6 +119,19 @@ class Reader:
                 self.functions += f"{self.cluster.with_own_ports(command)}\n"
             output = self.run("bash", "-o", "pipefail", "-c", script, expect=int(status[1]) if status else 0)
             assert_shows(expected, output)
+            self.response = None if expected.strip() else output
+
+    def follow(self, page):
+        for language, block in code_blocks(page):
+            if language in ("console", "json", "session", "python", "js", "yaml"):
+                getattr(self, language)(block)
+            if language != "console":
+                self.response = None
+
+    def json(self, block):
+        shown = json.loads(block)
+        if self.response is not None:
+            assert not (place := find_difference(shown, json.loads(self.response))), f"{place}\n\n{self.response}"
 
     def session(self, block):
         prompt = re.compile(r"^\w+> (.*\n)", re.MULTILINE)
@@ -130,10 +168,7 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     with RunningCluster(tmp_path / "payments", is_web=is_web) as cluster:
         config = cluster.folder / "cluster.yaml"  # as a reader has it
         config.write_text(config.read_text().replace("allow_demo_passwords: true\n", ""))
-        reader = Reader(cluster)
-        for language, block in code_blocks(page):
-            if language in ("console", "session", "python", "js", "yaml"):
-                getattr(reader, language)(block)
+        Reader(cluster).follow(page)
 
 
 @pages_with("sh")
@@ -167,6 +202,21 @@ def test_every_link_and_source_path_exists(page):
 
 def test_the_index_lists_every_guide():
     index = ROOT / "docs/README.md"
-    pages = set(ROOT.glob("docs/**/*.md")) - set(ROOT.glob("docs/decisions/*")) - {index}
+    pages = set(ROOT.glob("docs/**/*.md")) - set(ROOT.glob("docs/decisions/0*")) - {index}
     guides = {str(page.relative_to(index.parent)) for page in pages}
     assert guides <= set(re.findall(r"\]\(([^)#]+)", index.read_text()))
+
+
+@pytest.mark.parametrize(
+    ("shown", "place"),
+    [
+        ({"id": "txn_...", "amount_minor": "250", "items": [{"n": 2}]}, None),
+        ({"amount_minor": "251"}, "response.amount_minor"),
+        ({"id": "req_..."}, "response.id"),
+        ({"status": None}, "response.status"),
+        ({"items": [{"n": 2}, {"n": 1}]}, "response.items"),
+        ({"items": []}, "response.items"),
+    ],
+)
+def test_a_response_that_differs_from_the_page_is_noticed(shown, place):
+    assert find_difference(shown, {"id": "txn_A1", "amount_minor": "250", "items": [{"n": 1}, {"n": 2}]}) == place
