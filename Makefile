@@ -75,6 +75,7 @@ check: setup .venv-proto/.stamp ## Check formatting, lint rules, types, import r
 	for image in tests/compatibility/*/grpc.binpb.gz; do .venv-proto/bin/buf breaking proto --against $$image || exit; done
 	$(PY) -m tests.support.stubs $(PROTO_PY)
 	$(PY) -m tests.support.sync_client --check
+	$(PY) docs/site/references.py .venv-proto/bin/buf --check
 
 test: setup ## Run the fast tests, which cover the core rules and exercise the main features with real processes.
 	$(PYTEST) -m "not slow"
@@ -82,7 +83,7 @@ test: setup ## Run the fast tests, which cover the core rules and exercise the m
 test-ci: setup ## Run the slow tests that CI adds: a short simulation, compatibility checks, a failover and a checkout in a browser.
 	$(PYTEST) -m "slow and ci"
 
-test-all: setup test-tools .venv-bench/.stamp .venv-django-payments/.stamp .venv-hordak/.stamp .venv-importers/.stamp .venv-provider/.stamp .venv-schemas/.stamp ## Run every test, and report how long the slowest test files took.
+test-all: setup docs test-tools .venv-bench/.stamp .venv-django-payments/.stamp .venv-hordak/.stamp .venv-importers/.stamp .venv-provider/.stamp .venv-schemas/.stamp ## Run every test, and report how long the slowest test files took.
 	$(PYTEST) --file-durations=40
 
 test-tools: .venv-envoy/.stamp ## Install the external programs that the tests use. This may call sudo.
@@ -221,6 +222,25 @@ proto: .venv-proto/.stamp ## Regenerate the Python gRPC stubs from the .proto fi
 sync-client: setup ## Regenerate the blocking client's operations from client/interbank/async_operations.py.
 	$(PY) -m tests.support.sync_client
 
+.PHONY: references
+references: setup .venv-proto/.stamp ## Regenerate the references for cluster.yaml, users.json, HTTP and gRPC in docs/reference.
+	$(PY) docs/site/references.py .venv-proto/bin/buf
+
+# Sphinx imports the `cluster` command and the client libraries, so it needs their requirements too.
+.venv-docs/.stamp: requirements/runtime.txt requirements/docs.txt
+	$$(./cluster --which-python) -m venv --clear .venv-docs
+	.venv-docs/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes \
+		-r requirements/runtime.txt -r requirements/docs.txt
+	touch $@
+
+# An incremental build would not notice that a page which has not changed links to a heading which has gone.
+.PHONY: docs
+docs: .venv-docs/.stamp ## Build the documentation site into build/site. A broken link fails the build.
+	rm -rf build/site build/doctrees
+	PYTHONPATH=.:client:integrations/http-client .venv-docs/bin/python -m sphinx --quiet --fail-on-warning \
+		--conf-dir docs/site --doctree-dir build/doctrees . build/site
+	@echo "Open build/site/index.html in a browser."
+
 .PHONY: record-formats
 record-formats: setup .venv-proto/.stamp ## Record a release's wire and file formats for the compatibility tests. Requires PostgreSQL. Example: VERSION=1.2
 	$(PY) -m tests.compatibility.recording .venv-proto/bin/buf $(or $(VERSION),$(error name the release, as in VERSION=1.2))
@@ -228,6 +248,7 @@ record-formats: setup .venv-proto/.stamp ## Record a release's wire and file for
 lock: ## Update the pinned requirements after a dependency has changed. NEWEST=1 upgrades all of them. Requires uv.
 	$(COMPILE) pyproject.toml -o requirements/runtime.txt
 	$(COMPILE) requirements/dev.in -c requirements/runtime.txt -o requirements/dev.txt
+	$(COMPILE) requirements/docs.in -c requirements/runtime.txt -o requirements/docs.txt
 	$(COMPILE) requirements/proto.in -o requirements/proto.txt
 	$(COMPILE) pyproject.toml requirements/fuzz.in -c requirements/runtime.txt -o requirements/fuzz.txt
 	$(COMPILE) requirements/bench.in -c requirements/runtime.txt -o requirements/bench.txt
@@ -245,4 +266,4 @@ wheel: setup ## Build the wheels of the server and the client library, and write
 	$(PY) -m pip wheel --quiet --no-deps --no-build-isolation -w dist . ./client
 
 clean: ## Remove virtual environments, caches and build output. The certs, logs and state directories are kept.
-	rm -rf .venv .venv-proto .venv-fuzz .venv-bench .venv-django-payments .venv-envoy .venv-failover .venv-hordak .venv-importers .venv-pretix .venv-provider .venv-schemas .venv-schemathesis .venv-tools dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .venv .venv-proto .venv-fuzz .venv-bench .venv-django-payments .venv-docs .venv-envoy .venv-failover .venv-hordak .venv-importers .venv-pretix .venv-provider .venv-schemas .venv-schemathesis .venv-tools dist build htmlcov .coverage* .mypy_cache .ruff_cache .pytest_cache .hypothesis

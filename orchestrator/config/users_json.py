@@ -79,9 +79,9 @@ def parse_users(text: str, currency: str, *, file: object = "users.json") -> tup
     users: list[DeclaredUser] = []
     for index, row in enumerate(rows):
         try:
-            user = _UserSchema.model_validate(row, context=currency).to_user()
+            user = UserSchema.model_validate(row, context=currency).to_user()
         except ValidationError as error:
-            issues += [_to_issue(details, _UserSchema, "users", index) for details in error.errors()]
+            issues += [_to_issue(details, UserSchema, "users", index) for details in error.errors()]
         else:
             users.append(user)
             if (first := first_index.setdefault(user.name, index)) != index:
@@ -144,7 +144,7 @@ class _Schema(BaseModel):
     model_config = ConfigDict(strict=True, extra="forbid", hide_input_in_errors=True, defer_build=True)
 
 
-class _FileSchema(_Schema):
+class FileSchema(_Schema):
     """The top level of users.json, which declares users and their accounts.
 
     `cluster apply` merges the file into the gateway's database. `cluster up` does so too, and so does a running
@@ -215,7 +215,7 @@ def _validate_merchant(merchant: _MerchantSchema, info: ValidationInfo) -> _Merc
     return merchant
 
 
-class _UserSchema(_Schema):
+class UserSchema(_Schema):
     """One user in users.json."""
 
     name: Annotated[str, AfterValidator(_validate_user_name)]
@@ -273,6 +273,7 @@ class _UserSchema(_Schema):
     """
 
     def to_user(self) -> DeclaredUser:
+        """Return the user in the form that the gateway's registry accepts."""
         limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
         role, status = Role[self.role.upper()], (self.disabled, self.disabled_at)
         merchant = self.merchant.to_merchant() if self.merchant else None
@@ -284,11 +285,11 @@ class _UserSchema(_Schema):
 def _parse_rows(text: str, file: object) -> list[object]:
     try:
         content = json.loads(text, object_pairs_hook=_mark_duplicates, parse_float=Decimal)
-        return _FileSchema.model_validate(content).users
+        return FileSchema.model_validate(content).users
     except json.JSONDecodeError as error:
         issues = [ConfigIssue("", f"column {error.colno}: not valid JSON: {error.msg}", error.lineno)]
     except ValidationError as error:
-        issues = [_to_issue(details, _FileSchema) for details in error.errors()]
+        issues = [_to_issue(details, FileSchema) for details in error.errors()]
     except (ValueError, ArithmeticError, RecursionError):
         issues = [ConfigIssue("", "the JSON cannot be read: a number is too long, or the nesting is too deep")]
     raise ConfigError.from_issues(file, issues)
