@@ -1,13 +1,16 @@
-"""A bank: a participant in two-phase commit with its own durable ledger. Run ``python -m nodes.bank --help``.
+"""A bank node, which takes part in two-phase commit and keeps its own durable ledger.
 
-The path of a payment, which `nodes.gateway` describes up to here:
+Run ``python -m nodes.bank --help`` to see its options.
 
-1. `service.BankService.Transact` reads the gateway's prepares from the stream.
-2. `engine.BankEngine.receive` validates them, checks the initiator's `consent`, and queues them.
+`nodes.gateway` describes how a payment reaches the bank. The payment then takes this path:
+
+1. `service.BankService.Transact` reads the gateway's prepare requests from the stream.
+2. `engine.BankEngine.receive` validates the requests, checks the initiator's `consent`, and queues them.
 3. In the engine's next batch (`batch.process_batch`), `nodes.core.participant.Participant.prepare` places a hold
-   in the `nodes.core.ledger` and votes. `nodes.storage.interface.BankStore.commit` makes that durable.
-4. ``Transact`` sends the votes. The gateway's decision later takes the same path, and posts or releases the hold.
+   in the `nodes.core.ledger` and votes. `nodes.storage.interface.BankStore.commit` makes the hold durable.
+4. ``Transact`` sends the votes. The gateway's decision later takes the same path, and either posts or releases the
+   hold.
 
-Beside that path, `main` assembles the process, `snapshot` retains the accounts for
-auditors, and `gateway_client` registers the bank and inquires about in-doubt attempts.
+Other modules support that path. `main` assembles the process, `snapshot` gives auditors a stable view of the
+accounts, and `gateway_client` registers the bank with the gateway and asks for the decisions on in-doubt attempts.
 """

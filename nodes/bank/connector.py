@@ -1,7 +1,7 @@
-"""Calls the connector of a bank with its own ledger (`interbank.connector`), and trusts none of its answers.
+"""Calls the connector (`interbank.connector`) of a bank with its own ledger, and validates every result.
 
-Calls run in threads, so a slow ledger delays nothing but the transactions that wait for it. The threads last, so a
-connector may keep a database connection in each.
+Calls run in threads, so a slow ledger delays only the transactions that are waiting for it. The threads are
+reused, so a connector can keep a database connection open in each thread.
 """
 
 import asyncio
@@ -33,36 +33,36 @@ from nodes.core.own_ledger import Call, Completion, Lookup
 _Item = TypeVar("_Item")
 
 _THREADS_MAX = 64
-"""A connector that never returns keeps its thread."""
+"""The maximum number of connector threads. A call that never returns occupies its thread permanently."""
 _QUERIES_MAX = 16
-"""Of balances, at a time, so that they leave threads for payments."""
+"""The maximum number of concurrent balance queries. The limit leaves threads free for payments."""
 _POLL_S = 0.005
 _ERROR_MAX = 200
 _SECRET_MIN = 6
-"""A shorter option, such as a currency, would be found all over a message."""
+"""Shorter option values are not masked, because a value such as a currency would match all over a message."""
 _PASSWORD = re.compile(r"://[^/@:]*:(.+)@|password\s*=\s*'?([^\s&']+)")
 
 
 class LedgerError(Exception):
-    """A call has failed, has timed out, or has returned nonsense. Its effect is unknown."""
+    """A connector call failed, timed out or returned an invalid result. It may still have taken effect."""
 
 
 class LedgerClient:
-    """The three calls of ``connector``, with validated results. All raise `LedgerError`.
+    """Makes the three calls of ``connector`` and validates their results.
 
-    No error shows any of the ``secrets``.
+    A call that fails raises `LedgerError`. Any of the ``secrets`` that appears in an error message is masked.
     """
 
     def __init__(self, connector: Connector, secrets: Sequence[str] = ()) -> None:
         self._connector = connector
         self._secrets = secrets
         self._silent_since_s: float | None = None
-        """When the first call began since any has returned."""
+        """The start time of the first call that was made since a call last returned."""
         self._idle: list[SimpleQueue[Callable[[], None]]] = []
         """The inbox of each thread that has no call."""
         self._threads = 0
         self._running = defaultdict[str, set[Future[Any]]](set)
-        """The calls from which the connector has not returned, by name, also those that nobody waits for."""
+        """The calls that have not returned yet, by method name. This includes calls that have timed out."""
 
     @property
     def is_transferring(self) -> bool:
@@ -71,12 +71,15 @@ class LedgerClient:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the ledger has been called, and has answered nothing for so long that a query need not try."""
+        """Whether the ledger has left its calls unanswered for so long that a query should fail at once."""
         since_s = self._silent_since_s
         return since_s is not None and time.monotonic() - since_s > deadlines.peer_call_s
 
     async def complete(self, call: Call) -> Completion:
-        """Make a call that the rules have asked for. This does not raise."""
+        """Make a call that the bank's state machine has requested, and return its result.
+
+        This method does not raise `LedgerError`. A failure is reported in the ``error`` of the result.
+        """
         try:
             if isinstance(call, Follow):
                 return Completion(call, await self.transfers(call.after))
@@ -87,43 +90,56 @@ class LedgerClient:
             return Completion(call, error=str(error))
 
     async def transfer(self, transfers: Sequence[Transfer]) -> list[Answer]:
-        """Return one answer for each transfer."""
+        """Send the transfers to the ledger, and return one answer for each transfer, in the same order."""
         answers = await self._call("transfer", list[Answer], lambda: self._connector.transfer(list(transfers)))
         if [each.id for each in answers] != [each.id for each in transfers]:
-            raise LedgerError("transfer: the answers do not have the ids of the transfers, in their order")
+            raise LedgerError("transfer: the answers must have the same IDs as the transfers, in the same order")
         return answers
 
     async def balances(self, names: Sequence[str]) -> list[Account]:
-        """Like `accounts`, for a query. It waits while many others are under way, so give it a timeout."""
+        """Like `accounts`, but for a balance query.
+
+        The call waits while too many other balance queries are running, so the caller should apply a timeout.
+        """
         while len(self._running["balances"]) >= _QUERIES_MAX:  # noqa: ASYNC110 - other threads end them
             await asyncio.sleep(_POLL_S)
         return await self.accounts(names, "balances")
 
     async def accounts(self, names: Sequence[str], call: str = "accounts") -> list[Account]:
-        """Return those of the accounts that exist."""
+        """Return the named accounts. Accounts that do not exist in the ledger are omitted."""
         accounts = await self._call(call, list[Account], lambda: self._connector.accounts(list(names)))
         found = {each.name for each in accounts}
         if len(found) < len(accounts) or not found.issubset(names):
-            raise LedgerError("accounts: the answer has an account twice, or one that was not asked for")
+            raise LedgerError(
+                "accounts: the result contains an account twice, or an account that was not requested"
+            )
         for each in accounts:
             if (
                 each.currency not in EXPONENTS
                 or max(abs(each.balance_minor), abs(each.available_minor)) > BALANCE_MAX
             ):
-                raise LedgerError(f"accounts: {each.name} has no ISO 4217 currency, or a balance beyond 64 bits")
+                raise LedgerError(
+                    f"accounts: the currency of {each.name} is not an ISO 4217 code, or its balance does not fit"
+                    " in 64 bits"
+                )
         return accounts
 
     async def transfers(self, after: int) -> list[Posting]:
-        """Return a page of the applied transfers above the position ``after``."""
+        """Return a page of the transfers that the ledger has applied after the position ``after``."""
         page = await self._call("transfers", list[Posting], lambda: self._connector.transfers(after, PAGE))
         positions = [after, *(each.position for each in page), BALANCE_MAX + 1]
         if len(page) > PAGE or not all(earlier < later for earlier, later in pairwise(positions)):
-            raise LedgerError(f"transfers: expected at most {PAGE}, with ascending positions above {after}")
+            raise LedgerError(
+                f"transfers: expected at most {PAGE} transfers, with ascending positions above {after}"
+            )
         for transfer in (each.transfer for each in page):
             texts = transfer.id, transfer.debit, transfer.credit, transfer.reference
             is_text = all(text.isascii() and text.isprintable() and 0 < len(text) <= 255 for text in texts)
             if not (is_text and transfer.currency in EXPONENTS and 0 < transfer.amount_minor <= BALANCE_MAX):
-                raise LedgerError("transfers: one has an amount or a text that no node sends")
+                raise LedgerError(
+                    "transfers: a listed transfer has an invalid amount, currency or text field, so it cannot"
+                    " have come from a bank node"
+                )
         return page
 
     async def _call(self, name: str, kind: type[list[_Item]], function: Callable[[], object]) -> list[_Item]:
@@ -156,7 +172,7 @@ class LedgerClient:
 
     def _start_thread(self, name: str) -> SimpleQueue[Callable[[], None]]:
         if self._threads == _THREADS_MAX:
-            raise LedgerError(f"{name}: {_THREADS_MAX} earlier calls have not returned")
+            raise LedgerError(f"{name}: no thread is free, because {_THREADS_MAX} earlier calls have not returned")
         inbox: SimpleQueue[Callable[[], None]] = SimpleQueue()
 
         def work() -> None:
@@ -170,13 +186,17 @@ class LedgerClient:
 
 
 def load_ledger(factory: str, folder: Path | None, options: dict[str, str], file: Path | None) -> LedgerClient:
-    """Call ``factory``, a ``module:name`` that may be in ``folder``, with the options and those in ``file``.
+    """Create a connector by calling ``factory``, and return a client for it.
 
-    It should not connect yet. Raises `ConfigError`.
+    ``factory`` has the form ``module:name``. The module is either installed or in the directory ``folder``. The
+    factory receives the ``options`` and the JSON object in ``file`` as keyword arguments, and should not connect
+    to the ledger yet. Raises `ConfigError` if the connector cannot be loaded.
     """
     private = _read_options(file) if file else {}
     if twice := sorted(options.keys() & private.keys()):
-        raise ConfigError(f"the connector's option {twice[0]} is also in {file}: keep one")
+        raise ConfigError(
+            f"the connector option {twice[0]} is set twice, because it is also in {file}: remove one of the two"
+        )
     secrets = _find_secrets(private)
     if folder:
         sys.path.append(str(folder.absolute()))  # last, so that no file there can replace an installed module
@@ -185,7 +205,7 @@ def load_ledger(factory: str, folder: Path | None, options: dict[str, str], file
     except (Exception, SystemExit) as error:
         remedy = "correct the connector or its options"
         if isinstance(error, ModuleNotFoundError):
-            remedy = "install that module" + (f", or put it into {folder.absolute()}" if folder else "")
+            remedy = "install that module" + (f", or put it in {folder.absolute()}" if folder else "")
         raise ConfigError(f"cannot load the connector {factory}: {_describe(error, secrets)}; {remedy}") from None
     for call in ("transfer", "accounts", "transfers"):
         if not callable(getattr(connector, call, None)):
@@ -201,7 +221,9 @@ def _read_options(file: Path) -> dict[str, Any]:
     except ValueError:
         options = None
     if not isinstance(options, dict):
-        raise ConfigError(f'{file} must have the connector\'s options as a JSON object, such as {{"dsn": "..."}}')
+        raise ConfigError(
+            f'{file} must contain the connector\'s options as a JSON object, such as {{"dsn": "..."}}'
+        )
     return options
 
 

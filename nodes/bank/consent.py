@@ -1,9 +1,10 @@
-"""The bank's check that the initiator consented to a transaction. It fails closed.
+"""The bank's check that the initiator consented to a transaction. The check fails closed.
 
 A bank does not rely on the gateway's access control. It verifies the signature of the initiator's token itself,
-and compares the prepare with what was requested (`nodes.core.consent`). A payment therefore needs a token that
-somebody obtained by logging in or with an API key, and no bug in the gateway's payment path can produce one. The
-public keys arrive on the Transact stream, which only the gateway can open.
+and compares the prepare request with the transaction that was ordered (`nodes.core.consent`). A payment therefore
+requires a token that was obtained by logging in or with an API key, and a bug in the gateway's payment path cannot
+produce such a token. The public keys that verify tokens arrive on the Transact stream, which only the gateway can
+open.
 """
 
 from collections.abc import Sequence
@@ -24,7 +25,10 @@ _US_PER_S = 1_000_000
 
 
 class TokenVerifier:
-    """Checks the consent in prepares against the tokens of ``cluster``. It verifies each token only once."""
+    """Checks the consent in prepare requests, using the tokens that were issued for ``cluster``.
+
+    Results are cached, so the signature of each token is verified only once.
+    """
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
@@ -33,7 +37,7 @@ class TokenVerifier:
         self._verify = lru_cache(_CACHED_TOKENS_MAX)(self._decode)
 
     def use_keys(self, pems: Sequence[str]) -> None:
-        """Replace the gateway's public keys. Raises `ProtocolError` if one is invalid."""
+        """Replace the gateway's public keys. Raises `ProtocolError` if a key is invalid."""
         if tuple(pems) == self._pems:
             return
         try:
@@ -44,7 +48,7 @@ class TokenVerifier:
         self._verify.cache_clear()
 
     def has_consent(self, prepare: Prepare) -> bool:
-        """Return whether its initiator ordered exactly this transaction, with a valid token."""
+        """Return whether the initiator ordered exactly this transaction, and did so with a valid token."""
         consent = prepare.consent
         if consent is None:
             return False

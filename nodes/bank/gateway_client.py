@@ -1,8 +1,8 @@
 """A bank's calls to the gateway: registration, and inquiries about in-doubt attempts.
 
-While the gateway has no stream open, the bank keeps registering, which makes a restarted gateway connect at once.
-While attempts stay in doubt, the bank keeps requesting their decisions; it never decides one itself. Retries
-use exponential backoff with jitter, so that many banks do not call at the same time.
+While the gateway has no stream open to the bank, the bank registers repeatedly, so that a restarted gateway
+connects at once. While attempts remain in doubt, the bank repeatedly requests their decisions. It never decides an
+attempt by itself. Retries use exponential backoff with jitter, so that the banks do not all call at the same time.
 """
 
 import asyncio
@@ -38,11 +38,14 @@ _INQUIRY_AGE_S = 1.0
 
 
 class GatewayClient:
-    """The client of the gateway at ``gateway``. ``server`` has the bank's current certificate."""
+    """A bank's client for the gateway at the address ``gateway``.
+
+    The client presents the bank's current certificate, which it reads from ``server``.
+    """
 
     def __init__(self, gateway: str, server: NodeServer, engine: BankEngine, log: EventLog) -> None:
         self.error = "not registered yet"
-        """Why the bank is not registered; empty if it is."""
+        """The reason why the bank is not registered, or an empty string if it is registered."""
         self.registered_at_s = -math.inf
         """When the latest successful registration was sent, on the monotonic clock."""
         self._gateway = gateway
@@ -73,10 +76,11 @@ class GatewayClient:
                 await self._channel.close()
 
     async def inquire(self, min_age_s: float = 0.0) -> tuple[int, int]:
-        """Request the decisions on in-doubt attempts; return how many were requested, and how many decided.
+        """Ask the gateway for the decisions on the attempts that have been in doubt for at least ``min_age_s``.
 
-        Each call continues after the previous one's attempts, because the oldest may be waiting for an
-        operator. Raises ConnectionError.
+        Returns the number of decisions requested and the number received. Each call continues with the attempts
+        that follow those of the previous call, because the oldest attempts may be waiting for an operator. Raises
+        ConnectionError if the call fails.
         """
         in_doubt = await self._engine.holds()
         now_us = clock.now_us()

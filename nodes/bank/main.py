@@ -52,7 +52,7 @@ _HANDSHAKE_INTERVAL_S = 3.0
 
 @dataclass(frozen=True, kw_only=True)
 class BankOptions(NodeOptions):
-    """A bank's command line."""
+    """The command-line options of a bank."""
 
     name: str
     gateway: str
@@ -134,7 +134,9 @@ def main(**values: Any) -> None:
     scale_deadlines(options.payment_timeout)
     options.require_reachable("the gateway", "bank")
     if not options.ledger and (options.ledger_path or options.ledger_option or options.ledger_options):
-        raise click.UsageError("--ledger-path, --ledger-option and --ledger-options need --ledger")
+        raise click.UsageError(
+            "--ledger-path, --ledger-option and --ledger-options can be used only together with --ledger"
+        )
     enable_storage_failpoints(options.failpoints)
     failpoint("bank.start.before-parent-watch")
     exit_with_parent(options.lifeline_fd)
@@ -149,7 +151,7 @@ class Bank(Node[BankStore]):
         certificates = CertificateStore(options.tls_files, options.certificate_store, PeerKind.BANK, options.name)
         tls = certificates.load()
         self._customers = 0
-        """At the start of the term."""
+        """The number of customers at the start of the term."""
         self._ledger = (
             load_ledger(options.ledger, options.ledger_path, dict(options.ledger_option), options.ledger_options)
             if options.ledger
@@ -231,15 +233,22 @@ class Bank(Node[BankStore]):
         return peers, self._prober.poll({GATEWAY: self._options.gateway})
 
     async def _require_same_ledger(self, store: BankStore) -> None:
-        """Net flows would pass for balances, and balances would be spent again in the other ledger."""
+        """Refuse to switch between the built-in ledger and the bank's own ledger.
+
+        After a switch, net flows would be mistaken for balances, or balances could be spent again in the other
+        ledger.
+        """
         accounts = await store.read_accounts("", len(await store.own_accounts()) + 1)
         customer = next((each for each in accounts if each.is_customer), None)
         if customer and customer.is_external != (self._ledger is not None):
             had, remedy = (
-                ("its own", "put `ledger` back") if customer.is_external else ("the built-in", "remove `ledger`")
+                ("its own", "restore the `ledger` setting")
+                if customer.is_external
+                else ("the built-in", "remove the `ledger` setting")
             )
             raise ConfigError(
-                f"{self._name} has used {had} ledger, and cannot change: {remedy}, or add a new bank"
+                f"{self._name} has used {had} ledger, and a bank cannot switch to the other kind: {remedy} in its"
+                " configuration, or add a new bank"
             )
 
     async def _report_serving(self, service: BankService) -> None:
@@ -263,12 +272,17 @@ class Bank(Node[BankStore]):
         if outside := ledger.own_ledger:
             bank.own_ledger.CopyFrom(outside)
             if outside.stopped:
-                remedy = f"`cluster reconcile {self._name}` shows what differs"
-                status.warnings.append(f"has stopped voting, because {outside.stopped}; {remedy}")
+                remedy = f"run `cluster reconcile {self._name}` to see the differences"
+                status.warnings.append(
+                    f"the bank has stopped voting on payments, because {outside.stopped}; {remedy}"
+                )
             elif outside.error:
-                status.warnings.append(f"cannot use its ledger: {outside.error}")
+                status.warnings.append(f"the bank cannot use its ledger: {outside.error}")
             elif outside.oldest_ms * 1000 >= BACKLOG_AGE_MAX_US:
-                status.warnings.append("declines payments, because its ledger is behind with the outbox")
+                status.warnings.append(
+                    "the bank is declining payments, because its ledger is behind in applying the transfers in"
+                    " the outbox"
+                )
         if ledger.oldest_hold:
             bank.oldest_in_doubt_ms = max(0, (clock.now_us() - ledger.oldest_hold.at_us) // 1000)
         bank.gateway_is_connected = status.is_ready

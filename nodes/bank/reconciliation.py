@@ -1,12 +1,14 @@
-"""Compares an institution's ledger with the node's accounts, and corrects it after a restore of either.
+"""Compares an institution's ledger with the node's accounts, and corrects the ledger after either is restored.
 
-The node's accounts say what all of its transfers together must have done to each account of the ledger
-(`nodes.core.transfers`). The ledger's list says what they have done. The node is right, because the other banks
-have booked the same decisions, so the difference is ordered as new transfers.
+The node's accounts determine the net effect that the node's transfers must have had on each account in the ledger
+(`nodes.core.transfers`). The ledger's list of transfers shows the effect that they actually had. The node is
+authoritative, because the other banks have posted the same decisions, so any difference is corrected with new
+transfers.
 
-A correction stops the node, waits for its calls, compares, and then orders the corrections and resumes in one
-commit. If it is interrupted, the node stays stopped, and the next one starts from the beginning. A call that the
-ledger applies after the comparison, such as that of a deposed leader, is unexpected and stops the node again.
+A correction suspends the node's transfers, waits for the calls in flight, and compares the two sides. It then
+queues the correcting transfers and resumes the node in a single commit. If a correction is interrupted, the node
+stays suspended, and the next correction starts from the beginning. If the ledger applies a transfer after the
+comparison, for example one sent by a deposed leader, the node treats it as unexpected and suspends itself again.
 """
 
 import asyncio
@@ -40,7 +42,7 @@ _POLL_S = 0.05
 
 
 class NotApproved(Exception):
-    """The bank has not approved the corrections. The message says how it does."""
+    """The bank has not approved the corrections. The message explains how to approve them."""
 
 
 class _Start(NamedTuple):
@@ -60,17 +62,20 @@ class _Comparison(NamedTuple):
 
 
 def new_generation() -> str:
-    """Return a generation that no earlier copy of this bank has used."""
+    """Return a random generation ID, which no earlier copy of this bank has used."""
     return secrets.token_hex(6)
 
 
 async def reconcile(
     engine: BankEngine, ledger: LedgerClient, *, correct: bool, digest: str = "", approvals: Path | None = None
 ) -> pb.ReconcileResponse:
-    """Return the differences. With ``correct``, also order their corrections, and resume.
+    """Compare the ledger with the node's accounts, and return the differences.
 
-    With a ``digest``, only the differences that have it are corrected. With a folder of ``approvals``, only those
-    that the bank has approved there. Raises `LedgerError` and `NotApproved`.
+    With ``correct``, also queue the correcting transfers and resume the node. If a ``digest`` is given, the
+    corrections are made only if the differences still match that digest. If an ``approvals`` directory is given,
+    they are made only if the bank has approved them there.
+
+    Raises `LedgerError` if the ledger cannot be compared, and `NotApproved` if the approval is missing.
     """
     if not correct or not await engine.query(_is_stuck):
         response = (await _compare(engine, ledger, stop=False)).response
@@ -90,7 +95,7 @@ async def reconcile(
 
 
 async def wait_for_corrections(engine: BankEngine) -> int:
-    """Wait until the ledger has answered the corrections, or for 30 s. Return how many it has not."""
+    """Wait up to 30 s for the ledger to answer the correcting transfers. Return how many remain unanswered."""
 
     async def count(state: BankState) -> int:
         transfers = (row.transfer for row in _outbox(state).unanswered.values())
@@ -113,7 +118,10 @@ async def _is_stopped(state: BankState) -> bool:
 
 
 async def _is_stuck(state: BankState) -> bool:
-    """Only a correction removes a row on which the connector always raises, although that is no difference."""
+    """Return whether the node needs a correction even if the comparison finds no difference.
+
+    Only a correction can remove an outbox row for which the connector always raises an exception.
+    """
     assert state.own_ledger is not None
     return await _is_stopped(state) or state.own_ledger.is_behind(clock.now_us())
 
@@ -134,7 +142,9 @@ async def _compare(engine: BankEngine, ledger: LedgerClient, *, stop: bool) -> _
         # A transfer that is applied after the list has been read would be corrected as well.
         await engine.wait_for_calls()
         if ledger.is_transferring:
-            raise LedgerError("an earlier call of `transfer` has not returned: end it there, or restart the node")
+            raise LedgerError(
+                "an earlier call of `transfer` has not returned: cancel it in the ledger, or restart the node"
+            )
     # A node that works compares up to its cursor. One that has stopped orders nothing, so all is compared.
     until = BALANCE_MAX if start.link.stopped else start.link.position
     subtract_transfers(missing_minor, [] if start.link.stopped else start.unlisted)
@@ -150,7 +160,7 @@ async def _compare(engine: BankEngine, ledger: LedgerClient, *, stop: bool) -> _
         response.transfers, last = response.transfers + len(page), page[-1]
     response.currency = currency or (last.transfer.currency if last else "")
     if currencies - {response.currency}:
-        response.findings.append(f"the ledger lists transfers in another currency than {response.currency}")
+        response.findings.append(f"the ledger lists transfers in a currency other than {response.currency}")
     await _check_balances(ledger, own_minor, last.position if last else 0, response)
     differences = sorted((name, minor) for name, minor in missing_minor.items() if minor)
     for name, minor in differences[:_ACCOUNTS_MAX]:
@@ -172,10 +182,12 @@ def _require_approval(folder: Path, proposal: bytes) -> None:
             return
         replace_file(proposed, proposal)
     except OSError as error:
-        raise NotApproved(f"the bank must approve corrections, but {folder} cannot be used: {error}") from error
+        raise NotApproved(
+            f"the bank must approve corrections, but the approvals directory {folder} cannot be used: {error}"
+        ) from error
     raise NotApproved(
-        f"the bank must approve these corrections: on its host, it reads {proposed} and renames that to"
-        f" {approved.name}; then repeat this command"
+        f"the bank must approve these corrections: ask its staff to review {proposed} on the bank's host and"
+        f" rename that file to {approved.name}, then repeat this command"
     )
 
 
@@ -220,7 +232,7 @@ async def _check_balances(
             _add_to_balances(sums_minor, posting.transfer)
             unexplained = {name for name in unexplained if balances[name] != sums_minor[name]}
     response.findings.extend(
-        f"{name} has {format_money(balances[name], response.currency)}, but its transfers add up to"
+        f"the balance of {name} is {format_money(balances[name], response.currency)}, but its transfers add up to"
         f" {format_money(sums_minor[name], response.currency)}: something other than the connector has changed it"
         for name in sorted(unexplained)
     )
@@ -229,7 +241,7 @@ async def _check_balances(
 async def _resume(engine: BankEngine, found: _Comparison) -> None:
     transfers = corrections(found.missing_minor, found.response.currency, found.generation)
     if any(each.amount_minor > BALANCE_MAX for each in transfers):
-        raise LedgerError("a difference is larger than any transfer")
+        raise LedgerError("a difference is too large to be corrected with a single transfer")
 
     async def resume(state: BankState) -> bool:
         outbox, now_us = _outbox(state), clock.now_us()
@@ -239,4 +251,4 @@ async def _resume(engine: BankEngine, found: _Comparison) -> None:
         return is_current
 
     if not await engine.query(resume):
-        raise LedgerError("another reconciliation has begun meanwhile")
+        raise LedgerError("another reconciliation started while this one was running")

@@ -41,9 +41,9 @@ _ResponseQueue = BatchQueue[pb.TransactResponse | None]
 
 
 class BankService(bank_pb2_grpc.BankServiceServicer):
-    """The service of the bank ``name``, for the gateway and for operators.
+    """The gRPC service of the bank ``name``, which the gateway and operators call.
 
-    If there is a folder of ``approvals``, the bank approves each correction of its own ledger there.
+    If ``approvals`` is given, the bank must approve each correction of its own ledger in that directory.
     """
 
     def __init__(
@@ -67,17 +67,17 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         return bool(self._streams)
 
     def set_disk_full(self, is_full: bool) -> None:
-        """Ask the gateway to stop or to resume starting transactions with this bank.
+        """Ask the gateway to stop starting transactions with this bank, or to resume.
 
-        A bank may only respond, except in the opening message. So this ends the streams, and the gateway opens
-        another.
+        Apart from the opening message of a stream, a bank can only respond to requests. This method therefore
+        closes the streams, and the bank reports its new state when the gateway opens the next stream.
         """
         self._is_disk_full = is_full
         for responses in self._streams:
             responses.put(None)
 
     async def close_streams(self) -> None:
-        """Wait for the gateway's last decisions, and then close its streams, which it would keep open."""
+        """Wait for the gateway's last decisions, and then close the streams, which the gateway would keep open."""
         await asyncio.sleep(_LAST_DECISIONS_S)
         self._is_closing = True
         for responses in self._streams:
@@ -131,7 +131,9 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         """Refuse a gateway whose successor is connected. Its prepares would only hold money until an inquiry."""
         newest = max(self._streams.values(), default=0)
         if 0 < epoch < newest:
-            raise FailedPrecondition(f"epoch {epoch} is over: the gateway is in epoch {newest}")
+            raise FailedPrecondition(
+                f"epoch {epoch} is over: the bank is already connected to a gateway in the newer epoch {newest}"
+            )
 
     async def _read_requests(
         self, requests: AsyncIterator[pb.TransactRequest], responses: _ResponseQueue, read_times_s: deque[float]
@@ -187,7 +189,7 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
     async def ListBalances(self, request: pb.ListBalancesRequest, context: Context) -> pb.ListBalancesResponse:
         """Return a page of the customers' balances."""
         if request.limit > _BALANCES_MAX or (request.after and not is_user_name(request.after)):
-            raise InvalidArgument(f"after must be a user name, and limit at most {_BALANCES_MAX}")
+            raise InvalidArgument(f"after must be a user name, and limit must be at most {_BALANCES_MAX}")
 
         async def read(after: str, state: BankState) -> list[Account]:
             own_count = len(state.participant.ledger.own_accounts)  # they sort among the customers
@@ -210,9 +212,11 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         assert ledger is not None
         assert status is not None
         if status.stopped:  # Either the balances or the reservations are from before a restore.
-            raise Unavailable("the bank's ledger must be reconciled first", retry_after_s=1.0)
+            raise Unavailable(
+                "the bank's ledger must be reconciled before the bank can report balances", retry_after_s=1.0
+            )
         if ledger.is_stalled:  # A query of all banks would otherwise wait for this one every time.
-            raise Unavailable("the bank's ledger does not respond", retry_after_s=1.0)
+            raise Unavailable("the bank's ledger is not responding", retry_after_s=1.0)
         try:
             async with asyncio.timeout(deadlines.ledger_query_s):
                 for name in names:
@@ -237,12 +241,15 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
         ]
 
     async def Reconcile(self, request: pb.ReconcileRequest, context: Context) -> pb.ReconcileResponse:
-        """Compare the institution's ledger with the node's accounts, and on request correct it."""
+        """Compare the institution's ledger with the node's accounts, and correct the ledger if requested."""
         if self._engine.ledger is None:
-            raise FailedPrecondition(f"{self._name} has no ledger of its own: `cluster audit` checks all of it")
+            raise FailedPrecondition(
+                f"{self._name} has no ledger of its own to reconcile: run `cluster audit` to check its built-in"
+                " ledger"
+            )
         if request.correct:
             if not (is_user_name(request.actor) and is_valid_justification(request.reason)):
-                raise InvalidArgument("actor must be a user name, and reason one line of text")
+                raise InvalidArgument("actor must be a user name, and reason must be one line of text")
             self._audit.record(current_caller(), "reconcile", actor=request.actor, reason=request.reason)
         try:
             response = await reconcile(
@@ -253,7 +260,9 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
                 approvals=self._approvals,
             )
         except LedgerError as error:
-            raise Unavailable(f"its ledger cannot be compared: {error}", retry_after_s=1.0) from error
+            raise Unavailable(
+                f"the bank's ledger cannot be compared with the node's accounts: {error}", retry_after_s=1.0
+            ) from error
         except NotApproved as error:
             raise FailedPrecondition(str(error)) from error
         if response.is_corrected:
@@ -278,9 +287,9 @@ class BankService(bank_pb2_grpc.BankServiceServicer):
     async def GetTransactions(
         self, request: pb.GetTransactionsRequest, context: Context
     ) -> pb.GetTransactionsResponse:
-        """Return the journal entries and the holds with a payment id."""
+        """Return the journal entries and the holds that have the requested payment ID."""
         if len(request.payment_id) != PAYMENT_ID_BYTES:
-            raise invalid_fields(("payment_id", f"must have {PAYMENT_ID_BYTES} bytes"))
+            raise invalid_fields(("payment_id", f"must be {PAYMENT_ID_BYTES} bytes long"))
 
         async def read(state: BankState) -> list[Entry | Hold]:
             holds = [
@@ -324,7 +333,7 @@ def _stated_epoch(context: Context) -> int:
 
 
 def merge_responses(responses: list[pb.TransactResponse]) -> pb.TransactResponse:
-    """Merge consecutive responses into the first."""
+    """Merge consecutive responses into the first response, and return it."""
     merged, *rest = responses
     for response in rest:
         if response.HasField("snapshot"):

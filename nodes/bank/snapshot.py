@@ -12,13 +12,16 @@ from nodes.core.ledger import Account
 from nodes.storage.interface import BankStore
 
 _IDLE_TIMEOUT_S = 600.0
-"""How long a snapshot waits for the next page to be read. An audit of dozens of banks reads some of them late."""
+"""How long a snapshot waits for its next page to be read. An audit of many banks reaches some of them late."""
 _LINGER_S = 30.0
-"""How long it is kept after the last page. It expires because saving accounts slows every batch."""
+"""How long a snapshot is kept after its last page. It must expire, because saving accounts slows every batch."""
 
 
 class AccountsSnapshot:
-    """The accounts of one database at the time of creation. Call `preserve` before changing any account."""
+    """A view of a bank's accounts as they were when the snapshot was created.
+
+    Call `preserve` before changing any account.
+    """
 
     def __init__(self, store: BankStore, clock: Callable[[], float] = time.monotonic) -> None:
         self._store = store
@@ -35,11 +38,11 @@ class AccountsSnapshot:
         return not self._cursors
 
     def expire(self) -> None:
-        """End the snapshot, and free the saved accounts."""
+        """Expire the snapshot, and free the saved accounts."""
         self._cursors, self._preserved = {}, {}
 
     async def preserve(self, names: Iterable[str]) -> None:
-        """Save the current version of these accounts, unless an earlier one is already saved."""
+        """Save the current version of each named account, unless an earlier version is already saved."""
         if self.is_expired or self._clock() > self._expires_at_s:
             self.expire()
             return
@@ -48,9 +51,9 @@ class AccountsSnapshot:
         self._preserved |= {account.name: account for account in await self._store.load_accounts(new)}
 
     async def page(self, start: int, size: int) -> tuple[Sequence[Account], bool]:
-        """Return up to ``size`` accounts from offset ``start``, and whether more follow.
+        """Return up to ``size`` accounts from the offset ``start``, and whether more accounts follow.
 
-        Raises `SnapshotExpired` after expiry, or if the preceding page has not been read.
+        Raises `SnapshotExpired` if the snapshot has expired, or if the preceding page has not been read.
         """
         if start not in self._cursors:
             raise SnapshotExpired

@@ -1,4 +1,4 @@
-"""Who is served in one term: connects the registry with the sessions, the limits, the banks and their accounts."""
+"""Applies the registry of users and banks to the sessions, limits, bank connections and accounts of one term."""
 
 import asyncio
 from collections.abc import Sequence
@@ -19,7 +19,11 @@ from nodes.security.tokens import TokenIssuer
 
 
 class Access:
-    """Call `put_into_force` at the start and after each apply. Keep ``opener`` running, and `close` it."""
+    """The components that determine which users and banks the gateway serves.
+
+    Call `put_into_force` at start-up and after each `cluster apply`. Keep ``opener`` running, and call `close` at
+    the end of the term.
+    """
 
     def __init__(  # noqa: PLR0913
         self,
@@ -57,7 +61,10 @@ class Access:
         self._coordinator.enrolled |= {user.name: user.enrolled_by for user in users if user.enrolled_by}
 
     async def put_into_force(self, state: GatewayState) -> None:
-        """Serve what the registry has, if it is open. Call it in a query."""
+        """Load the registry and, if it is open, start serving its users and banks.
+
+        Call this in an engine query.
+        """
         await self.registry.load(state.store.registry)
         if not self._has_enrolled:
             self._coordinator.enrolled, self._has_enrolled = await state.store.registry.read_enrolled(), True
@@ -72,16 +79,16 @@ class Access:
             self._membership.admit(self.registry.banks.keys())
 
     def is_starting(self) -> bool:
-        """Return whether the registry is not in force yet, or a connected bank is opening accounts."""
+        """Return whether the registry has yet to take effect, or a connected bank is still opening accounts."""
         return not self.in_force.is_set() or bool(self.opener.remaining)
 
     def describe(self, status: pb.GetStatusResponse) -> None:
-        """Add the use of the limits to the status, and what the gateway waits for."""
+        """Add to ``status`` how much of each limit is used, and what the gateway is waiting for."""
         self._limits.describe(status)
         status.gateway.opening_banks.extend(sorted(self._coordinator.opening))
         status.warnings.extend(self.opener.warnings())
         if not self.in_force.is_set():
             if status.is_ready:
-                status.warnings.append(self._loss or f"serves nobody: it is {NOT_APPLIED}")
+                status.warnings.append(self._loss or f"the gateway is not serving any users: it is {NOT_APPLIED}")
             else:
                 status.not_ready_reason = NOT_APPLIED

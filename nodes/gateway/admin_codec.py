@@ -1,4 +1,7 @@
-"""The messages of admin.proto. Whatever parses a request raises `nodes.rpc.errors.InvalidArgument`."""
+"""Parses and encodes the messages of admin.proto.
+
+Every function that parses a request raises `nodes.rpc.errors.InvalidArgument` if the request is invalid.
+"""
 
 import ssl
 from collections.abc import Callable, Collection, Iterable
@@ -48,7 +51,7 @@ KEY_RULE = "must be up to 64 printable ASCII characters"
 
 
 def check_field(field: str, is_valid: bool, rule: str) -> None:
-    """Reject the request unless ``is_valid``."""
+    """Raise `InvalidArgument` for ``field``, with ``rule`` as the description, unless ``is_valid`` is true."""
     if not is_valid:
         raise invalid_fields((field, rule))
 
@@ -66,59 +69,62 @@ def is_key(text: str) -> bool:
 
 
 def parse_name(text: str) -> str:
-    """Return the name of a user."""
+    """Validate a user name, and return its normalized form."""
     check_field("name", is_user_name(fold_user(text)), f"must be {USER_NAME_RULE}")
     return fold_user(text)
 
 
 def parse_actor(text: str) -> str:
-    """Return the name of the person who acts."""
+    """Validate and return the name of the person who makes the request."""
     check_field("actor", is_user_name(text), f"must be {USER_NAME_RULE}")
     return text
 
 
 def parse_reason(text: str) -> str:
-    """Return why somebody acts."""
-    check_field("reason", bool(text.strip()), "must say why")
+    """Validate and return the reason that is given for a change. It must not be blank."""
+    check_field("reason", bool(text.strip()), "must not be blank: say why you are making this change")
     return _parse("reason", text, validate_memo)
 
 
 def parse_label(text: str, rule: str) -> str:
-    """Return the name that a user gives an API key or a passkey. ``rule`` says what the name is for."""
+    """Validate and return the name that a user gives to an API key or a passkey.
+
+    ``rule`` is the start of the error message, and explains what the name is for.
+    """
     check_field("name", bool(text.strip()) and len(text) <= _LABEL_MAX, f"{rule}, in 1 to {_LABEL_MAX} characters")
     return _parse("name", text, validate_memo)
 
 
 def parse_subject(text: str) -> str:
-    """Return a user's subject at a provider."""
+    """Validate and return a user's subject, which is the user's ID at an OIDC provider."""
     check_field("subject", is_identifier(text), f"must be {IDENTIFIER_RULE}")
     return text
 
 
 def parse_role(number: int) -> Role:
-    """Return a role."""
+    """Validate and return a user's role."""
     check_field("role", number in set(Role), "must be customer, operator or auditor")
     return Role(number)
 
 
 def parse_password_hash(text: str) -> str:
-    """Return a hash of acceptable cost."""
+    """Return a password hash after checking its format and that its cost is within the allowed range."""
     return _parse("password_hash", text, validate_password_hash)
 
 
 def _parse_amount(field: str, amount_minor: int) -> int:
-    check_field(field, 0 <= amount_minor <= AMOUNT_MAX, f"must be 0 to {AMOUNT_MAX} minor units")
+    check_field(field, 0 <= amount_minor <= AMOUNT_MAX, f"must be between 0 and {AMOUNT_MAX} minor units")
     return amount_minor
 
 
 def limits_from_proto(message: pb.UserLimits) -> UserLimits | None:
-    """Return the limits, or None if there is none."""
+    """Decode a user's payment limits. Return None if the message sets no limit."""
     limits = UserLimits(**{field.name: _parse_amount("limits", minor) for field, minor in message.ListFields()})
     return None if limits == NO_LIMITS else limits
 
 
 def merchant_from_proto(message: pb.DeclaredUser | pb.AddUserRequest | pb.ChangeUserRequest) -> Merchant | None:
-    """Return the message's merchant, or None if it has none."""
+    """Decode the merchant registration in a message. Return None if the message contains none."""
     if not message.HasField("merchant"):
         return None
     try:
@@ -128,11 +134,13 @@ def merchant_from_proto(message: pb.DeclaredUser | pb.AddUserRequest | pb.Change
 
 
 def accounts_from_proto(messages: Iterable[pb.UserAccount]) -> list[UserAccount]:
-    """Return accounts at different banks."""
+    """Decode a user's accounts, each of which must be at a different bank."""
     accounts: dict[str, UserAccount] = {}
     for each in messages:
         check_field(
-            "accounts", is_bank_name(each.bank) and each.bank not in accounts, "must each name another bank"
+            "accounts",
+            is_bank_name(each.bank) and each.bank not in accounts,
+            "must each have a valid bank name, with at most one account at each bank",
         )
         iban = each.iban and _parse("accounts", each.iban[:64], normalize_iban)
         accounts[each.bank] = UserAccount(each.bank, _parse_amount("accounts", each.opening_minor), iban)
@@ -140,8 +148,8 @@ def accounts_from_proto(messages: Iterable[pb.UserAccount]) -> list[UserAccount]
 
 
 def declared_from_proto(message: pb.DeclaredUser) -> DeclaredUser:
-    """Return an entry of users.json."""
-    check_field("users", is_user_name(message.name), f"must have names of {USER_NAME_RULE}")
+    """Decode a user who is declared in users.json."""
+    check_field("users", is_user_name(message.name), f"must each have a name of {USER_NAME_RULE}")
     check_field("disabled_at", is_key(message.disabled_at), KEY_RULE)
     accounts = accounts_from_proto(message.accounts)
     return DeclaredUser(
@@ -158,11 +166,13 @@ def declared_from_proto(message: pb.DeclaredUser) -> DeclaredUser:
 
 
 def banks_from_proto(messages: Iterable[pb.DeclaredBank]) -> dict[str, Bank]:
-    """Return the banks by name."""
+    """Decode the declared banks, and return them by name."""
     banks: dict[str, Bank] = {}
     for each in messages:
         check_field(
-            "banks", is_bank_name(each.name) and each.name not in banks, f"must be named by {BANK_NAME_RULE}"
+            "banks",
+            is_bank_name(each.name) and each.name not in banks,
+            f"must each have a unique name of {BANK_NAME_RULE}",
         )
         check_field("banks", not each.addresses or is_address_list(each.addresses), "must have valid addresses")
         cap_minor = (
@@ -170,24 +180,28 @@ def banks_from_proto(messages: Iterable[pb.DeclaredBank]) -> dict[str, Bank]:
         )
         bic = each.bic and _parse("banks", each.bic[:64], normalize_bic)
         check_field(
-            "banks", not bic or all(bank.bic != bic for bank in banks.values()), "must differ in their BICs"
+            "banks", not bic or all(bank.bic != bic for bank in banks.values()), "must each have a different BIC"
         )
         banks[each.name] = Bank(each.name, each.addresses, cap_minor, bic)
     return banks
 
 
 def providers_from_proto(messages: Iterable[pb.DeclaredProvider], banks: Collection[str]) -> dict[str, Provider]:
-    """Return the providers by name. Each is that of one of ``banks``, or of `STAFF`."""
+    """Decode the OIDC providers, and return them by name. Each belongs to one of the ``banks`` or to `STAFF`."""
     providers: dict[str, Provider] = {}
     for each in messages:
         is_named = each.name in (*banks, STAFF) and each.name not in providers
-        check_field("providers", is_named, f"must each name another of the banks, or {STAFF}")
+        check_field(
+            "providers",
+            is_named,
+            f"must each be named after a declared bank or {STAFF}, and no name may be repeated",
+        )
         providers[each.name] = provider_from_proto(each)
     return dict(sorted(providers.items()))
 
 
 def provider_from_proto(message: pb.DeclaredProvider) -> Provider:
-    """Return a provider, without its secret."""
+    """Decode an OIDC provider. The client secret is validated, but is not included in the result."""
     claim, fresh_login = message.subject_claim or DEFAULT_CLAIM, message.fresh_login or FreshLogin.VERIFIED
     url, scopes = message.discovery_url, tuple(message.scopes)
     checks = (
@@ -198,9 +212,13 @@ def provider_from_proto(message: pb.DeclaredProvider) -> Provider:
             is_secret(message.client_secret),
             f"must be at most {SECRET_LENGTH_MAX} printable ASCII characters",
         ),
-        ("ca", not message.ca or _is_bundle(message.ca), "must be certificates in PEM, without a key"),
+        (
+            "ca",
+            not message.ca or _is_bundle(message.ca),
+            "must be certificates in PEM format, without a private key",
+        ),
         ("discovery_url", not url or is_endpoint(url, message.issuer), DISCOVERY_RULE),
-        ("scopes", len(scopes) <= SCOPES_MAX, f"must be at most {SCOPES_MAX}"),
+        ("scopes", len(scopes) <= SCOPES_MAX, f"must contain at most {SCOPES_MAX} scopes"),
         ("scopes", all(map(is_scope, scopes)), f"each {SCOPE_RULE}"),
         ("subject_claim", is_identifier(claim), f"must be {IDENTIFIER_RULE}"),
         ("fresh_login", fresh_login in list(FreshLogin), f"must be one of {', '.join(FreshLogin)}"),
@@ -231,7 +249,7 @@ def _is_bundle(text: str) -> bool:
 
 
 def merchant_to_proto(merchant: Merchant | None) -> pb.Merchant | None:
-    """Convert a merchant's registration, if there is one."""
+    """Encode a merchant's registration. Return None for a user who is not a merchant."""
     return pb.Merchant(name=merchant.name, origins=merchant.origins) if merchant else None
 
 

@@ -1,7 +1,8 @@
 """The gateway's audit log, which also records who requested each payment.
 
 A payment's line is written before the payment can be decided, because buffered lines are flushed in the next
-iteration of the event loop. The outcome is in the database, under the same payment id.
+iteration of the event loop. The audit log does not contain the outcome, which is stored in the database under the
+same payment ID.
 """
 
 from collections.abc import Callable, Iterable
@@ -32,7 +33,11 @@ _READS_TRACKED = 10_000
 
 
 class PaymentAuditLog(AuditLog):
-    """An audit log with records for payments. Files beside it note the last backup, and that it has served."""
+    """An audit log that also records payments.
+
+    Two marker files in the same directory record the time of the last backup, and whether the gateway has ever had
+    users.
+    """
 
     def __init__(
         self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = clock.now_s
@@ -41,7 +46,7 @@ class PaymentAuditLog(AuditLog):
         self._search = AuditSearch(path)
         self._recent_reads: TTLCache[tuple[str, str, str, str], None] = TTLCache(_READS_TRACKED, _REPEATED_READ_S)
         self.last_backup_s = 0
-        """As Unix time; 0 if none is known."""
+        """The Unix time of the last backup, or 0 if no backup is known."""
         self._served_marker = path.with_name("has-served")
         self._last_backup_file = path.with_name("last-backup")
         with suppress(OSError, ValueError):
@@ -52,12 +57,12 @@ class PaymentAuditLog(AuditLog):
         return await self._search.search(request)
 
     def mark_served(self) -> None:
-        """Note that the gateway has had users."""
+        """Create the marker file that records that the gateway has had users."""
         with suppress(OSError):
             self._served_marker.touch(mode=0o600)
 
     def find_served_marker(self) -> Path | None:
-        """Return the file that `mark_served` has left, if there is one."""
+        """Return the path of the marker file that `mark_served` creates, or None if it does not exist."""
         return self._served_marker if self._served_marker.exists() else None
 
     def record_backup(self, caller: Actor) -> None:
@@ -96,10 +101,10 @@ class PaymentAuditLog(AuditLog):
         )
 
     def record_console_call(self, call: Call, *, is_read: bool) -> None:
-        """Record that a user called a method for operators.
+        """Record that a user called an operator method through the console.
 
-        An open page repeats its reads every second, so the same read of a session is recorded once a minute
-        for each address.
+        An open console page repeats its reads every second. Identical reads from the same session and address are
+        therefore recorded only once a minute.
         """
         caller, request = call.authenticated_caller, describe(require_decoded(call.request))
         if is_read:
@@ -111,7 +116,7 @@ class PaymentAuditLog(AuditLog):
         self.record(caller, "read" if is_read else "request", rpc=rpc, request=request)
 
     def record_closing(self, caller: Actor, window: Window) -> None:
-        """Record that a window is being closed, with its report."""
+        """Record that a settlement window is being closed, together with its report."""
         self.record(
             caller, "close_window", window=window.number, actor=window.closed_by, report=to_builtins(window)
         )
@@ -121,7 +126,7 @@ class PaymentAuditLog(AuditLog):
         self.record(caller, "register_file", file=to_builtins(file))
 
     def record_user(self, caller: Caller, user: User, description: str, reason: str) -> None:
-        """Queue a line for a change of a user, with the user's new record."""
+        """Queue a line that records a change to a user, including the user's new record."""
         fields = {"about_user": user.name, "change": description, "actor": user.changed_by, "reason": reason}
         members = json.encode({**fields, "record": user}).decode()[1:]
         self._put([f'{{"at":"{self._now()}",{encode_actor(caller)},"action":"change_user",{members}\n'])

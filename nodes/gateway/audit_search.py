@@ -1,7 +1,9 @@
-"""Searches the audit log and its archives, newest first, in a thread and in bounded steps.
+"""Searches the audit log and its archives, newest record first. The search runs in a thread, in bounded steps.
 
-A page token is ``<time>.<offset>``: the records that end at or before the offset, in the file that follows the
-archive with that time. The current file has no time of its own, and a token stays valid when it is archived.
+A page token has the form ``<time>.<offset>``. The time identifies an archive, and the token refers to the file
+that follows that archive. The page contains the records in that file that end at or before the offset. A file is
+identified by its predecessor because the current file has no archive time yet. This keeps a token valid when the
+current file is archived.
 """
 
 import asyncio
@@ -39,7 +41,10 @@ class AuditSearch:
         self._one_at_a_time = asyncio.Lock()
 
     async def search(self, request: pb.SearchAuditLogRequest) -> pb.SearchAuditLogResponse:
-        """Return one page, which has a record unless it is the last or the time is up. Raises `RpcError`."""
+        """Return one page of matching records. Raises `RpcError`.
+
+        The page is empty only if it is the last page, or if the search ran out of time.
+        """
         has_time = start_scan()
         while not (page := await self._step(request)).records and page.next_page_token and has_time():
             request.page_token = page.next_page_token
@@ -48,7 +53,7 @@ class AuditSearch:
     async def _step(self, request: pb.SearchAuditLogRequest) -> pb.SearchAuditLogResponse:
         token = _TOKEN.fullmatch(request.page_token)
         if request.page_token and not token:
-            raise invalid_fields(("page_token", "must be one that this replica has returned"))
+            raise invalid_fields(("page_token", "must be a page token that this replica returned"))
         position = (int(token[1]), int(token[2])) if token else None
         request.user, request.page_size = (
             fold_user(request.user),

@@ -1,9 +1,9 @@
-"""Checks periodically, on a consistent snapshot, that no money was created or lost.
+"""Checks periodically, on a consistent snapshot, that no money has been created or lost.
 
-Any two banks must agree on what they owe each other. Each bank's own ledger sums to zero, which the bank verifies
-at its start and the audit verifies too, so agreement proves that the total is unchanged. A check reads one row per
-pair of banks, whatever the number of accounts and payments. Of a bank with its own ledger it covers the debts, but
-not the balances.
+Every pair of banks must agree on what they owe each other. Each bank's ledger sums to zero, which both the bank
+(at start-up) and the audit verify. Agreement between the banks therefore proves that the total amount of money is
+unchanged. A check reads one row for each pair of banks, regardless of the number of accounts and payments. For a
+bank with its own ledger, the check covers the debts between banks, but not the customers' balances.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ _IMBALANCES_SHOWN_MAX = 10
 
 
 class BalanceCheck(NamedTuple):
-    """The result of one check. ``at_s`` is monotonic."""
+    """The result of one balance check. ``at_s`` is the time of the check on the monotonic clock."""
 
     summary: str
     has_failed: bool
@@ -40,19 +40,22 @@ class BalanceMonitor:
     def __init__(self, snapshots: SnapshotManager, log: EventLog) -> None:
         self.latest: BalanceCheck | None = None
         self.error = ""
-        """Why the last attempt got no snapshot; empty if it got one."""
+        """The reason why the last check could not take a snapshot, or an empty string if it could."""
         self._snapshots = snapshots
         self._log = log
         self._is_outdated = asyncio.Event()
 
     def discard_total(self) -> None:
-        """Withdraw the total, which lacks opening balances that were just paid in, and check again soon."""
+        """Discard the latest total, which does not include newly paid opening balances, and check again soon."""
         self._is_outdated.set()
         if self.latest and not self.latest.has_failed:
             self.latest = None
 
     async def run(self, is_starting: Callable[[], bool] = lambda: False) -> None:
-        """Check periodically until cancelled. While the cluster ``is_starting``, its total would mislead."""
+        """Check periodically until cancelled.
+
+        The first check waits until ``is_starting`` returns false, because the total is misleading before then.
+        """
         await asyncio.sleep(_RETRY_INTERVAL_S)
         while is_starting():  # noqa: ASYNC110 - no event signals it
             await asyncio.sleep(_RETRY_INTERVAL_S)

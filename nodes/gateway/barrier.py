@@ -1,8 +1,8 @@
-"""The snapshot barrier: a message to every bank that splits its work at the same decision.
+"""The snapshot barrier: a message to every bank that marks the same point in the sequence of decisions.
 
-This state machine has no clock and no networking, so the simulator runs it too. `nodes.gateway.snapshots`
-starts snapshots and aborts those that time out. The engine calls `SnapshotBarrier.send_barrier` after each
-batch, and passes on the banks' responses and inquiries.
+This state machine uses no clock and no networking, so the simulator can run it too. `nodes.gateway.snapshots`
+starts snapshots, and aborts them if they time out. The engine calls `SnapshotBarrier.send_barrier` after each
+batch, and forwards the banks' responses and inquiries to it.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,11 +15,17 @@ from nodes.gateway.banks.stream import Barrier, Batch
 from nodes.wire.validation import validate_bank_snapshot
 
 OnDone = Callable[[list[pb.BankSnapshot], str], None]
-"""Receives the banks' snapshots, ordered by name, and an empty string; or no snapshots and an error."""
+"""A callback for the result of a snapshot. On success it receives the banks' snapshots, ordered by name, and an
+empty string. On failure it receives an empty list and an error message.
+"""
 
 
 class SnapshotBarrier:
-    """Tracks one snapshot at a time. ``head`` is the gateway's chain head when barrier ``number`` was sent."""
+    """Tracks one snapshot at a time.
+
+    ``number`` identifies the newest barrier. ``head`` is the head of the gateway's hash chain at the time that
+    barrier was sent.
+    """
 
     def __init__(
         self, coordinator: Coordinator, chain: HashChain, connections: Mapping[str, BankConnection]
@@ -67,9 +73,10 @@ class SnapshotBarrier:
             connection.send(Batch([], [], self.head, barrier))
 
     def answer_inquiry(self, send_answer: Callable[[], None]) -> None:
-        """Send the answer to an inquiry now, or after the snapshot in progress.
+        """Send the answer to a bank's inquiry now or, if a snapshot is in progress, after that snapshot.
 
-        The answer travels outside the stream, so it could overtake the barrier with a later decision.
+        The answer is sent outside the stream, so it could otherwise overtake the barrier and deliver a later
+        decision.
         """
         if self._on_done is None:
             send_answer()

@@ -48,21 +48,28 @@ _STATUS_AFTER = {
 def parse_request(
     message: pb.CreatePaymentRequestRequest, user: str, default_currency: str, time_zone: str, now_us: int
 ) -> Transaction:
-    """Return a new request of ``user``, checked against nothing that changes over time. Raises `RpcError`.
+    """Validate and return a new payment request from ``user``. Raises `RpcError`.
 
-    If the message names no account, the request's bank is empty, and the caller must fill it in.
+    The checks do not depend on any state that changes over time. If the message specifies no account, the bank in
+    the result is empty, and the caller must fill it in.
     """
     request_id = payment_id_from_request(message.request_id, "request_id")
     account = split_account(message.payee_account) if message.payee_account else (user, "")
     if account is None:
-        raise invalid_fields(("payee_account", "must be an account written user@BANK, such as shop@HDFC"))
+        raise invalid_fields(("payee_account", "must be an account in the form user@BANK, such as shop@HDFC"))
     if account[0] != user:
-        raise PermissionDenied(f"{user} may ask for money only into an own account, not {message.payee_account}")
+        raise PermissionDenied(
+            f"{user} can request money only into their own accounts, not into {message.payee_account}"
+        )
     duration_s = message.expires_in.seconds if message.HasField("expires_in") else REQUEST_DEFAULT_S
     payer, has_mandate = fold_user(message.payer), message.HasField("mandate")
     currency = message.currency.upper() or default_currency
     rules = [
-        ("amount_minor", message.amount_minor or has_mandate, "must be more than 0, unless there is a mandate"),
+        (
+            "amount_minor",
+            message.amount_minor or has_mandate,
+            "must be more than 0, unless the request includes a mandate",
+        ),
         ("currency", currency in EXPONENTS, "must be a current ISO 4217 code, such as INR"),
         (
             "expires_in",
@@ -72,7 +79,7 @@ def parse_request(
         (
             "is_manual_capture",
             message.amount_minor or not message.is_manual_capture,
-            "needs an amount to authorize",
+            "can be set only if the request has an amount to authorize",
         ),
         (
             "return_url",
@@ -114,14 +121,22 @@ def _check_mandate(terms: pb.MandateTerms) -> list[FieldViolation]:
         ),
         ("period", terms.period in list[int](Period), f"must be one of {', '.join(map(period_name, Period))}"),
         ("ends_at", has_valid_end or not terms.HasField("ends_at"), "must be in the future, before the year 9999"),
-        ("time_zone", not terms.time_zone, "must be empty: periods are in the cluster's time zone"),
-        ("starts_at", not terms.HasField("starts_at"), "must be absent: a mandate starts when it is approved"),
+        (
+            "time_zone",
+            not terms.time_zone,
+            "must be empty, because mandate periods always use the cluster's time zone",
+        ),
+        (
+            "starts_at",
+            not terms.HasField("starts_at"),
+            "must be omitted, because a mandate starts when it is approved",
+        ),
     ]
     return [(f"mandate.{field}", rule) for field, is_valid, rule in rules if not is_valid]
 
 
 def period_name(period: Period) -> str:
-    """Return a period as clients write it, such as ``anchored_month``."""
+    """Return the name that clients use for a period, such as ``anchored_month``."""
     return period.name.lower()
 
 
@@ -130,7 +145,7 @@ def _parse_mandate(terms: pb.MandateTerms, time_zone: str) -> MandateTerms:
 
 
 def is_registered(return_url: str, merchant: Merchant) -> bool:
-    """Return whether a browser would find ``return_url`` at one of the merchant's origins."""
+    """Return whether a browser would resolve ``return_url`` to one of the merchant's registered origins."""
     return any(
         return_url.startswith(origin) and return_url[len(origin) :][:1] in ("", "/", "?", "#")
         for origin in merchant.origins
@@ -138,7 +153,7 @@ def is_registered(return_url: str, merchant: Merchant) -> bool:
 
 
 def parse_link(link: str) -> tuple[bytes, bytes]:
-    """Return the request id and the secret in a link. Raises `NotFound`."""
+    """Return the request ID and the secret that a payment link contains. Raises `NotFound` if it is malformed."""
     if (match := _LINK.fullmatch(link.strip())) is None:
         raise unknown_link()
     decoded = urlsafe_b64decode(match[1] + "=")
@@ -148,36 +163,47 @@ def parse_link(link: str) -> tuple[bytes, bytes]:
 
 
 def unknown_link() -> NotFound:
-    """Return the error for every link that cannot be used. It does not repeat the link."""
+    """Return the error for an unusable payment link. It is the same for every cause, and omits the link."""
     message = (
-        "this payment link is not valid: check that it is complete and that you have not paid it already, and only"
-        " then ask the merchant for a new one"
+        "this payment link is not valid: check that the link is complete and that you have not already paid it,"
+        " before you ask the merchant for a new one"
     )
     return NotFound(message, [("link", message)])
 
 
 def parse_mandate_id(text: str, field: str = "mandate_id") -> IdempotencyKey:
-    """Return the key of the grant that a mandate's id encodes. Raises `InvalidArgument`."""
+    """Decode a mandate ID into the idempotency key of the approval that granted the mandate.
+
+    Raises `InvalidArgument` if the ID is malformed.
+    """
     with suppress(ValueError):
         decoded = urlsafe_b64decode(text.removeprefix(MANDATE_PREFIX) + "==")
         payment_id, payer = decoded[:PAYMENT_ID_BYTES], decoded[PAYMENT_ID_BYTES:].decode()
         if is_user_name(payer) and format_mandate_id((payment_id, payer)) == text:
             return payment_id, payer
-    raise invalid_fields((field, f"must be the unchanged id of a mandate, which begins with {MANDATE_PREFIX}"))
+    raise invalid_fields(
+        (field, f"must be a complete and unchanged mandate ID, which begins with {MANDATE_PREFIX}")
+    )
 
 
 # -- to clients -----------------------------------------------------------------
 
 
 def status_after(ended_by: Kind | None) -> pb.PaymentRequestStatus.ValueType:
-    """Return the status of a request that a transaction of this kind has ended, or of one that is open."""
+    """Return the status of a payment request that a transaction of the kind ``ended_by`` has closed.
+
+    If ``ended_by`` is None, the request is still open.
+    """
     if ended_by is None:
         return pb.PAYMENT_REQUEST_STATUS_OPEN
     return _STATUS_AFTER.get(ended_by, pb.PAYMENT_REQUEST_STATUS_PAID)
 
 
 def request_to_proto(created: Decision, ending: Decision | None, base_url: str) -> pb.PaymentRequest:
-    """Encode a request for its merchant, as of its ``ending``: its approval, cancellation or expiry."""
+    """Encode a payment request for its merchant.
+
+    ``ending`` is the approval, cancellation or expiry that closed the request, or None if the request is open.
+    """
     request, terms = created.transaction, created.transaction.request_terms or RequestTerms(b"")
     message = pb.PaymentRequest(
         transaction_id=format_transaction_id(*request.key),
@@ -218,7 +244,7 @@ def request_to_proto(created: Decision, ending: Decision | None, base_url: str) 
 def checkout_to_proto(
     request: Transaction, status: pb.PaymentRequestStatus.ValueType, merchant: Merchant, base_url: str
 ) -> pb.Checkout:
-    """Encode what anybody with the link may see of a request."""
+    """Encode the details of a payment request that are visible to anyone who has its link."""
     assert request.request_terms is not None
     request_id, return_url = format_payment_id(request.payment_id), request.request_terms.return_url
     address, hash_sign, fragment = return_url.partition("#")
@@ -242,7 +268,10 @@ def checkout_to_proto(
 def mandate_to_proto(
     granted: Decision, ending: Decision | None, request: Decision | None, user: str
 ) -> pb.Mandate:
-    """Encode a mandate for its payer or its merchant, as of its grant or of its ``ending``."""
+    """Encode a mandate for ``user``, who is its payer or its merchant.
+
+    ``ending`` is the transaction that ended the mandate, or None to encode the mandate as it was granted.
+    """
     grant = granted.transaction
     is_revocation = ending and ending.transaction.kind is Kind.REVOCATION
     return pb.Mandate(

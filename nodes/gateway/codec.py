@@ -38,7 +38,7 @@ from nodes.wire.codec import keys_from_proto
 
 
 def payment_id_from_request(text: str, field: str = "payment_id") -> bytes:
-    """Return the 16 bytes of the payment id in a request's ``field``. Raises `InvalidArgument`."""
+    """Return the payment ID in a request's ``field`` as 16 bytes. Raises `InvalidArgument` if it is malformed."""
     try:
         return parse_payment_id(text)
     except ValidationError as error:
@@ -59,26 +59,27 @@ def timestamp_to_proto(at_us: int) -> Timestamp:
 
 
 def public_kind(transaction: Transaction) -> Kind:
-    """Return the kind that customers see."""
+    """Return the kind of transaction that is shown to customers, which may differ from the internal kind."""
     return TRAITS[transaction.kind].shown_as or transaction.kind
 
 
 def metadata_of(transaction: Transaction) -> dict[str, str]:
-    """Decode the metadata of a transaction. It is only for its initiator."""
+    """Decode the metadata of a transaction. Only the initiator of the transaction may see it."""
     return json.decode(transaction.metadata or "{}", type=dict[str, str])
 
 
 def memo_of(transaction: Transaction) -> str:
-    """Return the memo of a transaction. It is empty if a recovery has lost it."""
+    """Return the memo of a transaction, or an empty string if the memo was lost in a recovery."""
     return "" if transaction.memo == LOST_MEMO else transaction.memo
 
 
 def payment_to_proto(
     record: Decision | PendingAttempt, user: str, origin: Transaction | None = None
 ) -> payment_pb2.Payment:
-    """Encode a decided or in-flight transaction, as ``user`` sees it, who may be `BY_OPERATOR`.
+    """Encode a decided or in-flight transaction as it is shown to ``user``, who may be `BY_OPERATOR`.
 
-    A follow-up inherits the references of its ``origin`` (`nodes.storage.origins.load_origins`).
+    A follow-up, such as a refund, inherits the references of its ``origin`` (see
+    `nodes.storage.origins.load_origins`).
     """
     transaction = record.transaction
     # Why an account was frozen is not for its owner to read.
@@ -154,11 +155,13 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
     match answer:
         case IdempotencyConflict(field):
             advice = (
-                "a request, its capture and each refund need keys of their own"
+                "use a separate key for a payment request, for its capture and for each refund"
                 if field == "kind"
-                else "look that payment up before you pay under a new id"
+                else "look up that payment before you pay again with a new ID"
             )
-            message = f"this payment id is the idempotency key of another payment: {field} differs; {advice}"
+            message = (
+                f"this payment ID is already the idempotency key of another payment: {field} differs; {advice}"
+            )
             return FailedPrecondition(message, [(field, message)])
         case BankUnknown(bank, field):
             message = f"there is no bank {bank[:40]!r}"
@@ -173,7 +176,7 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
             message = f"the clock of {node} is not trusted; the payment was not started, retry with the same id"
             return Unavailable(message, retry_after_s=RETRY_AFTER_S)
         case Overloaded():
-            message = "too many payments are in flight; retry later with the same id"
+            message = "too many payments are in flight; retry later with the same payment ID"
             return ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
         case RecordConflict(bank):
             holder = bank or "a bank"

@@ -1,14 +1,16 @@
 """Keeps the commit log (`nodes.storage.commit_log`) up to date with the gateway's database.
 
-The leader appends each commit after the database has made it durable, and before anybody is told of it. A killed
-process therefore loses nothing. A batch of payments does not wait for a second fsync, because the log is synced
-every half second. Every other commit may withdraw access, so it is synced before it is acknowledged.
+The leader appends each commit to the log after the database has made it durable, and before any client or bank
+learns of it. Nothing is therefore lost if the process is killed. A batch of payments does not wait for a second
+fsync, because the log is synced every half second. Any other commit might revoke a user's access, so it is synced
+to the log before it is acknowledged.
 
-The database never waits for the log. If the log cannot be written, the commit takes effect anyway, the head files
-record that the log lacks it, and the log catches up from the database later. The first start on an existing
-database is such a catch-up from the beginning, and a follower is always catching up.
+The database never waits for the log. If the log cannot be written, the commit still takes effect, and the head
+files record that the log is missing it. The log later catches up from the database. When the gateway first starts
+on an existing database, the log catches up from the beginning in the same way. A follower's log is always written
+by catching up.
 
-A database that is older than its log has lost commits, so the gateway refuses to serve it.
+A database that is older than its commit log has lost commits, so the gateway refuses to serve from it.
 """
 
 import asyncio
@@ -39,7 +41,7 @@ _FOLLOWER_STEP_S = 0.02
 """How long one step of a follower's catch-up may delay the calls that it forwards, apart from its last page."""
 _PAGE_RECORDS = 1000
 _GAIN_MIN = 100
-"""The decisions by which each step of a catch-up reduces the lag, at least."""
+"""The minimum number of decisions by which each step of a catch-up reduces the lag."""
 _LAG_WARNING_S = 5.0
 _KIND = attrgetter("transaction.kind")
 
@@ -47,8 +49,8 @@ _KIND = attrgetter("transaction.kind")
 class CommitLog:
     """The commit log of one process.
 
-    A leader calls `require_current` and `lead`, and keeps `run` running. A follower calls `follow` periodically.
-    No method raises an error of the log's files: `describe` reports it.
+    A leader calls `require_current` and `lead`, and then keeps `run` running. A follower calls `follow`
+    periodically. I/O errors on the log's files are never raised. Instead, `describe` reports them as a warning.
     """
 
     def __init__(self, location: LogLocation) -> None:
@@ -66,16 +68,19 @@ class CommitLog:
         self._error = ""
 
     def describe(self, status: GetStatusResponse) -> None:
-        """Add the lag to a status, and a warning if the log has failed or is far behind."""
+        """Add the log's lag to ``status``, with a warning if the log cannot be written or is far behind."""
         lag_s = 0.0 if self._behind_since_s is None else time.monotonic() - self._behind_since_s
         status.commit_log_lag_ms = int(lag_s * 1000) if self._position.timeline else 0
         if self._error:
-            status.warnings.append(f"{self._error}; it lacks the changes of the last {lag_s:,.0f} s")
+            status.warnings.append(
+                f"{self._error}; the commit log is missing the changes of the last {lag_s:,.0f} s"
+            )
         elif status.commit_log_lag_ms > _LAG_WARNING_S * 1000:
             status.warnings.append(
                 f"its commit log has been catching up for {lag_s:,.0f} s, and has reached transaction"
-                f" {self._writer.end.head.last_sequence if self._writer else 0:,}"
-                f" of {self._position.head.last_sequence:,}; a recovery is exact only once it has finished"
+                f" {self._writer.end.head.last_sequence if self._writer else 0:,} of"
+                f" {self._position.head.last_sequence:,}; until it has finished, a lost database cannot be"
+                " recovered exactly"
             )
 
     def close(self) -> None:
@@ -91,7 +96,7 @@ class CommitLog:
     # -- the leader -------------------------------------------------------------
 
     async def require_current(self, store: GatewayStore) -> None:
-        """Raise `ConfigError` if the database lacks a commit of which the log or a head file knows."""
+        """Raise `ConfigError` if the log or a head file records a commit that is missing from the database."""
         self._open_heads()
         try:
             await self._require_known(store.tables, await store.tables.position())
@@ -110,10 +115,11 @@ class CommitLog:
         await self._catch_up(store, _START_CATCH_UP_S)
 
     async def run(self, query: RunQuery) -> None:
-        """Sync the log, and catch up whenever it is behind, until cancelled.
+        """Sync the log periodically, and catch up whenever it is behind, until cancelled.
 
-        ``query`` limits the share of time for catching up. Each step covers what was decided since the previous
-        step, and more. The log therefore gains on any load of payments, however rare its turns are.
+        ``query`` limits the share of the engine's time that is spent on catching up. Each step copies more
+        decisions than were made since the previous step. The log therefore catches up under any payment load, no
+        matter how rarely it gets a turn.
         """
         previous_sequence: int | None = None
 
@@ -196,8 +202,8 @@ class CommitLog:
             ):
                 raise ConfigError(
                     f"its database is stale or was replaced (it lacks commits that {path} has recorded): run"
-                    " `cluster down` and `cluster recover gateway --reason WHY`, or put the newest database back;"
-                    " if that path belongs to another cluster, move it away"
+                    " `cluster down` and then `cluster recover gateway --reason WHY`, or put the newest database"
+                    " back; if that path belongs to another cluster, move it elsewhere"
                 )
 
     async def _catch_up(self, source: GatewayStore | Follower, budget_s: float, arrived: int = 0) -> None:
@@ -250,7 +256,7 @@ class CommitLog:
             self._location.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._writer = LogWriter(self._location.folder, self._position.timeline)
             if self._writer.end.is_after(self._position):
-                raise OSError("it has commits that the database lacks")
+                raise OSError("the log contains commits that the database lacks")
             self._writer.open()
         return self._writer
 

@@ -1,4 +1,4 @@
-"""The directory of accounts: which exist according to the registry, and their IBANs and their banks' BICs."""
+"""The account directory, which looks up accounts in the registry by user name, IBAN or BIC."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
@@ -10,7 +10,7 @@ from nodes.storage.registry import RegistryReader
 
 
 class AccountDetails(NamedTuple):
-    """An account's IBAN, its bank's BIC and its owner's name as a merchant. Each is empty if there is none."""
+    """An account's IBAN, its bank's BIC and its owner's merchant name. A missing value is an empty string."""
 
     iban: str
     bic: str
@@ -20,7 +20,7 @@ class AccountDetails(NamedTuple):
 async def describe_accounts(
     reader: RegistryReader, banks: Mapping[str, Bank], accounts: Collection[str]
 ) -> dict[str, AccountDetails]:
-    """Return the details of each ``user@BANK``, and of each ``@BANK``, which stands for the bank itself."""
+    """Return the details of each account, given as ``user@BANK``, or as ``@BANK`` for the bank itself."""
     users = await reader.load_users({account.partition("@")[0] for account in accounts}) if accounts else {}
 
     def describe(name: str, bank: str) -> AccountDetails:
@@ -36,7 +36,10 @@ async def describe_accounts(
 async def resolve_accounts(
     reader: RegistryReader, banks: Mapping[str, Bank], texts: Sequence[str]
 ) -> list[str | ValueError]:
-    """Return user@BANK, or an error, for each ``user@BANK``, ``user@bic:BIC`` or ``iban:IBAN``."""
+    """Resolve each of the ``texts`` to an account in the form user@BANK, or to an error if it matches none.
+
+    A text can have the form ``user@BANK``, ``user@bic:BIC`` or ``iban:IBAN``.
+    """
     by_bic = {bank.bic: name for name, bank in banks.items() if bank.bic}
     wanted = [_parse(text, by_bic) for text in texts]
     names = {each[0] for each in wanted if isinstance(each, tuple)}

@@ -1,6 +1,7 @@
-"""The transactions that the gateway orders when they are due.
+"""Starts the transactions that the gateway itself initiates when they fall due.
 
-An authorization or a payment request expires at its deadline, and a revoked mandate is terminated at its banks.
+These transactions expire an authorization or a payment request at its deadline, and terminate a revoked mandate at
+its banks.
 """
 
 import asyncio
@@ -23,7 +24,10 @@ _ENDINGS = {Kind.AUTHORIZATION: expiry_of, Kind.REQUEST: request_expiry_of, Kind
 
 
 async def due_expiries(state: GatewayState, now_us: int) -> list[tuple[Transaction, Consent]]:
-    """Return the next transactions that are due. Those of an unavailable bank, or a wrong clock, wait."""
+    """Return the next transactions that are due.
+
+    A transaction is postponed while one of its banks is unavailable or a clock is wrong.
+    """
     banks = list(filter(state.coordinator.is_available, state.coordinator.connected))
     # A request needs no bank. But until one has accepted this database as current, it may lack the payment.
     due = await state.store.due_decisions(now_us, banks and ["", *banks], _IN_FLIGHT_MAX)
@@ -32,7 +36,7 @@ async def due_expiries(state: GatewayState, now_us: int) -> list[tuple[Transacti
 
 
 async def follow_up_due(engine: PaymentEngine) -> None:
-    """Order what is due, until cancelled."""
+    """Start transactions as they fall due, until cancelled."""
     totals = engine.coordinator.totals
     while True:
         started_s = time.monotonic()

@@ -1,6 +1,7 @@
-"""Gives the limiter (`nodes.core.limits`) the limits of the registry, and reports their use in the status.
+"""Passes the registry's payment limits to the limiter (`nodes.core.limits`), and reports their usage.
 
-Only a user who has a session, has presented an API key or is being charged can pay, so it needs no others' limits.
+A user can pay only if they have a session, have presented an API key, or are being charged under a mandate. The
+limiter therefore needs the limits of those users only.
 """
 
 import heapq
@@ -19,7 +20,7 @@ _USERS_RANKED_PER_S = 10_000
 
 
 class ConfiguredLimits:
-    """The limits in one term, with amounts in ``currency``."""
+    """The payment limits that apply during one term. Amounts are in ``currency``."""
 
     def __init__(self, limiter: Limiter, currency: str) -> None:
         self._currency = currency
@@ -32,7 +33,7 @@ class ConfiguredLimits:
         limiter.users, limiter.api_keys = self._users, self._api_keys
 
     def use_user(self, user: User) -> None:
-        """Set the limits of a user who has a session or an API key, may get one, or is being charged."""
+        """Set the limits of a user who has or is about to get a session or an API key, or who is being charged."""
         may_revoke = user.is_enabled and user.role is Role.CUSTOMER
         (self._limiter.disabled.discard if may_revoke else self._limiter.disabled.add)(user.name)
         if user.api_keys:
@@ -43,13 +44,13 @@ class ConfiguredLimits:
             self._nearest.remove(user.name)
 
     def use_banks(self, banks: Mapping[str, Bank]) -> None:
-        """Replace all caps."""
+        """Replace the net debit caps of all banks."""
         self._limiter.caps = {
             name: bank.net_debit_cap_minor for name, bank in banks.items() if bank.net_debit_cap_minor is not None
         }
 
     def describe(self, status: pb.GetStatusResponse) -> None:
-        """Add the use of the limits to a leader's status, with a warning for each cap that is nearly used up."""
+        """Add the usage of the limits to a leader's status, with a warning for each cap that is nearly reached."""
         limiter, gateway, currency = self._limiter, status.gateway, self._currency
         gateway.currency = currency
         for bank, cap_minor in sorted(limiter.caps.items()):
@@ -58,7 +59,8 @@ class ConfiguredLimits:
             if used_minor >= cap_minor * CAP_WARNING:
                 status.warnings.append(
                     f"{bank} has {format_amount(max(0, cap_minor - used_minor), currency)} left of its net debit"
-                    " cap, beyond which its payments to other banks are declined: settle, or raise net_debit_cap"
+                    " cap, and its payments to other banks will be declined once the cap is reached: settle its"
+                    " debts, or raise net_debit_cap"
                 )
         if time.monotonic() >= self._rank_at_s:
             shares = dict(self._daily_shares(limiter))

@@ -102,9 +102,9 @@ if TYPE_CHECKING:
 
 _LOGOUT = "/interbank.v1.PaymentService/Logout"
 _EXEMPT_FROM_LIMITS = frozenset({_LOGOUT, GET_TIME})
-"""Otherwise a thief who uses up the certificate's quota could keep the victim from ending the stolen session.
-
-The console's requests for the time must not use up the quota of the logins from its host.
+"""These methods are exempt from the client limits. Otherwise an attacker who uses up the certificate's quota could
+prevent the victim from logging out of the stolen session. Likewise, the console's requests for the time must not
+use up the quota for logins from its host.
 """
 _CONNECT_S = 2.0
 """How long readiness waits for the first attempt to connect to each bank."""
@@ -132,7 +132,7 @@ _SERVICES = (
 
 @dataclass(frozen=True, kw_only=True)
 class GatewayOptions(NodeOptions):
-    """The gateway's command line."""
+    """The command-line options of the gateway."""
 
     await_apply: str
     refuse_demo_passwords: bool
@@ -153,23 +153,27 @@ class GatewayOptions(NodeOptions):
 
     @property
     def log_location(self) -> LogLocation:
-        """Where the commit log is. Replicas that are started by hand may keep their audit logs in one folder."""
+        """The location of the commit log and its head files.
+
+        Replicas that are started manually may keep their audit logs in the same directory, so the names are
+        prefixed with the name of the audit log unless it has the default name.
+        """
         prefix = "" if self.audit.name == "audit.log" else f"{self.audit.name}."
         folder = self.commit_log or self.transactions.with_name(f"{prefix}commit-log")
         return LogLocation(folder, self.audit.parent, prefix)
 
     @property
     def closing_times_s(self) -> list[int]:
-        """When settlement windows close, in seconds since midnight, ascending."""
+        """The times at which settlement windows close, in seconds since midnight, in ascending order."""
         return sorted({*(self.close_at or ()), *(range(0, DAY_S, self.close_every) if self.close_every else ())})
 
 
 def _refuse_users_file(_: click.Context, __: click.Parameter, path: str | None) -> None:
-    """To ignore the file would leave a user enabled whom the operator has disabled in it."""
+    """Reject ``--users``. Ignoring the file would leave users enabled whom the operator has disabled in it."""
     if path is not None:
         raise click.UsageError(
-            "--users is from release 1.0, and the users are now in the database: export the deployment again,"
-            " start it, and run `cluster apply`"
+            "--users is from release 1.0 and is no longer supported, because users are now stored in the"
+            " database: export the deployment again, start it, and run `cluster apply`"
         )
 
 
@@ -296,7 +300,7 @@ def main(**values: Any) -> None:
 
 
 class Gateway(Node[GatewayStore]):
-    """The process of a gateway. It keeps its files across terms."""
+    """The process of a gateway. Its log files stay open from one term to the next."""
 
     def __init__(self, options: GatewayOptions) -> None:
         self._options = options

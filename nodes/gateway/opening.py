@@ -1,11 +1,13 @@
-"""Opens the registry's accounts at their banks, each with a transaction of its own.
+"""Opens the accounts in the registry at their banks, with one transaction for each account.
 
-An account is *pending* until a decision on its opening says that it exists. The payment id derives from the
-account and its opening balance, so ordering an opening again, after a crash or a restore, finds the recorded
-outcome. A decline is final, so the next attempt has the next id. A bank opens an account once, whatever the id.
+An account is *pending* until a decision on its opening transaction confirms that the account exists. The payment
+ID of that transaction is derived from the account and its opening balance. If the opening is submitted again after
+a crash or a restore, it therefore finds the recorded outcome. A decline is final, so the next attempt uses the
+next ID in the sequence. A bank opens an account only once, regardless of the ID.
 
-A bank that connects with pending accounts takes no other transactions until it has been asked to open them.
-Otherwise a payment that had waited for the bank would be declined for good, because its account did not exist yet.
+When a bank with pending accounts connects, it receives no other transactions until it has been asked to open those
+accounts. Otherwise, a payment that had been waiting for the bank would be declined permanently, because its
+account did not exist yet.
 """
 
 import asyncio
@@ -33,9 +35,9 @@ _IN_FLIGHT_MAX = 500
 _POLL_INTERVAL_S = 0.05
 _RETRY_INTERVAL_S = 0.5
 _REFUSALS = {
-    Reason.OPENING_BALANCE_DIFFERS: "it was opened with another balance; write that one into users.json",
-    Reason.MANAGED_BY_BANK: "the bank has its own ledger, so write an opening balance of 0 into users.json",
-    Reason.CURRENCY_MISMATCH: "the bank's ledger is in another currency",
+    Reason.OPENING_BALANCE_DIFFERS: "it was opened with another balance; set that balance in users.json",
+    Reason.MANAGED_BY_BANK: "the bank has its own ledger; set the opening balance to 0 in users.json",
+    Reason.CURRENCY_MISMATCH: "the bank's ledger uses a different currency",
     Reason.BALANCE_LIMIT_EXCEEDED: "the opening balances add up to more than a ledger can hold",
 }
 """The declines that another attempt would repeat."""
@@ -43,11 +45,11 @@ _WARNINGS_MAX = 5
 
 
 class AccountOpener:
-    """Call `count` whenever accounts may have been added, and keep `run` running."""
+    """Opens pending accounts. Keep `run` running, and call `count` whenever accounts may have been added."""
 
     def __init__(self, engine: PaymentEngine, registry: Registry, issuer: TokenIssuer) -> None:
         self.on_funded: Callable[[], None] = lambda: None
-        """Called when opening balances have been paid in, before those accounts cease to be pending."""
+        """Called after opening balances have been paid in, but before those accounts stop being pending."""
         self._engine = engine
         self._registry = registry
         self._issuer = issuer
@@ -60,7 +62,7 @@ class AccountOpener:
         self._wakeup = asyncio.Event()
 
     async def count(self, state: GatewayState) -> None:
-        """Look for pending accounts. Call it in a query."""
+        """Count the pending accounts, and wake `run` to open them. Call this in an engine query."""
         counts = await state.store.registry.count_pending()
         self._pending = {bank: count for bank, count in counts.items() if bank in self._registry.banks}
         self._due = set(self._pending)
@@ -80,15 +82,15 @@ class AccountOpener:
         return max(0, pending - sum(bool(connected.get(bank)) for _, bank in self._refused))
 
     def warnings(self) -> Iterator[str]:
-        """Yield what keeps accounts from being opened."""
+        """Yield a warning for each problem that prevents accounts from being opened."""
         for bank, count in sorted(self._pending.items()):
             if not self._engine.coordinator.connected.get(bank):
-                yield f"{bank} will open its new accounts ({count:,}) when it has connected"
+                yield f"{bank} will open its new accounts ({count:,} pending) once it has connected"
         for (user, bank), (_, reason) in list(self._refused.items())[:_WARNINGS_MAX]:
-            yield f"{bank} does not open the account of {user}: {_REFUSALS[reason]}"
+            yield f"{bank} refuses to open the account of {user}: {_REFUSALS[reason]}"
 
     async def run(self) -> None:
-        """Open what is pending, until cancelled."""
+        """Open pending accounts as their banks become available, until cancelled."""
         coordinator = self._engine.coordinator
         while True:
             self._wakeup.clear()
@@ -127,7 +129,7 @@ class AccountOpener:
         return is_complete
 
     def _opening_of(self, bank: str, user: User) -> Transaction | None:
-        """Return the opening without an id, unless the bank has refused it."""
+        """Return the opening transaction without a payment ID, unless the bank has refused it."""
         if (account := user.account_at(bank)) is None or (user.name, bank) in self._refused:
             return None
         opening = opening_of(user.name, bank, account.opening_minor, self._registry.currency)
@@ -184,7 +186,7 @@ async def _read_pending(bank: str, after: str, state: GatewayState) -> list[User
 
 
 async def _is_recorded(opening: Transaction, state: GatewayState) -> bool:
-    """Look under any id. A recovery may have lost the declines that led to the one that committed."""
+    """Look under any payment ID. A recovery may have lost the declines that led to the one that committed."""
     recorded = (each.transaction for each in await state.store.opens_of(opening.payee) if each.is_committed)
     return any(
         (each.payee_bank, each.amount_minor) == (opening.payee_bank, opening.amount_minor) for each in recorded
@@ -192,15 +194,16 @@ async def _is_recorded(opening: Transaction, state: GatewayState) -> bool:
 
 
 def opening_of(user: str, bank: str, opening_minor: int, currency: str) -> Transaction:
-    """Return the transaction that opens an account, without a payment id."""
+    """Return the transaction that opens an account. Its payment ID is not set yet."""
     opening = Transaction(b"", THE_BANK, bank, user, bank, opening_minor, currency, "opening balance", Kind.OPEN)
     return replace(opening, other_initiator=BY_OPERATOR)
 
 
 def with_opening_id(opening: Transaction, attempt: int) -> Transaction:
-    """Return ``opening`` with the payment id of an attempt, counted from 0.
+    """Return ``opening`` with the payment ID for the given attempt. Attempts are numbered from 0.
 
-    The id is a UUID of version 8 below those of version 7. A high one would cost every payment a lookup.
+    The ID is a version 8 UUID that sorts below the version 7 UUIDs of ordinary payments. An ID that sorted above
+    them would cost every later payment a database lookup.
     """
     terms = f"{opening.payee}@{opening.payee_bank} {opening.amount_minor} {opening.currency} {attempt}"
     number = int.from_bytes(sha256(terms.encode()).digest()[:15]) & ~(0xF << 76 | 0x3 << 62)

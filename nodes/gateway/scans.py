@@ -1,4 +1,4 @@
-"""The time limit of the searches that have no index: those of the audit log, and of accounts by status."""
+"""The time limit for searches that cannot use an index: audit log searches, and account searches by status."""
 
 import time
 from collections.abc import Callable
@@ -8,9 +8,10 @@ from nodes.rpc.interceptors.base import current_call
 
 
 def start_scan() -> Callable[[], bool]:
-    """Return a function that tells whether a search without a result may take another step.
+    """Return a function that reports whether a search that has found nothing yet has time for another step.
 
-    The search may use half of the current call's time. It then returns its position, which a timeout would lose.
+    The search may use half of the current call's remaining time. It must then return its position, which would be
+    lost if the call timed out.
     """
     call = current_call.get(None)
     remaining_s = (call.context.time_remaining() if call else None) or deadlines.slow_call_s

@@ -1,12 +1,14 @@
-"""Which calls of an operator need a second approver, and the gate through which those calls pass.
+"""Determines which operator calls require a second approver, and intercepts those calls.
 
-the call                                                    with a second approver
-is made with the operator's certificate                     runs
-is one that an auditor may make too                         runs
-has ``one_operator_suffices`` in its access rule            runs
-only freezes an account, or only withdraws a user's access  runs
-could let the caller log in as another operator             is refused (`refuse_operator_change`)
-is any other, including one of a new method                 waits (`nodes.gateway.services.proposals`)
+In a cluster that requires a second approver, a call is handled as follows:
+
+    If the call                                                 then it
+    is made with the operator's certificate                     runs
+    is also allowed for auditors                                runs
+    has ``one_operator_suffices`` in its access rule            runs
+    only freezes an account, or only withdraws a user's access  runs
+    could let the caller log in as another operator             is refused (`refuse_operator_change`)
+    is any other call, even to a newly added method             waits (`nodes.gateway.services.proposals`)
 """
 
 from collections.abc import Awaitable, Callable
@@ -34,7 +36,7 @@ _FIELDS_WITHOUT_CREDENTIALS = frozenset(
 
 @cache
 def may_need_approval(method: str) -> bool:
-    """Return whether the access rule of ``/package.Service/Method`` makes some of its calls need approval."""
+    """Return whether the access rule of ``/package.Service/Method`` requires approval for some of its calls."""
     rule = find_method(method).GetOptions().Extensions[access_pb2.access]
     return not rule.one_operator_suffices and any(
         access_pb2.ROLE_OPERATOR in roles and access_pb2.ROLE_AUDITOR not in roles
@@ -65,8 +67,8 @@ def _unprotective_fields(request: ChangeUserRequest) -> set[str]:
 def refuse_operator_change(request: AddUserRequest | ChangeUserRequest, user: User | None) -> None:
     """Raise `FailedPrecondition` if a request creates, promotes or enables an operator, or sets their credentials.
 
-    ``user`` is the present record of the request's user. Approval does not help here: the proposer would know the
-    new password, and could accept their own proposals from then on.
+    ``user`` is the current record of the user that the request refers to. A second approval would not make such a
+    request safe, because the proposer would know the new password and could then accept their own proposals.
     """
     is_refused = request.role == access_pb2.ROLE_OPERATOR
     if isinstance(request, ChangeUserRequest) and user and user.role == Role.OPERATOR:
@@ -79,9 +81,9 @@ def refuse_operator_change(request: AddUserRequest | ChangeUserRequest, user: Us
 
 
 class ApprovalGate(Interceptor):
-    """Passes each call that `needs_approval` to ``handle``, whether or not the cluster requires a second approver.
+    """Passes each call that `needs_approval` to ``handle``, even if the cluster requires no second approver.
 
-    It is the last interceptor, so ``proceed`` runs only the method.
+    This is the last interceptor, so ``proceed`` runs only the method itself.
     """
 
     def __init__(self, handle: Callable[[Call, Proceed], Awaitable[Message | None]]) -> None:
@@ -93,7 +95,7 @@ class ApprovalGate(Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable["MethodHandler | None"]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> "MethodHandler | None":
-        """Wrap only the methods that may need approval, so that a payment costs no more."""
+        """Wrap only the methods that may need approval, so that payments incur no overhead."""
         inner = await continuation(handler_call_details)
         if inner is None or not may_need_approval(handler_call_details.method):
             return inner

@@ -1,9 +1,9 @@
-"""Consistent snapshots: states in which every bank has applied exactly the same decisions.
+"""Takes consistent snapshots, in which every bank has applied exactly the same decisions.
 
-All payments pass through the engine's batches, and messages to a bank arrive in order. A barrier that is sent to
-every bank between two batches therefore splits each bank's work at the same decision. No payment waits for it.
-
-`nodes.gateway.barrier` is the state machine. This module adds timeouts and retries.
+All payments pass through the engine's batches, and messages to a bank arrive in order. A barrier message that is
+sent to every bank between two batches therefore marks the same point in the sequence of decisions at each bank.
+Payments do not wait for a snapshot. `nodes.gateway.barrier` contains the state machine, and this module adds
+timeouts and retries.
 
 Source: Chandy and Lamport, Distributed Snapshots (1985).
 """
@@ -46,9 +46,10 @@ class Snapshot(NamedTuple):
 
 
 class SnapshotManager(SnapshotBarrier):
-    """Takes snapshots, one at a time. ``wake_engine`` makes the engine run a batch, and so send the barrier.
+    """Takes snapshots, one at a time.
 
-    ``confirm_lease`` returns only if this replica was still the leader when it was called.
+    ``wake_engine`` makes the engine run a batch, which sends the barrier. ``confirm_lease`` must return only if
+    this replica was still the leader when the function was called.
     """
 
     def __init__(

@@ -1,4 +1,7 @@
-"""The gateway's counters for its status. They are as of the last commit, so they may be read during the next."""
+"""The counters in the gateway's status.
+
+They reflect the last completed commit, so they can safely be read while the next commit is in progress.
+"""
 
 from collections import Counter
 from collections.abc import Collection
@@ -10,7 +13,11 @@ from nodes.telemetry.metrics import LatencyHistogram
 
 
 class Statistics:
-    """``committed`` and ``declined`` continue the ``stored`` counts. The others start with the epoch."""
+    """The gateway's counters.
+
+    ``committed`` and ``declined`` continue from the ``stored`` counts. The other counters start from zero in each
+    epoch.
+    """
 
     def __init__(self, stored: Counters) -> None:
         self.committed, self.declined, self.in_flight = stored.committed, stored.declined, 0
@@ -20,7 +27,7 @@ class Statistics:
         self.durations = LatencyHistogram()
 
     def count_batch(self, decisions: Collection[Decision], in_flight: int) -> None:
-        """Add the durable decisions of a batch, after which ``in_flight`` transactions are undecided."""
+        """Count the durable decisions of a batch. ``in_flight`` is the number of transactions still undecided."""
         self.in_flight = in_flight
         if decisions:
             committed = [decision.outcome for decision in decisions].count(Outcome.COMMITTED)

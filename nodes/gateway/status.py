@@ -28,14 +28,14 @@ class GatewayStatusReporter:
         status.not_ready_reason = "" if self.is_ready else "connecting to the banks"
         verdict = self.engine.clock.verdict()
         if verdict.offset_us:
-            status.is_ready, status.not_ready_reason = False, "refuses clients until its clock is corrected"
+            status.is_ready, status.not_ready_reason = False, "refusing clients until its clock is corrected"
         for bank, offset_us in sorted(verdict.wrong_banks.items()):
             offset = describe_offset(offset_us)
             status.warnings.append(
-                f"refuses payments with {bank}, whose clock is {offset}"
+                f"the gateway refuses payments with {bank}, whose clock is {offset}"
                 if verdict.is_confirmed
-                else f"refuses payments, because the clock of {bank} is {offset} and no other bank confirms the"
-                " gateway's clock: check the clocks of both hosts"
+                else f"the gateway refuses payments, because the clock of {bank} is {offset} and no other bank"
+                " confirms that the gateway's clock is correct: check the clocks of both hosts"
             )
         status.commits = statistics.commits
         status.certificate.has_stale_streams = any(each.has_stale_stream for each in connections)
@@ -69,7 +69,7 @@ class GatewayStatusReporter:
         conflicts = Counter(bank for bank in coordinator.contradicted.values() if bank is not None)
         for bank, count in sorted(conflicts.items()):
             yield (
-                f"{bank} reports committed payments on which the gateway has no decision ({count}), so their"
-                " payers get no outcome: `cluster audit` lists them; once the bank's ledger is correct,"
-                " `cluster restart gateway` allows them to be retried"
+                f"{bank} reports committed payments on which the gateway has no decision ({count} in total), so"
+                " their payers receive no outcome: run `cluster audit` to list them; once the bank's ledger is"
+                " correct, run `cluster restart gateway` so that they can be retried"
             )

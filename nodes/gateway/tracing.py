@@ -1,14 +1,16 @@
-"""OpenTelemetry traces of payments, exported over OTLP/HTTP. Imported only if an endpoint is configured.
+"""Exports OpenTelemetry traces of payments over OTLP/HTTP.
 
-Messages to banks are batches, which have no room for a trace context. So the gateway makes all spans of a sampled
-payment after it has answered, from the times in its decision and in the banks' journals:
+This module is imported only if an OTLP endpoint is configured.
 
-    interbank.v1.PaymentService/Pay   gateway   from the admission to the answer
-      prepare                         bank      until its vote arrived
+Messages to banks are batches, which have no room for a trace context. The gateway therefore creates all spans of a
+sampled payment after it has responded, from the timestamps in its decision and in the banks' journals:
+
+    interbank.v1.PaymentService/Pay   gateway   from admission until the response
+      prepare                         bank      until the bank's vote arrived
       decide                          gateway   until the decision was durable
-      post, or abort                  bank      until it applied the decision
+      post, or abort                  bank      until the bank applied the decision
 
-Spans name no user, amount or memo, because a collector has none of the cluster's access rules.
+Spans contain no user names, amounts or memos, because a collector does not enforce the cluster's access rules.
 """
 
 import asyncio
@@ -50,7 +52,10 @@ _Connections = Mapping[str, BankConnection]
 
 
 class PaymentTracer:
-    """Configured by the standard OTEL_* variables. The SDK may raise any error if one is invalid."""
+    """Traces payments. It is configured by the standard OTEL_* environment variables.
+
+    If a variable is invalid, the OpenTelemetry SDK may raise any kind of exception from the constructor.
+    """
 
     def __init__(self, cluster: str) -> None:
         self._processor = BatchSpanProcessor(OTLPSpanExporter())
@@ -79,7 +84,7 @@ class PaymentTracer:
                 task.add_done_callback(self._tasks.discard)
 
     async def drain(self) -> None:
-        """Give unfinished traces a moment, while the banks are still connected."""
+        """Wait briefly for unfinished traces. Call this while the banks are still connected."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=_SHUTDOWN_S)
         await cancel_all(*self._tasks)

@@ -1,13 +1,12 @@
-"""The transaction log, logs/transactions.json: one JSON line for every committed or declined payment.
+"""The transaction log, logs/transactions.json, which has one JSON line for every committed or declined payment.
 
-The file is a view of the database for people and their tools, not a second source of truth, so it is never synced
-and no payment waits for it. Missing lines are restored from the database, after a start and after a failed write.
-That happens in the background, and new payments get their lines when it has reached them, so the order is kept.
-A torn last line is truncated. A file that belongs to another database is renamed, never overwritten.
+The file is a view of the database for people and their tools, not a second source of truth. It is therefore never
+synced, and no payment waits for it. After a start or a failed write, missing lines are restored from the database
+in the background. New payments are logged only when this catch-up reaches them, so the lines stay in order. An
+incomplete last line is truncated. A file that belongs to another database is renamed, never overwritten. A full
+file is archived (`nodes.telemetry.archives`), and the log continues from the end of its newest file.
 
-A full file is archived (`nodes.telemetry.archives`), and the log continues where its newest file ends.
-
-Each replica has a complete log. A follower reads the decisions from the database.
+Each replica keeps a complete log. A follower reads the decisions from the database.
 """
 
 import asyncio
@@ -48,10 +47,11 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 
 
 class TransactionLog:
-    """The file at ``path``.
+    """The transaction log in the file at ``path``.
 
-    A leader calls `open` before the engine runs, keeps `run` running, and calls `append` from the engine's task.
-    A follower calls `follow` periodically. Only `open` raises an error of the file: `describe` reports the others.
+    A leader calls `open` before the engine starts, keeps `run` running, and calls `append` from the engine's task.
+    A follower calls `follow` periodically. Only `open` raises an exception for an I/O error. Later I/O errors are
+    reported by `describe` as a warning.
     """
 
     def __init__(self, path: Path, retention_days: int | None = None) -> None:
@@ -61,7 +61,7 @@ class TransactionLog:
         self._file: FileIO | None = None
         self._size = 0
         self._last_sequence: int | None = None
-        """That of the last line; None if the file must be examined first."""
+        """The sequence number of the last line, or None if the file must be examined first."""
         self._is_behind = True
         self._behind_since_s: float | None = None
         """When the present catch-up first left lines for a later chunk."""
@@ -75,11 +75,12 @@ class TransactionLog:
         elif lag_s > _LAG_WARNING_S:
             status.warnings.append(
                 f"{self._path} has been catching up for {lag_s:,.0f} s, and has reached transaction"
-                f" {self._last_sequence or 0:,}; it lacks the later ones until it has finished"
+                f" {self._last_sequence or 0:,}; later transactions are missing from the file until it has"
+                " finished"
             )
 
     async def open(self, store: GatewayStore) -> None:
-        """Open the file, and append the first of the decisions that it lacks. Raises `ConfigError`."""
+        """Open the file, and append the first chunk of any missing decisions. Raises `ConfigError`."""
         self._last_sequence, self._is_behind = None, True
         try:
             await self._catch_up(store, _CHUNK_LINES)
@@ -87,7 +88,10 @@ class TransactionLog:
             raise ConfigError(f"cannot write {self._path}: {error.strerror}") from error
 
     async def run(self, query: RunQuery) -> None:
-        """Catch up whenever the file is behind, until cancelled. ``query`` limits the share of time for that."""
+        """Catch up whenever the file is behind, until cancelled.
+
+        ``query`` limits the share of the engine's time that is spent on catching up.
+        """
         while True:
             if self._is_behind:
                 await query(lambda state: self._try_catch_up(state.store, _CHUNK_LINES))
@@ -95,7 +99,7 @@ class TransactionLog:
                 await asyncio.sleep(_RETRY_INTERVAL_S)
 
     async def follow(self, follower: Follower) -> None:
-        """Append some of the decisions that a leader has made since."""
+        """Append the next chunk of the decisions that the leader has made since the last call."""
         if time.monotonic() >= self._next_attempt_s:
             await self._try_catch_up(follower, _FOLLOWER_CHUNK_LINES)
 
@@ -142,7 +146,8 @@ class TransactionLog:
         except OSError as error:
             if not self._error:
                 self._error = (
-                    f"cannot write {self._path} ({error.strerror}): it lacks payments until this is fixed"
+                    f"cannot write {self._path} ({error.strerror}): payments will be missing from the file until"
+                    " this is fixed"
                 )
                 print_error(f"warning: {self._error}")
             self._last_sequence, self._is_behind = None, True
@@ -208,7 +213,7 @@ def _truncate_torn_tail(path: Path) -> tuple[int, bytes] | None:
 
 
 def _parse_line(line: bytes) -> tuple[int, bytes] | None:
-    """Return the sequence number and the payment id of a line, or None if it is incomplete or invalid."""
+    """Return the sequence number and the payment ID of a line, or None if it is incomplete or invalid."""
     with suppress(msgspec.DecodeError, ValueError, TypeError, KeyError, ValidationError):
         fields = msgspec.json.decode(line) if line.endswith(b"\n") else {}
         return int(fields["sequence"]), parse_payment_id(fields["payment_id"])
@@ -240,7 +245,7 @@ def _to_line(decision: Decision) -> dict[str, object]:
 
 
 def _terms(transaction: Transaction) -> dict[str, object]:
-    """Return those of the fields that a plain payment lacks which ``transaction`` has."""
+    """Return the extra fields of ``transaction`` that a plain payment does not have. Empty fields are omitted."""
     terms: dict[str, object] = {
         "initiator": transaction.other_initiator,
         "actor": transaction.actor,

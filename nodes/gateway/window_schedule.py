@@ -1,8 +1,9 @@
-"""Closes settlement windows at fixed times of the day.
+"""Closes settlement windows at fixed times of day.
 
-The next time follows from when the open window began, which is in the database. So a restart or a failover
-closes no window twice, and any number of missed times close one. A window that began in the future, by a clock
-that has been corrected since, counts from when that is noticed.
+The next closing time is computed from the start of the open window, which is stored in the database. A restart or
+a failover therefore never closes a window twice, and any number of missed closing times result in a single
+closing. If a window appears to have started in the future, because the clock has since been corrected, it is
+treated as having started when the gateway noticed this.
 """
 
 import asyncio
@@ -32,14 +33,15 @@ class _Schedule:
 
 
 def parse_times(text: str) -> list[int]:
-    """Return the seconds since midnight of ``09:00,17:00``. Raises ValueError."""
+    """Parse times of day, such as ``09:00,17:00``, into seconds since midnight. Raises ValueError."""
     return [(datetime.strptime(each, "%H:%M") - datetime(1900, 1, 1)).seconds for each in text.split(",")]
 
 
 def next_close_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> int:
-    """Return when local clocks next show one of ``times_s``, which are seconds since midnight in ascending order.
+    """Return the first time after ``after_us`` at which the local time is one of ``times_s``.
 
-    A time that daylight saving repeats counts once, and one that it skips is late by the length of the gap.
+    ``times_s`` contains seconds since midnight, in ascending order. If a daylight saving change repeats a time,
+    that time counts only once. If the change skips a time, that time is postponed by the length of the gap.
     """
     after = datetime.fromtimestamp(after_us // 1_000_000, time_zone)
     midnight = after.replace(hour=0, minute=0, second=0)
@@ -48,7 +50,7 @@ def next_close_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> i
 
 
 async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: Sequence[int]) -> None:
-    """Close the open window whenever one of ``times_s`` has passed since it began, until cancelled."""
+    """Close the open window whenever one of ``times_s`` has passed since it was opened, until cancelled."""
     await clock.wait_until_known()
     started_at_us = clock.now_us()
     corrected_at_us: dict[int, int] = {}  # by the number of the window

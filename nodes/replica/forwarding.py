@@ -1,7 +1,8 @@
-"""Forwarding from a follower to its leader.
+"""Forwards calls from a follower to its leader.
 
-The follower is a reverse proxy. It passes on the caller's certificate and token, and the leader checks both, so
-sessions and limits exist in one place. Payments share one stream, in batches. Other calls go one by one.
+The follower acts as a reverse proxy. It passes on the caller's certificate and token, and the leader checks both,
+so sessions and limits are kept in one place. Payments are forwarded in batches on a shared stream. Other calls are
+forwarded individually.
 """
 
 import asyncio
@@ -37,10 +38,11 @@ _TRANSPORT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 async def forward_to(
     address: str, fencing_token: str, tls: Tls, router: Router, set_broken: Callable[[bool], None]
 ) -> NoReturn:
-    """Give ``router`` a route to the leader at ``address`` whenever that can be reached, until cancelled.
+    """Provide ``router`` with a route to the leader at ``address`` whenever it is reachable, until cancelled.
 
-    The link is reported as broken from the failure of a route, or from an attempt to connect that gets no
-    response, until the next route. A leader that stops ends the route in good order, and then refuses connections.
+    ``set_broken`` reports the link as broken when a route fails or a connection attempt gets no response, and as
+    working again when the next route opens. A leader that shuts down normally does not count as a broken link,
+    because it closes the route cleanly and then refuses connections.
     """
     while True:
         async with dial(address, tls, tls.identity, ping_timeout_s=REPLICA_PING_TIMEOUT_S) as channel:

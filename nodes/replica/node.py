@@ -1,8 +1,10 @@
-"""What the processes of the gateway and of a bank share: one server, and a term for each time that they lead.
+"""The parts of the process that the gateway and the banks share: the server, leader election and terms.
 
-On SQLite a process has a single term. On PostgreSQL it listens at once, and follows until it can take the lease.
-A term is a restart in all but the process: its components are built from the database, and are discarded when the
-lease is lost, without sending anything more.
+A *term* is a period during which the process is the leader of its node. On SQLite, a process has a single term. On
+PostgreSQL, the process starts listening at once, and acts as a follower until it can take the lease.
+
+Starting a term is like restarting the node within the same process. The term's components are built from the
+database. When the lease is lost, they are discarded without sending any further messages.
 """
 
 import asyncio
@@ -50,28 +52,33 @@ _TAKEOVER_S = 2.0
 _DRAIN_NOTICE_S = 0.5
 _SHUTDOWN_GRACE_S = 2.5
 _REFUSAL_SHOWN_S = 60.0
-"""A database that refuses only some writes lets the next term begin, which then seems well until it makes one."""
+"""How long a refused statement is shown in the status. If the database refuses only some writes, the next term can
+begin, and appears healthy until it attempts such a write.
+"""
 
 
 class Term:
-    """What a leader's components need of their process. Everything here ends with the term."""
+    """The tasks and callbacks that belong to one period of leadership. They are all discarded when it ends."""
 
     def __init__(self, log: EventLog) -> None:
         self.watch = FileWatch(lambda error: log.warning("file_invalid", error=error))
         self.describe: Callable[[pb.GetStatusResponse], None] | None = None
         """Fills in the leader's part of the status."""
         self.survey_peers: Callable[[], tuple[Set[str], Set[str]]] = lambda: (set(), set())
-        """Returns the names of the leader's peers, and of those among them that it reaches."""
+        """Returns the names of all of the leader's peers, and the names of the peers that it can reach."""
         self.tasks: list[asyncio.Task[None]] = []
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> "asyncio.Task[None]":
-        """Run a task. Any exception ends the process, except `LeaseLost`, which `Store.keep_lease` raises too."""
+        """Run a task for the duration of the term.
+
+        Any exception terminates the process, except `LeaseLost`, which `Store.keep_lease` also raises.
+        """
         self.tasks.append(spawn_or_die(coroutine, (LeaseLost,)))
         return self.tasks[-1]
 
 
 class Node(ABC, Generic[NodeStore]):
-    """The process of the node ``name``. ``services`` are those that only its leader implements."""
+    """The process of the node ``name``. ``services`` lists the gRPC services that only the leader implements."""
 
     def __init__(
         self, name: str, options: NodeOptions, server: NodeServer, log: EventLog, services: Iterable[AddToServer]
@@ -154,7 +161,7 @@ class Node(ABC, Generic[NodeStore]):
             status.replica.CopyFrom(self._replica)
         refusal = self._refusal if time.monotonic() < self._refusal_until_s else ""
         if refusal:
-            status.warnings.append(f"its database refused a statement within the last minute: {refusal}")
+            status.warnings.append(f"its database refused an SQL statement within the last minute: {refusal}")
         if self._term is not None and self._term.describe is not None:
             status.warnings.extend(self._term.watch.errors)
             self._term.describe(status)
@@ -308,7 +315,10 @@ class Node(ABC, Generic[NodeStore]):
             if previous not in (None, lease) or self._link.is_connected:
                 self._database_error = ""
             elif has_tried:
-                self._database_error = f"{self._location}: another session keeps the lease locked; see pg_locks"
+                self._database_error = (
+                    f"{self._location}: another database session keeps the lease locked; query pg_locks to find"
+                    " that session"
+                )
             previous = lease
             offer, is_fit = await follower.read_offer(lease), not self._unfit_reason()
             store = None

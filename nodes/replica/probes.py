@@ -1,4 +1,7 @@
-"""Probes that show which peers a replica can reach. They run only while a leader lacks a connection to a peer."""
+"""Probes which peers a replica can reach.
+
+Probes run only while the leader is not connected to one of its peers.
+"""
 
 import asyncio
 import math
@@ -27,7 +30,10 @@ _VALID_S = 1.5
 
 
 class Prober:
-    """Makes health checks of peers in the background, with the certificate of ``server``. Close it at the end."""
+    """Runs health checks on peers in the background, using the certificate of ``server``.
+
+    Call `close` when the prober is no longer needed.
+    """
 
     def __init__(self, server: NodeServer) -> None:
         self._server = server
@@ -36,9 +42,10 @@ class Prober:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def poll(self, peers: Mapping[str, str]) -> set[str]:
-        """Start the probes that are due, and return the names of the peers that have just responded.
+        """Start the probes that are due, and return the names of the peers that have responded recently.
 
-        ``peers`` has an address, or a list of them, by name. Of the gateway's replicas only the leader counts.
+        ``peers`` maps each name to an address or a list of addresses. The gateway counts as reachable only if its
+        leader responds.
         """
         now_s = time.monotonic()
         for name, address in peers.items():

@@ -1,10 +1,10 @@
-"""Routes each call of a replica: to its own services while it leads, and otherwise to the leader.
+"""Routes each call that a replica receives: to its own services if it is the leader, or else to the leader.
 
-While there is no leader, calls wait for one. If there is a leader that this replica cannot reach, they fail at
-once, so that their callers turn to another replica.
+While there is no leader, calls wait for one. If there is a leader but this replica cannot reach it, calls fail at
+once, so that the callers try another replica.
 
-A call whose route ends has an unknown outcome. It is repeated on the next route if its method declares an
-``idempotency_level``, and otherwise fails.
+If the route to the leader is lost during a call, the outcome of the call is unknown. The call is retried on the
+next route if its method declares an ``idempotency_level``. Otherwise it fails.
 """
 
 import asyncio
@@ -27,10 +27,13 @@ _LOCAL_SERVICES = ("/grpc.", "/interbank.v1.NodeService/", "/interbank.v1.Certif
 _REPEAT_INTERVAL_S = 0.05
 _CUT_OFF_RETRY_S = 0.05
 """Short, because the retry goes to another replica."""
-_UNKNOWN_OUTCOME = "the leader changed during the call; retry, with the same id if it is a payment"
+_UNKNOWN_OUTCOME = (
+    "the leader changed during the call, so its outcome is unknown; retry, and use the same payment ID if it was"
+    " a payment"
+)
 
 ReadOwnFiles = Callable[[Any], Awaitable[Message]]
-"""Takes a request, and returns the response."""
+"""A method that reads this replica's own files. It takes a request and returns the response."""
 
 
 class RouteLost(Exception):
@@ -38,7 +41,10 @@ class RouteLost(Exception):
 
 
 class Route:
-    """The way to one leader. ``forward`` is None if that is this replica, and may raise `RouteLost`."""
+    """The route to one leader.
+
+    ``forward`` sends a call to the leader, and may raise `RouteLost`. It is None if this replica is the leader.
+    """
 
     def __init__(self, forward: Proceed | None = None) -> None:
         self.forward = forward
@@ -58,17 +64,17 @@ class Route:
             del self._scopes[call]
 
     def interrupt(self, *, only_streams: bool = False) -> None:
-        """End the calls in flight."""
+        """Interrupt the calls in flight or, with ``only_streams``, only the streaming calls."""
         for call, scope in self._scopes.items():
             if (call.is_streaming or not only_streams) and not scope.expired():
                 scope.reschedule(0)
 
 
 class Router(Interceptor):
-    """Holds a call for up to ``hold_s`` without a leader. ``server`` checks callers' certificates.
+    """Routes calls, and holds each for up to ``hold_s`` seconds while there is no leader.
 
-    ``own_files`` has the methods that read this replica's files. A follower runs one after the leader has
-    authorized the call.
+    ``server`` verifies the callers' certificates. ``own_files`` contains the methods that read this replica's own
+    files. A follower runs such a method itself, after the leader has authorized the call.
     """
 
     def __init__(self, hold_s: float, server: NodeServer, own_files: Mapping[str, ReadOwnFiles]) -> None:
@@ -84,12 +90,12 @@ class Router(Interceptor):
 
     @property
     def expects_leader(self) -> bool:
-        """Whether there is a route, or was one so recently that a call should wait for the next."""
+        """Whether there is a route, or the route was lost so recently that calls should wait for a new one."""
         is_recent = time.monotonic() - self._lost_at_s < self._hold_s
         return self.route is not None or (is_recent and not self.is_cut_off)
 
     def set_cut_off(self, is_cut_off: bool) -> None:
-        """Set `is_cut_off`. While it is set and there is no route, no call waits."""
+        """Set `is_cut_off`. While it is true and there is no route, calls fail at once instead of waiting."""
         if is_cut_off != self.is_cut_off:
             self.is_cut_off = is_cut_off
             self._notify()
@@ -110,7 +116,7 @@ class Router(Interceptor):
             route.interrupt()
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
-        """Serve or forward a call. Health, reflection, status and certificates always concern this replica."""
+        """Serve or forward a call. Health, reflection, status and certificate calls are always served locally."""
         if call.method.startswith(_LOCAL_SERVICES):
             return await proceed(call)
         deadline_s, may_have_run = time.monotonic() + self._hold_s, False
@@ -141,7 +147,9 @@ class Router(Interceptor):
                         raise Unavailable("this replica cannot reach its leader", retry_after_s=_CUT_OFF_RETRY_S)
                     await self._changed.wait()
         except TimeoutError:
-            raise Unavailable("no replica leads at present; retry later", retry_after_s=RETRY_AFTER_S) from None
+            raise Unavailable(
+                "no replica is the leader at the moment; retry later", retry_after_s=RETRY_AFTER_S
+            ) from None
         return self.route
 
     def _require_forwardable(self, call: Call) -> None:

@@ -1,9 +1,9 @@
-"""ReplicaService: the leader runs the calls that followers and the HTTP API forward in batches.
+"""ReplicaService, with which the leader runs the calls that followers and the HTTP API forward in batches.
 
-A payment takes a short way. The leader makes the interceptors' checks of its certificate, its session and its
-limits, and starts it together with the others of its batch. The forwarder has written its line of the request log.
-Any other call, and a payment that fails a check, passes through all interceptors in a task of its own, so that
-errors and denials are reported in one place.
+Payments take a fast path. The leader checks each payment's certificate, session and limits directly, as the
+interceptors would, and starts all payments of a batch together. The forwarding process has already written the
+payment's line in its request log. Any other call, and any payment that fails a check, passes through all the
+interceptors in its own task, so that errors and denials are reported in one place.
 """
 
 import asyncio
@@ -46,17 +46,17 @@ Finish = Callable[[Message | RpcError], None]
 
 
 class BatchedPayments(Protocol):
-    """The method Pay, in two steps."""
+    """The Pay method, split into a validation step and a step that starts a whole batch."""
 
     def parse_payment(self, request: PayRequest, caller: Caller) -> Transaction:
-        """Validate a request, and change nothing. Raises `RpcError`."""
+        """Validate a request and return its transaction, without changing any state. Raises `RpcError`."""
 
     def start_payments(self, payments: Sequence[tuple[Transaction, PayRequest, Caller, Finish]]) -> None:
-        """Start payments, and later call the last item of each with its response."""
+        """Start a batch of payments. Each payment's `Finish` callback is later called with its response."""
 
 
 class ReplicaService(replica_pb2_grpc.ReplicaServiceServicer):
-    """Implements replica.proto. Payments take the short way only while ``payments`` is set."""
+    """Implements replica.proto. Payments take the fast path only while ``payments`` is set."""
 
     def __init__(self, server: NodeServer) -> None:
         self.payments: BatchedPayments | None = None
@@ -64,7 +64,7 @@ class ReplicaService(replica_pb2_grpc.ReplicaServiceServicer):
         self._readers: set[asyncio.Task[None]] = set()
 
     def close_streams(self) -> None:
-        """End each stream once its calls in flight have results. Its caller repeats later ones elsewhere."""
+        """Close each stream once its calls in flight have finished. The sender retries later calls elsewhere."""
         for reader in self._readers:
             reader.cancel()
 
@@ -114,7 +114,7 @@ class _Stream:
         self._server = server
         self._sender = sender
         self._limit_keys: dict[Call, str] = {}
-        """Of the payments in flight that took the short way."""
+        """The limit key of each payment in flight that took the fast path."""
 
     def start(self, items: Sequence[pb.ForwardedCall], payments: BatchedPayments | None) -> None:
         """Start a batch. Raises `InvalidArgument`, and starts nothing, if it is malformed."""
@@ -122,7 +122,7 @@ class _Stream:
             map(_is_batchable, {each.method for each in items})
         ):
             raise InvalidArgument(
-                "a batch takes idempotent unary calls, with a value for each key of the metadata"
+                "a batch may contain only idempotent unary calls, and each metadata key must have a value"
             )
         self.unsent += len(items)
         if self.unsent >= _UNSENT_MAX:

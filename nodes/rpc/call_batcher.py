@@ -1,4 +1,4 @@
-"""The caller's end of a Forward stream (replica.proto), which spares a leader gRPC's cost per call."""
+"""The sending end of a Forward stream (replica.proto). Batching saves the leader gRPC's per-call overhead."""
 
 import asyncio
 import itertools
@@ -25,7 +25,7 @@ class StreamLost(Exception):
 
 
 class CallBatcher:
-    """One stream on ``channel``. Await `open`, and keep `run` running while there are calls."""
+    """One Forward stream on ``channel``. Await `open`, and then keep `run` running while making calls."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._stream = replica_pb2_grpc.ReplicaServiceStub(channel).Forward()
@@ -46,7 +46,7 @@ class CallBatcher:
         return self.is_open
 
     def close(self) -> None:
-        """Make `run` return once the calls so far have their results."""
+        """Stop accepting calls, and make `run` return once the calls in flight have their results."""
         self.is_open = False
         self._queue.put(None)
 
@@ -72,10 +72,11 @@ class CallBatcher:
         request: bytes,
         is_expired: Callable[[], bool] = lambda: False,
     ) -> pb.ForwardedResult | None:
-        """Return the result of an idempotent unary call. Raises `StreamLost`.
+        """Send an idempotent unary call in a batch, and return its result. Raises `StreamLost`.
 
-        Return None, without sending it, if the call must go by itself. A call that is cancelled or ``is_expired``
-        before its batch is written is not sent.
+        If the call is too large or the stream is not open, this returns None without sending it, and the caller
+        must make the call individually. A call is also dropped if it is cancelled, or if ``is_expired`` returns
+        true, before its batch is written.
         """
         flat, number = itertools.chain.from_iterable(metadata), next(self._numbers)
         item = pb.ForwardedCall(number=number, method=method, metadata=flat, request=request)

@@ -1,4 +1,4 @@
-"""CertificateService: the renewal of a process's certificate, and the spread of the signed revocation list."""
+"""CertificateService, which renews a process's certificate and distributes the signed revocation list."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
@@ -30,11 +30,14 @@ class TlsServer(Protocol):
     store: CertificateStore
 
     def reload_tls(self) -> None:
-        """Put the store's content in force. Raises `ConfigError`."""
+        """Reload the certificate and the revocations from the store, and apply them. Raises `ConfigError`."""
 
 
 class CertificateService(certificate_pb2_grpc.CertificateServiceServicer):
-    """The service of one process. Its methods use no context, so that an HTTP server can call them too."""
+    """The certificate service of one process.
+
+    Its methods do not use the gRPC context, so an HTTP server can call them too.
+    """
 
     def __init__(self, server: TlsServer) -> None:
         self._server = server
@@ -50,14 +53,14 @@ class CertificateService(certificate_pb2_grpc.CertificateServiceServicer):
     async def UpdateRevocations(
         self, request: pb.UpdateRevocationsRequest, context: object
     ) -> pb.UpdateRevocationsResponse:
-        """Keep and apply a newer list."""
+        """Store and apply a revocation list that is newer than the current one."""
         self._accept(request.revocation_list)
         return pb.UpdateRevocationsResponse()
 
     async def CreateSigningRequest(
         self, request: pb.CreateSigningRequestRequest, context: object
     ) -> pb.CreateSigningRequestResponse:
-        """Return a request for a new key, signed with the old one."""
+        """Return a certificate signing request for a new key, with a proof that is signed by the current key."""
         with _as_rpc_errors():
             signing_request = self._server.store.create_request(self._server.tls)
         proof = prove(self._server.tls, signing_request)
@@ -66,16 +69,18 @@ class CertificateService(certificate_pb2_grpc.CertificateServiceServicer):
     async def InstallCertificate(
         self, request: pb.InstallCertificateRequest, context: object
     ) -> pb.InstallCertificateResponse:
-        """Keep and present the certificate for the new key."""
+        """Store the certificate for the new key, and start presenting it."""
         with _as_rpc_errors():
             self._server.store.install(self._server.tls, request.certificate)
             self._server.reload_tls()
         return pb.InstallCertificateResponse()
 
     async def exchange_revocations(self, list_gateways: Callable[[], Iterable[str]]) -> None:
-        """Compare lists with the gateway's replicas at these addresses, now and periodically, until cancelled.
+        """Periodically exchange revocation lists with the gateway's replicas, until cancelled.
 
-        Every process does so, and the newer list travels in either direction. So it reaches one that was down.
+        ``list_gateways`` returns the addresses of the replicas. Every process does this, and the newer list is
+        copied in whichever direction is needed. A revocation therefore also reaches a process that was down when
+        it was issued.
         """
         while True:
             if self._server.store.folder:

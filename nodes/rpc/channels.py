@@ -1,7 +1,7 @@
-"""The calling side: channels from one node to another, and a request log for programs that are not nodes.
+"""The client side of gRPC: channels between nodes, and a request log for programs that are not nodes.
 
-A node does not log the calls that it makes. The node that serves a call logs it, under the request id of the call
-that caused it.
+A node does not log the calls that it makes. Instead, the node that serves a call logs it, under the request ID of
+the call that caused it.
 """
 
 import asyncio
@@ -25,11 +25,11 @@ _STREAM_RESPONSE_BYTES_MAX = 4 * 1024 * 1024
 
 
 def guard_channel(channel: grpc.aio.Channel, peer: Identity) -> grpc.aio.Channel:
-    """Wrap a channel to ``peer``, whose responses are not trusted. Create stubs from the result.
+    """Wrap a channel to ``peer``, whose responses are not trusted. Create stubs from the returned channel.
 
     Unknown fields are dropped from responses, so that they are not passed on. A unary call forwards the current
-    request id. It raises ConnectionError if its response is too large or undecodable, or the channel is closed
-    meanwhile. A stream reads None in place of such a response.
+    request ID. It raises ConnectionError if its response is too large or cannot be decoded, or if the channel is
+    closed during the call. On a stream, such a response is read as None.
     """
     return cast(grpc.aio.Channel, _GuardedChannel(channel, peer))
 
@@ -101,7 +101,7 @@ class ClientLoggingInterceptor(grpc.UnaryUnaryClientInterceptor):
     def intercept_unary_unary(
         self, continuation: Callable[..., Any], client_call_details: grpc.ClientCallDetails, request: Any
     ) -> Any:
-        """Start a call with a new request id, and log it when it ends."""
+        """Start a call with a new request ID, and log the call when it ends."""
         started_s, request_id = time.perf_counter(), os.urandom(8).hex()
         log = self._log.bind(rpc=client_call_details.method, request_id=request_id, request=describe(request))
 

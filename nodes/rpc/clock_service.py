@@ -29,7 +29,7 @@ class ClockService(clock_pb2_grpc.ClockServiceServicer):
 
 
 def describe_time() -> pb.GetTimeResponse:
-    """Return this process's wall clock, and what the process knows about it."""
+    """Return this process's wall-clock time, any jump detected in it, and whether the clock is trusted."""
     is_trusted, now = clock.verdict().is_trusted, clock.read()
     jump_us = clock.evidence.jump_us(now.wall_us, now.monotonic_us)
     return pb.GetTimeResponse(time_us=now.wall_us, jump_us=jump_us, is_trusted=is_trusted and not jump_us)
@@ -41,9 +41,10 @@ def sample_from_proto(response: pb.GetTimeResponse, asked_at_us: int) -> Sample:
 
 
 class GatewayClockClient:
-    """Compares the clock of this process with that of the gateway's leader, and logs each change of the verdict.
+    """Compares this process's clock with the clock of the gateway's leader.
 
-    ``get_address`` returns the addresses of the gateway, or an empty string while there is none to ask.
+    It logs an event when the clock is found to be wrong, and another when it has been corrected. ``get_address``
+    returns the gateway's addresses, or an empty string while there is no gateway to ask.
     """
 
     def __init__(self, get_address: Callable[[], str], get_tls: Callable[[], Tls], log: EventLog) -> None:

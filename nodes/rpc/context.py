@@ -1,4 +1,4 @@
-"""What a service can know about the current call: who is calling, and from where."""
+"""The information that a service has about the current call: who is calling, and from where."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -18,7 +18,9 @@ Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
 
 FORWARDED_FOR_KEY = "x-forwarded-for"
 PASSKEY_CREDENTIAL_KEY = "x-passkey-credential"
-"""The metadata, and the console's HTTP header, with the answer to a passkey's challenge (passkey.proto)."""
+"""The gRPC metadata key, and the console's HTTP header, for the signed response to a passkey challenge. See
+passkey.proto.
+"""
 _TRACEPARENT = re.compile("[0-9a-f-]{55}")
 
 
@@ -28,22 +30,23 @@ class Principal(NamedTuple):
     user: str
     role: int
     token_id: str
-    """The id of the session or of the API key."""
+    """The ID of the session or of the API key."""
     bank_token: str = ""
-    """What banks receive with this user's payments (`nodes.security.tokens`)."""
+    """The token that banks receive with this user's payments (see `nodes.security.tokens`)."""
     scopes: tuple[int, ...] | None = None
-    """Those of an API key, as in interbank.v1.Scope. None for a session."""
+    """The scopes of the API key, as interbank.v1.Scope values, or None for a session."""
     is_for_approval: bool = False
-    """Whether the token is limited to what the approval page needs."""
+    """Whether the token is restricted to the methods that the approval page needs."""
     needs_passkey: bool = False
-    """Whether this is a session of a user who has a passkey. It has no ``bank_token``, so that no bank accepts a
-    transaction from it that the passkey has not confirmed."""
+    """Whether this is the session of a user who has a passkey. Such a session has no ``bank_token``, so that banks
+    reject any of its transactions that the passkey has not confirmed.
+    """
     must_add_passkey: bool = False
-    """Whether the user can do nothing but add the passkey that the cluster requires of staff."""
+    """Whether the user is a staff member who must add a passkey before doing anything else."""
 
     @property
     def api_key_id(self) -> str:
-        """The id of the API key; empty for a session."""
+        """The ID of the API key, or an empty string for a session."""
         return "" if self.scopes is None else self.token_id
 
 
@@ -56,20 +59,21 @@ class Caller(NamedTuple):
     token: str = ""
     """The bearer token or API key that authenticated the principal. It must never be sent to a bank."""
     revoked_before: int = 0
-    """The entry of its identity in the revocation list, or 0."""
+    """The time before which certificates of this identity are revoked, from the revocation list, or 0 if none are.
+    """
     host: str = ""
-    """Its IP address, as `peer_host` returns it."""
+    """The caller's IP address, as returned by `peer_host`."""
     approver: "Caller | None" = None
-    """The second operator, if the call is a proposal of this caller that has been accepted."""
+    """The second operator, if this call carries out a proposal that the caller made and that operator accepted."""
     passkey_credential: str = ""
     """The unverified value of `PASSKEY_CREDENTIAL_KEY`, if the principal needs a passkey."""
 
     @property
     def binding(self) -> str:
-        """What its tokens are bound to: the thumbprint of its certificate, except for the console.
+        """The value to which the caller's tokens are bound. This is normally the certificate's thumbprint.
 
-        Each replica of the console may have a certificate of its own, so its tokens are bound to its identity,
-        until the next revocation of any of its certificates.
+        The console is an exception, because each of its replicas may have its own certificate. The console's
+        tokens are bound to its identity instead, and stay valid until any of its certificates is revoked.
         """
         return f"{self.identity.path} since {self.revoked_before}" if self.identity.is_console else self.thumbprint
 
@@ -89,7 +93,7 @@ class Caller(NamedTuple):
 
 _caller: ContextVar[Caller] = ContextVar("caller")
 forwarded_host: ContextVar[str] = ContextVar("forwarded_host", default="")
-"""The caller's IP address according to the proxy that the current call came through."""
+"""The caller's IP address, as reported by the proxy that forwarded the current call."""
 
 
 def current_caller() -> Caller:
@@ -98,7 +102,7 @@ def current_caller() -> Caller:
 
 
 def current_principal() -> Principal:
-    """Return the user of the current call, whose access rule must name roles."""
+    """Return the user who made the current call. The method's access rule must list at least one role."""
     principal = current_caller().principal
     assert principal is not None, "the access rule of this method requires no session"
     return principal

@@ -11,19 +11,20 @@ from google.rpc.status_pb2 import Status
 from nodes.core.validation import FieldViolation
 
 STATUS_KEY = "grpc-status-details-bin"
-"""The trailing metadata with the encoded google.rpc.Status."""
+"""The key of the trailing metadata that contains the encoded google.rpc.Status."""
 RETRY_AFTER_S = 0.5
-"""The usual delay that a caller is told to wait, where the end of the cause is unknown."""
+"""The default retry delay that is sent to a caller when it is not known how long the problem will last."""
 PASSKEY_FIELD = "passkey"
-"""The field of the violation with which the gateway refuses the answer to a passkey's challenge."""
+"""The field name in the violation that the gateway returns when it rejects a passkey response."""
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
 class RpcError(Exception):
-    """A failed call. The caller receives ``code``, ``message``, ``violations`` and ``retry_after_s``.
+    """An error that fails a call. The caller receives ``code``, ``message``, ``violations`` and ``retry_after_s``.
 
-    ``about`` goes only to the audit log. It names an existing user whom the call concerns without proving to be
-    from them, as with a wrong password. ``audit_fields`` are further members for the audit log's line of a denial.
+    ``about`` is written only to the audit log. It identifies an existing user whom the call concerns although the
+    caller has not authenticated as that user, for example after a wrong password. ``audit_fields`` contains extra
+    fields for the audit log line that records a denial.
     """
 
     code = grpc.StatusCode.INTERNAL
@@ -47,7 +48,7 @@ class RpcError(Exception):
         self.audit_fields = audit_fields or {}
 
     def trailing_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
-        """Return the error details as metadata; empty if there are none."""
+        """Return the error details as trailing metadata, or an empty tuple if there are no details."""
         status = self.to_status()
         return ((STATUS_KEY, status.SerializeToString()),) if status.details else ()
 
@@ -69,7 +70,7 @@ class RpcError(Exception):
 
 
 class LeaderError(RpcError):
-    """The status with which the leader ended a forwarded call."""
+    """The error status that the leader returned for a forwarded call."""
 
     def __init__(self, status: Status) -> None:
         super().__init__(status.message)
@@ -82,7 +83,7 @@ class LeaderError(RpcError):
 
 
 class InvalidArgument(RpcError):
-    """The request is invalid, whatever the state of the node."""
+    """The request is invalid, regardless of the state of the node."""
 
     code = grpc.StatusCode.INVALID_ARGUMENT
 
@@ -94,13 +95,13 @@ class Unauthenticated(RpcError):
 
 
 class PermissionDenied(RpcError):
-    """The caller may not do this."""
+    """The caller is not allowed to perform this operation."""
 
     code = grpc.StatusCode.PERMISSION_DENIED
 
 
 class NotFound(RpcError):
-    """The requested item does not exist, or the caller may not know that it does."""
+    """The requested item does not exist, or the caller is not allowed to know that it exists."""
 
     code = grpc.StatusCode.NOT_FOUND
 
@@ -124,7 +125,10 @@ class ResourceExhausted(RpcError):
 
 
 class Unavailable(RpcError):
-    """The node cannot serve the request now. With ``retry_after_s`` it had no effect; without, that is unknown."""
+    """The node cannot serve the request at the moment.
+
+    If ``retry_after_s`` is set, the request had no effect. Otherwise its outcome is unknown.
+    """
 
     code = grpc.StatusCode.UNAVAILABLE
 

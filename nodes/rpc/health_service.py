@@ -1,7 +1,7 @@
-"""The standard health service, grpc.health.v1.
+"""The standard gRPC health service, grpc.health.v1.
 
-gRPC's own implementation makes all watchers wait while it writes to one. A watcher that does not read could then
-keep the node from reporting that it serves, and from shutting down.
+gRPC's own implementation is not used, because it makes all watchers wait while it writes to one of them. A watcher
+that stopped reading could then prevent the node from reporting its status and from shutting down.
 """
 
 import asyncio
@@ -13,9 +13,9 @@ from nodes.rpc.context import Context
 from nodes.rpc.errors import NotFound, Unimplemented
 
 WATCH_METHOD = "/grpc.health.v1.Health/Watch"
-"""A channel to replicas keeps this call open at each, and makes no other call where it fails."""
+"""A channel to several replicas keeps this call open to each, and avoids any replica at which the call fails."""
 LEADER = "leader"
-"""The name under which Check reports whether this process serves as the leader of its node."""
+"""The service name under which Check reports whether this process is serving as the leader of its node."""
 _SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVING)
 _NOT_SERVING = pb.HealthCheckResponse(status=pb.HealthCheckResponse.NOT_SERVING)
 _UNKNOWN = pb.HealthCheckResponse(status=pb.HealthCheckResponse.SERVICE_UNKNOWN)
@@ -31,7 +31,7 @@ class HealthService(health_pb2_grpc.HealthServicer):
         self._changed = asyncio.Event()
 
     def set_ready(self, is_ready: bool) -> None:
-        """Set whether the node serves. After `shut_down` it never does again."""
+        """Set whether the node is serving. After `shut_down`, the status always remains NOT_SERVING."""
         status = _SERVING if is_ready and not self._is_shut_down else _NOT_SERVING
         if status is self._status and not self._is_shut_down:
             return
@@ -45,16 +45,19 @@ class HealthService(health_pb2_grpc.HealthServicer):
         self.set_ready(False)
 
     async def Check(self, request: pb.HealthCheckRequest, context: Context) -> pb.HealthCheckResponse:
-        """Return whether the node serves."""
+        """Return whether the node is serving."""
         if request.service == LEADER:
             return self._status if self.is_leading else _NOT_SERVING
         if request.service:
-            raise NotFound(f"the services here are the one with an empty name, and {LEADER!r}")
+            raise NotFound(
+                f"unknown service: use an empty service name for the health of the node, or {LEADER!r} to check"
+                " whether it is the leader"
+            )
         return self._status
 
     async def List(self, request: object, context: Context) -> None:
         """Reject the call: a node has a single status."""
-        raise Unimplemented("use Check")
+        raise Unimplemented("List is not supported, because a node has a single status: use Check")
 
     async def Watch(self, request: pb.HealthCheckRequest, context: Context) -> None:
         """Send the status now and after each change."""

@@ -71,8 +71,8 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
         now, ca_not_after = datetime.fromtimestamp(clock.now_s(), UTC), self._server.tls.ca_not_after
         if now < ca_not_after < now + _EXPIRY_WARNING:
             status.warnings.append(
-                f"the authority expires at {ca_not_after:%Y-%m-%d}, and all certificates with it:"
-                " `cluster certs rotate --ca`"
+                f"the certificate authority expires on {ca_not_after:%Y-%m-%d}, and all certificates expire with"
+                " it: run `cluster certs rotate --ca`"
             )
         for identity, until_s in nsmallest(
             _CALLERS_MAX, self._server.caller_expiries().items(), key=itemgetter(1)
@@ -81,13 +81,13 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
             not_after = datetime.fromtimestamp(until_s, UTC)
             if identity.kind is PeerKind.CLIENT and not_after < now + _EXPIRY_WARNING:
                 status.warnings.append(
-                    f"{identity.path} last called with a certificate that expires at {not_after:%Y-%m-%d}:"
-                    " run `cluster certs renew`, and give it the new files"
+                    f"{identity.path} last called with a certificate that expires on {not_after:%Y-%m-%d}: run"
+                    " `cluster certs renew`, and give the new certificate files to that client"
                 )
 
 
 def process_status(name: str, tls: Tls, watch: FileWatch) -> pb.GetStatusResponse:
-    """Return the part of the status that every process has: its version, its certificate and its warnings."""
+    """Return the part of the status that is common to all processes: the version, certificate and warnings."""
     status = pb.GetStatusResponse(version=__version__, warnings=[*watch.errors, *log_errors()])
     if offset := clock.describe_problem():
         status.clock_error_s = clock.verdict().offset_us / 1_000_000
@@ -99,5 +99,5 @@ def process_status(name: str, tls: Tls, watch: FileWatch) -> pb.GetStatusRespons
     status.certificate.revoked.update({identity.uri: since for identity, since in tls.revoked.items()})
     if problem := diagnose_certificate(tls):
         target = "--ca" if tls.ca_not_after < datetime.now(UTC) else name
-        status.warnings.append(f"{problem}: `cluster certs rotate {target}`")
+        status.warnings.append(f"{problem}: run `cluster certs rotate {target}`")
     return status

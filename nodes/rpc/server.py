@@ -1,7 +1,7 @@
-"""A node's gRPC server: mutual TLS, the interceptors, health checks and reflection.
+"""A node's gRPC server, with mutual TLS, the interceptors, health checks and reflection.
 
-A new certificate, CA or revocation list on disk takes effect without a restart. Open connections stay, but their
-calls are denied once the client's certificate is revoked or has expired.
+A new certificate, CA or revocation list on disk takes effect without a restart. Existing connections stay open,
+but their calls are denied once the client's certificate is revoked or has expired.
 """
 
 import asyncio
@@ -57,14 +57,20 @@ _MONITORING_METHODS = frozenset(
 
 
 class NodeServer:
-    """The server of one node. `add` its services, then `start` it.
+    """The gRPC server of one node. Call `add` for each service, and then call `start`.
 
-    ``authenticate`` verifies bearer tokens, and is required if any method needs a session. ``admit_api_key``
-    precedes it for an API key. ``denied`` is called for each call that fails authentication or access control, and
-    ``on_console_call`` as `AccessControlInterceptor` describes. With ``reads``, the calls that only read take
-    turns. ``gate`` is the last interceptor before a method. A request larger than ``max_message_bytes`` fails with
-    RESOURCE_EXHAUSTED. ``tls`` is reloaded from ``store``, by default from its own files. With
-    ``ping_timeout_s``, the connection of a silent caller is closed as `fast_ping_options` describes.
+    The keyword arguments are optional:
+
+    - ``store`` is the source from which ``tls`` is reloaded. By default, ``tls`` is reloaded from its own files.
+    - ``authenticate`` verifies bearer tokens. It is required if any method needs a session.
+    - ``admit_api_key`` is called before ``authenticate`` if the token is an API key.
+    - ``denied`` is called for each call that fails authentication or access control.
+    - ``on_console_call`` is described in `AccessControlInterceptor`.
+    - ``limits`` sets the concurrency limit and the rate limit of each client.
+    - ``reads`` schedules read-only calls fairly between users.
+    - ``gate`` is the last interceptor before the method.
+    - ``max_message_bytes`` limits the size of a request. A larger request fails with RESOURCE_EXHAUSTED.
+    - ``ping_timeout_s`` closes the connection of a caller that stops responding (see `fast_ping_options`).
     """
 
     def __init__(  # noqa: PLR0913 - keyword options
@@ -89,10 +95,10 @@ class NodeServer:
         """The node's latest valid certificate, with the CAs and revocations in force."""
         self.store = store or CertificateStore(tls.files, None, tls.identity.kind, tls.identity.name or None)
         self.watch = FileWatch(lambda error: log.warning("file_invalid", error=error))
-        """Reloads the certificate files. The node adds its other files, and runs it."""
+        """Reloads the certificate files when they change. The node adds its other files, and runs the watch."""
         self.watch.add(self.reload_tls, *self.store.paths)
         self.on_renewal: Callable[[Tls, Tls], None] = lambda _old, _new: None
-        """Called after each change of `tls` on disk."""
+        """Called with the old and the new value whenever `tls` is reloaded after a change on disk."""
         self._certificate = ServerCertificate(tls)
         self._listen = listen
         self._log = log
@@ -123,7 +129,7 @@ class NodeServer:
     async def start(self, router: Interceptor | None = None) -> None:
         """Start serving. Raises `ConfigError` if a method has no access rule or the address is unusable.
 
-        ``router`` sees each call before its token is checked, which only a leader can do.
+        ``router`` receives each call before its token is checked, because only the leader can check tokens.
         """
         self.add(add_ServerReflectionServicer_to_server, reflection_service(self._services.names))
         rules = load_access_rules(self._services.names)
@@ -169,7 +175,7 @@ class NodeServer:
         self._logging.close()
 
     async def call(self, method: str, request: bytes, context: Context) -> Message:
-        """Run a unary call that did not arrive by itself through the interceptors, as gRPC would."""
+        """Run a unary call that arrived in a batch through the interceptors, as gRPC would for a direct call."""
         if method not in self._unary_handlers:
             find_handler: Any = self._services.find_handler
             for interceptor in reversed(self._interceptors):
@@ -178,9 +184,9 @@ class NodeServer:
         return cast(Message, await self._unary_handlers[method](request, context))
 
     def authorize(self, call: Call) -> None:
-        """Make the checks of authentication and access control for a call with a session. Raises `RpcError`.
+        """Run the authentication and access control checks for a call that has a session. Raises `RpcError`.
 
-        Nothing is logged, so pass a call that fails to `call`.
+        This method logs nothing. If the checks fail, pass the request to `call` so that the denial is logged.
         """
         assert self._authentication is not None
         assert self._access_control is not None
@@ -198,7 +204,7 @@ class NodeServer:
         self._authentication.fencing_token = fencing_token
 
     def set_ready(self, is_ready: bool) -> None:
-        """Answer health checks with SERVING or NOT_SERVING. The former also needs a valid certificate."""
+        """Set whether health checks return SERVING. They do so only if the node's certificate is also valid."""
         self._is_ready = is_ready
         self._health.set_ready(is_ready and not diagnose_certificate(self.tls))
 
@@ -213,7 +219,7 @@ class NodeServer:
             self.set_ready(self._is_ready)
 
     def caller_expiries(self) -> dict[Identity, float]:
-        """Return the Unix time at which the certificate of each recent caller expires, except for nodes."""
+        """Return the Unix time at which each recent caller's certificate expires. Nodes are not included."""
         return self._authentication.caller_expiries() if self._authentication else {}
 
     @property
@@ -222,14 +228,14 @@ class NodeServer:
         return self.limits.rejections
 
     def renew(self, tls: Tls) -> None:
-        """Present ``tls`` in later handshakes, apply its CAs and revocations, and end streams that they deny."""
+        """Present ``tls`` in future handshakes, and apply its CAs and revocations, even to open streams."""
         self.tls = tls
         self._certificate.replace(tls)
         if self._authentication is not None:
             self._authentication.update(tls)
 
     def reload_tls(self) -> None:
-        """Put the content of `store` in force. Raises `ConfigError`."""
+        """Reload the certificate and the revocations from `store`, and apply them. Raises `ConfigError`."""
         try:
             self._apply_tls(self.store.load())
         except ConfigError:
@@ -255,9 +261,10 @@ class NodeServer:
 
 
 class ServiceRegistry:
-    """Stands in for the server in generated ``add_..._to_server`` functions.
+    """Collects services by standing in for the server in the generated ``add_..._to_server`` functions.
 
-    The interceptors need the access rules of all services, and gRPC needs the interceptors to create the server.
+    The real server cannot be used, because gRPC requires the interceptors in order to create it, and the
+    interceptors require the access rules of all services.
     """
 
     def __init__(self) -> None:

@@ -1,8 +1,8 @@
-"""The transport of a node's server: gRPC's own limits, and the listening address.
+"""The transport settings of a node's server: gRPC's own limits, and the listening address.
 
-gRPC buffers a request before any interceptor knows the caller. The memory that callers can occupy is therefore
-bounded only by connections x streams per connection x (message size + flow-control window), all of which are set
-here.
+gRPC buffers a request before any interceptor can identify the caller. The memory that callers can occupy is
+therefore bounded only by connections x streams per connection x (message size + flow-control window). This module
+sets all four values.
 """
 
 import errno
@@ -63,9 +63,10 @@ def _connection_limit() -> int:
 
 
 def require_free_address(listen: str) -> None:
-    """Raise `TransientError` unless ``listen`` (host:port) names this machine, and is free on all its addresses.
+    """Raise `TransientError` unless ``listen`` (host:port) is on this machine and free on all its IP addresses.
 
-    gRPC would be content with one of them, and callers of the other would reach a stranger.
+    gRPC would succeed if it could bind just one of the addresses. Callers that used another address would then
+    reach an unrelated process.
     """
     host, _, port = listen.rpartition(":")
     try:

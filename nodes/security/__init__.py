@@ -1,1 +1,1 @@
-"""TLS, tokens, passwords, revocation and users."""
+"""Security primitives: TLS certificates and their revocation, tokens, passwords, passkeys and OpenID Connect."""

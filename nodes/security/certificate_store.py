@@ -1,15 +1,17 @@
-"""The certificate and the revocations of one process: those that it was given, and those that it has received.
+"""Stores the certificate and the revocation lists of one process, both configured and received.
 
-The files on its command line may be read-only. What arrives over the network is kept in a folder of its own:
+The files that are given on the command line may be read-only. Anything that the process receives over the network
+is therefore stored in a separate directory:
 
     ===============  ====================================================================================
-    pending.key      the key of a signing request, until its certificate is installed
+    pending.key      the private key of a signing request, until its certificate is installed
     renewed.pem      that key and its certificate, in one file so that they are replaced together
-    revoked.crl      the newest signed revocation list, and older ones that revoke something it does not
+    revoked.crl      the newest signed revocation list, and any older list with entries that it lacks
     ===============  ====================================================================================
 
-The process presents whichever certificate peers admit, and of two the one that expires later, so that a new export
-takes effect and an old one does not. It enforces every list that it has.
+The process presents the certificate that its peers accept. If they would accept both the configured and the
+renewed certificate, it presents the one that expires later, so that a new export takes effect and an old export
+does not. The process enforces all of its revocation lists.
 """
 
 from dataclasses import replace
@@ -42,14 +44,17 @@ _PENDING_NAME = "pending.key"
 
 
 class StoreConflict(Exception):
-    """The input is valid, but the process cannot take it in its present state."""
+    """The input is valid, but the process cannot accept it in its current state."""
 
 
 class CertificateStore:
-    """The given ``files`` of a process of this ``kind`` and ``name``, and the ``folder`` for what it receives.
+    """The certificates of the process with this ``kind`` and ``name``.
 
-    The methods that take ``tls`` expect the one in force. Those that write raise ValueError for bad input,
-    `StoreConflict` or OSError, and take effect with the next `load`.
+    ``files`` are the configured TLS files, and ``folder`` is the directory for files that the process receives.
+    Methods with a ``tls`` parameter expect the TLS configuration that is currently in use.
+
+    Methods that write raise ValueError for invalid input, and can also raise `StoreConflict` or OSError. Their
+    changes take effect at the next `load`.
     """
 
     def __init__(self, files: TlsFiles, folder: Path | None, kind: PeerKind, name: str | None = None) -> None:
@@ -63,11 +68,11 @@ class CertificateStore:
 
     @property
     def paths(self) -> tuple[Path, ...]:
-        """The files whose changes call for another `load`."""
+        """The files to watch. Call `load` again when one of them changes."""
         return *self._files.paths, *self._list_paths, *([self.folder / RENEWED_NAME] if self.folder else [])
 
     def load(self) -> Tls:
-        """Return the certificate to present, with all revocations. Raises like `load_server_tls`."""
+        """Return the certificate to present, with all revocations. Raises the same errors as `load_server_tls`."""
         sources = [self._files]
         if self.folder and (renewed := self.folder / RENEWED_NAME).exists():
             sources.insert(0, self._files._replace(certificate=renewed, key=renewed))
@@ -98,26 +103,30 @@ class CertificateStore:
         return sorted(lists, key=lambda each: each.number, reverse=True)
 
     def accept_list(self, tls: Tls, pem: bytes) -> None:
-        """Keep a list that is signed by a trusted CA, and is newer than all others."""
+        """Store a revocation list. It must be signed by a trusted CA, and be newer than all stored lists."""
         offered, held = verify_list(pem, x509.load_pem_x509_certificates(tls.ca_pem)), self.signed_lists(tls)
         if held and offered.number <= held[0].number:
             if offered == held[0]:
                 return
             raise StoreConflict(
-                f"the revocation list has the number {offered.number}, but {held[0].number} is in force"
+                f"the offered revocation list has the number {offered.number}, which is not newer than list"
+                f" {held[0].number}, the one in force"
             )
         # A newer list lacks entries if it was made in a folder that was restored from a backup.
         kept = [offered, *(each for each in held if not covers(offered.revoked, each.revoked))]
         replace_file(self._path(SIGNED_LIST_NAME), b"".join(dict.fromkeys(each.pem for each in kept)))
 
     def create_request(self, tls: Tls) -> bytes:
-        """Return a signing request for a new key. One that an earlier request left may have been stolen."""
+        """Generate a new key, and return a signing request for it.
+
+        The key of an earlier request is never reused, because it may have been stolen.
+        """
         _require_unrevoked(tls)
         replace_file(pending := self._path(_PENDING_NAME), key_pem(generate_key()))
         return signing_request(pending.read_bytes(), tls.identity.name or tls.identity.path)
 
     def install(self, tls: Tls, pem: bytes) -> None:
-        """Keep a certificate for the pending key."""
+        """Store the certificate that was issued for the pending key."""
         _require_unrevoked(tls)
         certificate = verify_certificate(pem, tls.identity, tls)
         if not (pending := self._path(_PENDING_NAME)).exists():
@@ -128,15 +137,21 @@ class CertificateStore:
             files = TlsFiles(self._files.ca, new, new)
             offered = load_tls(files, kind=self._kind, name=self._name, contents={new: content})
         except CertificateError as error:
-            raise ValueError("the certificate is not for this process's signing request") from error
+            raise ValueError("the certificate does not match this process's signing request") from error
         if _rank(replace(offered, revoked=tls.revoked)) < _rank(tls):
-            raise StoreConflict("the certificate in use expires later, or is from after a later revocation")
+            raise StoreConflict(
+                "the certificate in use is preferred to the new one, because it expires later or was issued"
+                " after a more recent revocation"
+            )
         replace_file(self._path(RENEWED_NAME), content)
         pending.unlink()
 
     def _path(self, name: str) -> Path:
         if self.folder is None:
-            raise StoreConflict("this process runs without --certificate-store: export it again, and restart it")
+            raise StoreConflict(
+                "this process was started without --certificate-store: export the deployment again, and restart"
+                " the process"
+            )
         return self.folder / name
 
 

@@ -1,8 +1,9 @@
-"""The verification of an OpenID provider's ID token.
+"""Verifies the ID tokens of an OpenID Connect provider.
 
-The algorithms are fixed and asymmetric, and the key comes only from the provider's published set. Unlike with the
-gateway's own tokens, an error says which check failed: the token came straight from the provider, whose
-administrator must be able to find the mistake. No error repeats anything that the provider wrote.
+Only a fixed set of asymmetric algorithms is accepted, and the key must come from the provider's published key set.
+Unlike errors about the gateway's own tokens, these errors state which check failed. The token comes directly from
+the provider, and the provider's administrator must be able to find the mistake. Errors never quote any text that
+the provider sent.
 
 Source: OpenID Connect Core 1.0, section 3.1.3.7; RFC 8725.
 """
@@ -44,19 +45,20 @@ _CANDIDATES_MAX = 8
 
 
 class IdTokenError(Exception):
-    """An ID token is refused. The message completes "the ID token ...", and is safe to show."""
+    """An ID token was rejected. The message continues the sentence "the ID token ...", and is safe to show."""
 
 
 class UnknownKey(IdTokenError):
-    """None of the keys has signed the token. The provider may have rotated them."""
+    """The token is not signed by any of the known keys. The provider may have rotated its keys."""
 
 
 def verify_id_token(
     token: str, provider: Provider, keys: Sequence[Mapping[str, Any]], *, nonce: str, since: float, now: float
 ) -> Claims:
-    """Return the claims of a token for the login with ``nonce``, which began at the Unix time ``since``.
+    """Verify an ID token, and return its claims. Raises `IdTokenError` if the token is not valid.
 
-    ``keys`` are the members of the provider's JWK Set. A claim that is null is left out. Raises `IdTokenError`.
+    The token must belong to the login with ``nonce``, which began at the Unix time ``since``. ``keys`` are the
+    members of the provider's JWK Set. Claims whose value is null are omitted from the result.
     """
     claims = {name: value for name, value in _verify_signature(token, keys).items() if value is not None}
     audience, subject, client_id = claims.get("aud"), claims.get("sub"), provider.client_id
@@ -66,7 +68,7 @@ def verify_id_token(
     checks = (
         (claims.get("iss") == provider.issuer, "is from another issuer"),
         (client_id in audiences, "is for another client"),
-        (audiences == [client_id] or "azp" in claims, "is for another client too, and has no claim azp"),
+        (audiences == [client_id] or "azp" in claims, "is for another client too, and has no azp claim"),
         (claims.get("azp", client_id) == client_id, "was issued to another client"),
         (expires_at > now - CLOCK_SKEW_S, "has expired"),
         (
@@ -76,7 +78,7 @@ def verify_id_token(
         (claims.get("nonce") == nonce, "belongs to another login"),
         (
             has_login_time or provider.fresh_login != FreshLogin.VERIFIED,
-            "does not show that you have just logged in, because it has no claim auth_time",
+            "does not show that you have just logged in, because it has no auth_time claim",
         ),
         (
             not has_login_time
@@ -105,7 +107,7 @@ def read_subject(claims: Claims, provider: Provider) -> str:
     value = claims.get(name)
     subject = str(value) if type(value) is int else value  # such as a customer number
     if not (isinstance(subject, str) and is_identifier(subject)):
-        raise IdTokenError(f"has no valid claim {name}")
+        raise IdTokenError(f"has no valid {name} claim")
     if name in VERIFIABLE_CLAIMS:
         verified = claims.get(f"{name}_verified", provider.assume_verified)
         if verified is not True and verified != "true":  # Amazon Cognito sends a string.
@@ -139,7 +141,7 @@ def _verify_signature(token: str, keys: Sequence[Mapping[str, Any]]) -> dict[str
                 continue
     except (jwt.PyJWTError, ValueError, RecursionError):
         raise IdTokenError("is malformed") from None
-    raise UnknownKey("is not signed with a key of the provider")
+    raise UnknownKey("is not signed with any of the provider's published keys")
 
 
 def _candidates(keys: Sequence[Mapping[str, Any]], algorithm: str, key_id: str | None) -> Iterator[Any]:

@@ -1,7 +1,7 @@
 """Password hashing with argon2id, and the policy for new passwords.
 
-The default cost is OWASP's minimum: 19 MiB and 2 passes, about 20 ms of one core. Hashing releases the GIL, so a
-server runs it on a thread.
+The default cost is OWASP's recommended minimum of 19 MiB and 2 passes, which takes about 20 ms on one core.
+Hashing releases the GIL, so a server can run it in a thread.
 
 Sources: RFC 9106; OWASP Password Storage Cheat Sheet; OWASP ASVS 5.0, section 6.2.
 """
@@ -59,8 +59,9 @@ def is_password(text: str) -> bool:
 def validate_new_password(password: str, context_words: Collection[str] = ()) -> None:
     """Raise ValueError if a password is too short or easy to guess. The message continues "the password ...".
 
-    There are no composition rules. Rejected are the 30,000 most common passwords from breaches, repetitions of a
-    few characters, and the lower-case ``context_words`` or product terms with only digits and punctuation added.
+    There are no composition rules. A password counts as easy to guess if it is one of the 30,000 most common
+    breached passwords, or if it only repeats a few characters. The same applies if it consists only of product
+    terms or of the lower-case ``context_words``, with digits and punctuation added.
     """
     if not is_password(password):
         raise ValueError(f"must be {PASSWORD_RULE}")
@@ -76,10 +77,10 @@ def validate_new_password(password: str, context_words: Collection[str] = ()) ->
 
 
 def hash_password(password: str, like: str = "", *, salt: bytes = b"") -> str:
-    """Return a salted hash as a PHC string; raises ValueError unless `is_password`.
+    """Return a salted hash of ``password`` as a PHC string. Raises ValueError unless `is_password` is true.
 
-    The hash has the same cost as the hash ``like``, if given, so that timing does not distinguish them.
-    A given ``salt`` must be as unpredictable as the random one that it replaces.
+    If an existing hash is passed as ``like``, the new hash has the same cost, so that timing cannot distinguish
+    the two. The salt is random by default. An explicit ``salt`` must be just as unpredictable.
     """
     if not is_password(password):
         raise ValueError(f"a password must be {PASSWORD_RULE}")
@@ -104,16 +105,22 @@ def verify_password(password: str, password_hash: str) -> bool:
 
 
 def validate_password_hash(password_hash: str) -> str:
-    """Return a valid argon2id PHC string of acceptable cost; otherwise raise a ValueError that omits the hash."""
+    """Return ``password_hash`` if it is a valid argon2id PHC string with an acceptable cost.
+
+    Otherwise, raise a ValueError whose message does not contain the hash.
+    """
     match = _PHC_STRING.fullmatch(password_hash)
     if match is None:
         raise ValueError(f"must be an argon2id hash like $argon2id$v=19$m=...; {_HOW_TO_HASH}")
     cost = _parse_cost(password_hash)
     shortest_bytes = min(_decoded_length(match["salt"]), _decoded_length(match["hash"]))
     if cost.memory_kib < _COST_MIN.memory_kib or cost.passes < _COST_MIN.passes or shortest_bytes < _SALT_BYTES:
-        raise ValueError(f"is weaker than {_COST_MIN} with {_SALT_BYTES} bytes of salt and hash; {_HOW_TO_HASH}")
+        raise ValueError(
+            f"is weaker than the minimum of {_COST_MIN} with a salt and a hash of {_SALT_BYTES} bytes each;"
+            f" {_HOW_TO_HASH}"
+        )
     if any(value > limit for value, limit in zip(cost, _COST_MAX, strict=True)):
-        raise ValueError(f"costs more than {_COST_MAX}; {_HOW_TO_HASH}")
+        raise ValueError(f"costs more than the maximum of {_COST_MAX}; {_HOW_TO_HASH}")
     return password_hash
 
 

@@ -1,4 +1,4 @@
-"""Private keys on the curve P-256, and the signing requests by which they get a certificate."""
+"""Creates private keys on the curve P-256, and certificate signing requests for them."""
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization

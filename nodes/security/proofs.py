@@ -1,8 +1,9 @@
-"""Statements that are signed with the key of a certificate.
+"""Signs statements with the private key of a certificate, and verifies such proofs.
 
-The console asks for no client certificate, and on loopback has no TLS at all. So a renewal does not rely on the
-connection: the operator signs each call to an HTTP server, and a process signs its request for a certificate.
-The console also signs its cookies, which its other replicas can then verify.
+The console does not request client certificates, and on a loopback address it does not use TLS at all. Certificate
+renewal therefore cannot rely on the connection for authentication. Instead, the operator signs each call to an
+HTTP server, and a process signs its request for a certificate. The console also signs its cookies in this way, so
+that its other replicas can verify them.
 """
 
 from typing import Any
@@ -30,30 +31,33 @@ def prove(tls: Tls, statement: bytes) -> Proof:
 
 
 def verify_proof(proof: Proof, statement: bytes, signer: Identity, trust: Tls, *, lifetime_s: int = 0) -> None:
-    """Raise ValueError unless ``signer`` has signed ``statement`` with a key that ``trust`` admits.
+    """Raise ValueError unless ``signer`` has signed ``statement`` with a certificate that ``trust`` accepts.
 
-    The signature must be at most ``lifetime_s`` old, apart from the difference between two hosts' clocks.
+    The signature must be at most ``lifetime_s`` seconds old, plus an allowance for clock skew between hosts.
     """
     certificate = verify_certificate(proof.certificate, signer, trust)
     key: Any = certificate.public_key()
     try:
         key.verify(proof.signature, _signed_bytes(proof.signed_at, statement), *_scheme(key))
     except (InvalidSignature, TypeError, UnsupportedAlgorithm):
-        raise ValueError(f"the signature is not that of {signer.path}") from None
+        raise ValueError(f"the signature was not made by {signer.path}") from None
     if not -_CLOCK_SKEW_S <= clock.now_s() - proof.signed_at <= lifetime_s + _CLOCK_SKEW_S:
         raise ValueError(f"the signature of {signer.path} is not recent: check the clocks of both hosts")
 
 
 def verify_certificate(pem: bytes, owner: Identity, trust: Tls) -> x509.Certificate:
-    """Return a certificate of ``owner`` that ``trust`` admits now. Raises ValueError."""
+    """Parse and return a certificate.
+
+    Raises ValueError unless it belongs to ``owner`` and ``trust`` accepts it.
+    """
     try:
         certificate = x509.load_pem_x509_certificate(pem)
     except (ValueError, x509.InvalidVersion):
-        raise ValueError("the certificate is not PEM") from None
+        raise ValueError("the certificate is not in PEM format") from None
     if not any(is_issued_by(certificate, each) for each in x509.load_pem_x509_certificates(trust.ca_pem)):
         raise ValueError("the certificate is not signed by this cluster's authority")
     if certificate_identity(certificate) != owner:
-        raise ValueError(f"the certificate is not that of {owner.path}")
+        raise ValueError(f"the certificate does not belong to {owner.path}")
     start, end = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
     if is_revoked(trust.revoked, owner, start):
         raise ValueError(f"the certificate of {owner.path} was revoked")
@@ -63,7 +67,7 @@ def verify_certificate(pem: bytes, owner: Identity, trust: Tls) -> x509.Certific
 
 
 def call_statement(method: str, server: Identity) -> bytes:
-    """Return what the operator signs in order to call ``method`` at an HTTP server."""
+    """Return the statement that the operator signs in order to call ``method`` on an HTTP server."""
     return f"call {method} at {server.uri}".encode()
 
 

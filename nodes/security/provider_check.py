@@ -1,4 +1,4 @@
-"""The test of an OpenID provider that `cluster doctor` reports. It goes as far as is possible without a person."""
+"""Tests an OpenID Connect provider for `cluster doctor`, as far as is possible without a person logging in."""
 
 import secrets
 import time
@@ -24,11 +24,14 @@ from nodes.security.provider_client import (
 
 REDIRECT_URIS_MAX = 8
 DURATION_MAX_S = (4 + REDIRECT_URIS_MAX) * TIMEOUT_S
-_KEY_ADVICE = "give the client a signing key at the provider, such as one for RS256 with at least 2,048 bits"
+_KEY_ADVICE = "configure a signing key for the client at the provider, such as an RS256 key of at least 2,048 bits"
 
 
 class Finding(NamedTuple):
-    """``problem`` completes "the provider ...". If it ``is_fatal``, nobody can log in."""
+    """A problem with a provider, and advice on how to fix it.
+
+    ``problem`` continues the sentence "the provider ...". If ``is_fatal`` is true, no user can log in.
+    """
 
     problem: str
     advice: str
@@ -38,7 +41,10 @@ class Finding(NamedTuple):
 async def check_provider(
     provider: Provider, secret: str, redirect_uris: Sequence[str], proxy: Proxy | None
 ) -> list[Finding]:
-    """Return what is wrong with a provider, at which one of the ``redirect_uris`` should be registered."""
+    """Test a provider, and return the problems that were found.
+
+    At least one of the ``redirect_uris`` is expected to be registered at the provider.
+    """
     findings = []
     with closing(ProviderClient(provider, time.monotonic, proxy)) as client:
         try:
@@ -67,7 +73,10 @@ async def _check(client: ProviderClient, secret: str, redirect_uris: Sequence[st
     with suppress(ValueError, OverflowError):  # Unlike the documents, this response comes from no cache.
         offset_s = abs(parsedate_to_datetime(client.last_date).timestamp() - clock.now_s())
         if offset_s > CLOCK_SKEW_S:
-            yield Finding(f"has a clock that differs by {offset_s:,.0f} s", "synchronize both clocks with NTP")
+            yield Finding(
+                f"has a clock that differs by {offset_s:,.0f} s from the cluster's clock",
+                "synchronize both clocks with NTP",
+            )
     for uri in redirect_uris:
         url = client.authorization_url(discovery.authorization_endpoint, uri, unknown, unknown, unknown)
         try:
@@ -82,14 +91,16 @@ async def _check(client: ProviderClient, secret: str, redirect_uris: Sequence[st
 
 def _check_document(provider: Provider, discovery: Discovery) -> Iterator[Finding]:
     if _lists_none_of(discovery.id_token_signing_alg_values_supported, *ALGORITHMS):
-        yield Finding("signs ID tokens with no supported public-key algorithm", _KEY_ADVICE)
+        yield Finding("does not sign ID tokens with any supported public-key algorithm", _KEY_ADVICE)
     if provider.has_secret and _lists_none_of(discovery.token_endpoint_auth_methods_supported, *SECRET_METHODS):
-        advice = f"enable {' or '.join(SECRET_METHODS)} there"
-        yield Finding("lists no way to authenticate a client with a secret", advice, is_fatal=False)
+        advice = f"enable {' or '.join(SECRET_METHODS)} at the provider"
+        yield Finding(
+            "does not list a supported method for authenticating a client with a secret", advice, is_fatal=False
+        )
     if _lists_none_of(discovery.code_challenge_methods_supported, "S256"):
-        yield Finding("does not list PKCE with S256", "enable it there", is_fatal=False)
+        yield Finding("does not list PKCE with S256", "enable PKCE with S256 at the provider", is_fatal=False)
     if provider.fresh_login == FreshLogin.VERIFIED and _lists_none_of(discovery.claims_supported, "auth_time"):
-        advice = "if a login fails for lack of it, add the claim there, or set `fresh_login`"
+        advice = "if logins fail because the claim is missing, add it at the provider, or set `fresh_login`"
         yield Finding("does not list the claim auth_time", advice, is_fatal=False)
 
 

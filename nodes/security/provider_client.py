@@ -1,7 +1,8 @@
-"""The HTTP calls to one OpenID provider: for its discovery document, its keys, tokens, and a user's claims.
+"""The HTTP client for one OpenID Connect provider, which fetches its discovery document, keys, tokens and claims.
 
-A provider may be slow or hostile. It has a client of its own, each response is limited in time and size, and no
-redirect is followed. A document is fetched by one call at a time, and a failure is remembered for a moment.
+A provider may be slow or hostile. Each provider therefore has its own client, every response is limited in time
+and size, and redirects are not followed. Concurrent callers share a single fetch of a document, and a failure is
+cached briefly.
 
 Source: OpenID Connect Discovery 1.0; OpenID Connect Core 1.0, section 5.3; RFC 6749, section 4.1.3; RFC 9207.
 """
@@ -40,9 +41,10 @@ _NETWORK_ADVICE = "check the URL, and that the gateway's host can reach it; behi
 
 
 class ProviderError(Exception):
-    """The provider has failed. The message completes "the provider ...", and has nothing that it wrote.
+    """A call to the provider failed.
 
-    ``advice`` is only for the operator, and may contain a URL that the provider wrote.
+    The message continues the sentence "the provider ...", and never quotes text that the provider sent. ``advice``
+    must be shown only to the operator, because it may contain a URL that the provider sent.
     """
 
     def __init__(self, message: str, advice: str = "") -> None:
@@ -51,15 +53,15 @@ class ProviderError(Exception):
 
 
 class CodeRefused(ProviderError):
-    """The provider has refused to redeem a code."""
+    """The provider refused to exchange an authorization code for tokens."""
 
 
 class ClientRefused(CodeRefused):
-    """The provider has refused the cluster's client, whatever the code."""
+    """The provider rejected the cluster's client, regardless of the authorization code."""
 
 
 class Discovery(Struct, frozen=True):
-    """What is used of a discovery document. The optional members are None if the provider does not say."""
+    """The members of a discovery document that the gateway uses. An optional member is None if it is absent."""
 
     issuer: str
     authorization_endpoint: str
@@ -75,7 +77,7 @@ class Discovery(Struct, frozen=True):
 
 
 class Tokens(Struct, frozen=True):
-    """What is used of a token response. The ID token is unverified."""
+    """The members of a token response that the gateway uses. The ID token has not been verified yet."""
 
     id_token: str | None = None
     access_token: str | None = None
@@ -87,12 +89,16 @@ class _KeySet(Struct):
 
 
 class ProviderClient:
-    """Every method raises `ProviderError`. ``monotonic`` returns seconds. `close` it at the end."""
+    """The client for one provider. Call `close` when it is no longer needed.
+
+    Every method that calls the provider raises `ProviderError` on failure. ``monotonic`` returns seconds on a
+    monotonic clock.
+    """
 
     def __init__(self, provider: Provider, monotonic: Callable[[], float], proxy: Proxy | None = None) -> None:
         self.provider = provider
         self.last_date = ""
-        """The header Date of the provider's latest response."""
+        """The Date header of the provider's latest response."""
         self._proxy = None if provider.bypass_proxy else proxy
         self._discovery = _Cached(self._fetch_discovery, monotonic)
         self._keys = _Cached(self._fetch_keys, monotonic)
@@ -101,7 +107,7 @@ class ProviderClient:
         self._accepted_method = ""
 
     def close(self) -> None:
-        """Stop its thread."""
+        """Stop the client's thread."""
         self._thread.shutdown(wait=False)
 
     async def discover(self) -> Discovery:
@@ -109,11 +115,14 @@ class ProviderClient:
         return await self._discovery.get(_CACHED_S)
 
     async def keys(self, *, is_outdated: bool = False) -> list[dict[str, Any]]:
-        """Return the members of the JWK Set. With ``is_outdated``, fetch it again unless that was just done."""
+        """Return the keys in the provider's JWK Set, which is cached.
+
+        With ``is_outdated``, the set is fetched again, unless it has only just been fetched.
+        """
         return await self._keys.get(_REFETCH_S if is_outdated else _CACHED_S)
 
     def authorization_url(self, endpoint: str, redirect_uri: str, state: str, nonce: str, challenge: str) -> str:
-        """Return the URL at which a browser logs in afresh. ``challenge`` is that of PKCE."""
+        """Return the URL at which a browser starts a fresh login. ``challenge`` is the PKCE code challenge."""
         parameters = {
             "response_type": "code",
             "scope": " ".join(dict.fromkeys(("openid", *self.provider.scopes))),
@@ -133,7 +142,10 @@ class ProviderClient:
         return (await self._request(url, headers={"accept": "text/html"}))[0]
 
     async def redeem(self, code: str, redirect_uri: str, verifier: str, secret: str) -> Tokens:
-        """Return the tokens for a code, which include an ID token. ``secret`` is empty for a public client."""
+        """Exchange an authorization code for tokens, which always include an ID token.
+
+        ``secret`` is the client secret, which is empty for a public client.
+        """
         discovery = await self.discover()
         form = {"grant_type": "authorization_code", "code": code, "redirect_uri": redirect_uri}
         form["code_verifier"] = verifier
@@ -170,7 +182,10 @@ class ProviderClient:
         return tokens
 
     async def fetch_userinfo(self, tokens: Tokens, subject: str) -> dict[str, Any]:
-        """Return the claims that UserInfo has for the ID token's ``sub``; none if it cannot be asked."""
+        """Return the claims from the UserInfo endpoint for ``subject``, which is the ID token's ``sub``.
+
+        The result is empty if the provider has no such endpoint or has sent no usable access token.
+        """
         discovery, token = await self.discover(), tokens.access_token
         if not (discovery.userinfo_endpoint and token and token.isascii() and token.isprintable()):
             return {}
@@ -178,7 +193,7 @@ class ProviderClient:
         response = await self._request(discovery.userinfo_endpoint, headers={"authorization": f"Bearer {token}"})
         claims = _decode(*response, dict[str, Any], "UserInfo response")
         if claims.get("sub") != subject:
-            raise ProviderError("has sent the UserInfo of another person")
+            raise ProviderError("has sent UserInfo claims for a different user")
         return {name: value for name, value in claims.items() if value is not None}
 
     async def _fetch_discovery(self) -> Discovery:
@@ -187,21 +202,23 @@ class ProviderClient:
         advice = f"{url} must return the document without a redirect; correct `issuer`, or set `discovery_url`"
         found = _decode(*await self._request(url), Discovery, "discovery document", advice)
         if found.issuer != issuer:
-            advice = "use the URLs of your own tenant, whose discovery document names a fixed issuer"
+            advice = "use the URLs of your own tenant, whose discovery document contains a fixed issuer"
             if is_url(found.issuer) and "{" not in found.issuer:
-                advice = f"if {found.issuer} is the right one, set `issuer` to it and `discovery_url` to {url}"
-            raise ProviderError("names another issuer than the one that is configured", advice)
+                advice = (
+                    f"if {found.issuer} is the correct issuer, set `issuer` to it and `discovery_url` to {url}"
+                )
+            raise ProviderError("reports an issuer that differs from the configured one", advice)
         self._require_endpoints(found.authorization_endpoint, found.token_endpoint, found.jwks_uri)
         return found
 
     def _require_endpoints(self, *urls: str) -> None:
         if not all(is_endpoint(url, self.provider.issuer) for url in urls):
             advice = "correct the provider's public URL, or have its reverse proxy send X-Forwarded-Proto"
-            raise ProviderError("names an endpoint that is not an https URL", advice)
+            raise ProviderError("lists an endpoint that is not an https URL", advice)
 
     async def _fetch_keys(self) -> list[dict[str, Any]]:
         url = (await self.discover()).jwks_uri
-        advice = f"{url} must return the public keys without a redirect; give the client a signing key"
+        advice = f"{url} must return the public keys without a redirect; configure a signing key for the client"
         members = _decode(*await self._request(url), _KeySet, "key set", advice).keys
         return [member for member in members[:_KEYS_MAX] if isinstance(member, dict)]
 
@@ -217,11 +234,13 @@ class ProviderClient:
                 tls, routes = await asyncio.wrap_future(self._thread.submit(self._prepare, request.url))
                 response, body = await send(request, routes, tls, _RESPONSE_BYTES_MAX)
         except InvalidResponse as error:
-            raise ProviderError(f"has sent {error}", f"check that {url} is the provider's") from None
+            raise ProviderError(f"has sent {error}", f"check that {url} belongs to the provider") from None
         except TimeoutError:
             raise ProviderError(f"did not respond within {TIMEOUT_S:g} s", _NETWORK_ADVICE) from None
         except ProxyError as error:
-            advice = f"check `outgoing_proxy`, and that it allows {request.url.host}; or set `bypass_proxy: true`"
+            advice = (
+                f"check `outgoing_proxy` and that the proxy allows {request.url.host}, or set `bypass_proxy: true`"
+            )
             raise ProviderError(f"cannot be reached, because {error}", advice) from None
         except (httpx.InvalidURL, OSError, UnicodeError) as error:
             if "CERTIFICATE_VERIFY_FAILED" in str(error):
@@ -248,18 +267,19 @@ def _explain_refusal(status: int, body: bytes) -> CodeRefused:
     with suppress(ValueError, RecursionError):
         error = json.decode(body, type=Tokens).error
     if error == "invalid_grant":
-        return CodeRefused("does not accept the code of this login")
+        return CodeRefused("does not accept the authorization code of this login")
     if status == 401 or error in ("invalid_client", "unauthorized_client"):
         return ClientRefused(
-            "does not accept the cluster's client id or secret",
-            "correct `client_id` and `client_secret_file`, and allow the client the authorization code flow",
+            "does not accept the cluster's client ID or secret",
+            "correct `client_id` and `client_secret_file`, and allow the client to use the authorization code"
+            " flow",
         )
     return CodeRefused("has refused the request for an ID token")
 
 
 def _decode(status: int, body: bytes, kind: type[_Value], what: str, advice: str = "") -> _Value:
     if status != 200:
-        raise ProviderError(f"has sent the status {status} in place of its {what}", advice)
+        raise ProviderError(f"has returned HTTP status {status} instead of its {what}", advice)
     try:
         return json.decode(body, type=kind)
     except (ValueError, RecursionError):

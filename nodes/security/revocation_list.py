@@ -1,9 +1,9 @@
-"""The signed form of the revocation list, in which it travels over the network.
+"""The signed form of the revocation list, which is the form that is sent over the network.
 
-It is an X.509 CRL with a CRL number (RFC 5280), which ``openssl crl`` can print and verify. The entries are those
-of revoked.json (`interbank.tls`): each names an identity in its certificateIssuer extension, and revokes that
-identity's certificates from before its revocation date. Their serial numbers mean nothing, so other programs
-cannot enforce the list.
+The signed list is an X.509 CRL with a CRL number (RFC 5280), which ``openssl crl`` can print and verify. It
+contains the same entries as revoked.json (see `interbank.tls`). Each entry specifies an identity in its
+certificateIssuer extension, and revokes all certificates that were issued to that identity before the entry's
+revocation date. The serial numbers in the entries have no meaning, so other programs cannot enforce the list.
 """
 
 from collections.abc import Iterable, Sequence
@@ -34,7 +34,7 @@ class SignedList(NamedTuple):
 def sign_list(
     authority: x509.Certificate, key: ec.EllipticCurvePrivateKey, number: int, revoked: RevocationList
 ) -> SignedList:
-    """Sign a list. It does not expire before its authority, because a revocation is never withdrawn."""
+    """Sign a revocation list. The list is valid for as long as its CA, because revocations are permanent."""
     entries = [
         x509.RevokedCertificateBuilder(serial, datetime.fromtimestamp(min(before, _DATE_MAX), UTC))
         .add_extension(x509.CertificateIssuer([x509.UniformResourceIdentifier(identity.uri)]), critical=True)
@@ -54,20 +54,21 @@ def sign_list(
 
 
 def verify_list(pem: bytes, authorities: Sequence[x509.Certificate]) -> SignedList:
-    """Return a list that one of the ``authorities`` has signed. Raises ValueError."""
+    """Parse and return a signed list. Raises ValueError unless one of the ``authorities`` has signed it."""
     try:
         crl = x509.load_pem_x509_crl(pem)
     except (ValueError, x509.InvalidVersion):
-        raise ValueError("the revocation list is not signed: it must be an X.509 CRL in PEM") from None
+        raise ValueError("the revocation list is not signed: it must be an X.509 CRL in PEM format") from None
     if not _is_signed_by_any(crl, authorities):
         raise ValueError("the revocation list is not signed by this cluster's authority")
     return _decode(crl)
 
 
 def load_lists(path: Path, authorities: Sequence[x509.Certificate]) -> list[SignedList]:
-    """Return the lists in a file, if there is one. Raises `CertificateError` if it is damaged.
+    """Return the signed lists in a file, or an empty list if the file does not exist.
 
-    A list counts only while its authority is trusted, as do the certificates that it revokes.
+    A list is ignored once its CA is no longer trusted, because the certificates that it revokes are then rejected
+    anyway. Raises `CertificateError` if the file is damaged or cannot be read.
     """
     try:
         *blocks, rest = path.read_bytes().split(_END)
@@ -84,7 +85,7 @@ def load_lists(path: Path, authorities: Sequence[x509.Certificate]) -> list[Sign
 
 
 def merge(lists: Iterable[RevocationList]) -> dict[Identity, int]:
-    """Return the list that revokes whatever one of ``lists`` does."""
+    """Return a list that revokes every certificate that any of the ``lists`` revokes."""
     merged: dict[Identity, int] = {}
     for revoked in lists:
         for identity, before in revoked.items():

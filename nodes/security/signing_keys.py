@@ -1,12 +1,12 @@
-"""The keys that sign tokens: the current one, and the public halves of recently retired ones.
+"""The keys for tokens: the current signing key, and the public keys of recently retired signing keys.
 
-``token.key`` holds the signing key. After a rotation, ``token.retired.json`` beside it keeps the previous public
-key until the Unix time at which its last token has expired::
+``token.key`` contains the signing key. After a rotation, ``token.retired.json`` in the same directory stores the
+previous public key, with the Unix time at which the last token signed by that key expires::
 
     {"retired": [{"public_key": "-----BEGIN PUBLIC KEY-----...", "until": 1764033660}]}
 
-A rotation writes the retired keys first, and a reader reads the signing key first, so a reader always has the key
-of every valid token.
+A rotation writes the retired keys first, and a reader reads the signing key first. This order ensures that a
+reader always has the key for every valid token.
 """
 
 import hashlib
@@ -57,7 +57,7 @@ def load_token_keys(path: Path) -> TokenKeys:
 
 
 def load_token_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """Read the signing key (PEM, P-256); raises `ConfigError`, also if other users can read it."""
+    """Read the signing key (PEM, P-256). Raises `ConfigError` if it is unusable or readable by other users."""
     try:
         pem, status = path.read_bytes(), path.stat()
     except OSError as error:

@@ -1,6 +1,6 @@
 """Mutual TLS for servers: the certificate that a node presents, and the identity of its callers.
 
-`interbank.tls` loads and validates certificates and the revocation list, for clients and servers alike.
+`interbank.tls` loads and validates certificates and the revocation list, for both clients and servers.
 """
 
 import math
@@ -33,7 +33,7 @@ from nodes.common.clock import clock
 from nodes.common.errors import ConfigError, TransientError
 
 FORWARDED_CERTIFICATE_KEY = "x-forwarded-client-cert"
-"""The metadata in which a proxy passes on its caller's certificate, in Envoy's format."""
+"""The metadata key under which a proxy forwards its caller's certificate, in Envoy's format."""
 
 _FORWARDED_PEM = re.compile(r'(?:^|[;,])Cert="([^"]*)"')
 _SWAP_DELAY_S = 0.005
@@ -54,12 +54,12 @@ def load_server_tls(files: TlsFiles, *, kind: PeerKind, name: str | None = None)
 
 
 def reload_server_tls(tls: Tls) -> Tls:
-    """Load the files of ``tls`` again; raises like `load_server_tls`."""
+    """Load the files of ``tls`` again. Raises the same errors as `load_server_tls`."""
     return load_server_tls(tls.files, kind=tls.identity.kind, name=tls.identity.name or None)
 
 
 def diagnose_certificate(tls: Tls) -> str:
-    """Return why peers now reject the process that presents ``tls``, or an empty string."""
+    """Return why peers currently reject the certificate in ``tls``, or an empty string if it is valid."""
     now = datetime.fromtimestamp(clock.now_s(), UTC)
     if tls.ca_not_after < now:
         return f"its certificate authority expired at {tls.ca_not_after:%Y-%m-%d %H:%M} UTC"
@@ -117,13 +117,13 @@ class Peer:
     """The client certificate of a call."""
 
     uri: str
-    """The SPIFFE ID; empty unless the certificate has exactly one."""
+    """The certificate's SPIFFE ID. It is empty unless the certificate contains exactly one."""
     identity: Identity | None
-    """None if ``uri`` does not name a member of a cluster."""
+    """The identity in ``uri``, or None if ``uri`` does not identify a member of a cluster."""
     thumbprint: str
-    """Empty if there is no certificate."""
+    """The certificate's thumbprint, or an empty string if there is no certificate."""
     valid_from: float
-    """Unix time, like ``valid_until``."""
+    """The start of the certificate's validity period. Like ``valid_until``, it is a Unix time."""
     valid_until: float = math.inf
     certificate_pem: bytes = b""
 
@@ -153,14 +153,14 @@ def encode_forwarded_certificate(pem: bytes) -> str:
 
 @lru_cache(maxsize=_PEERS_CACHED)
 def read_forwarded_peer(value: str) -> Peer:
-    """Return the certificate in a value of `FORWARDED_CERTIFICATE_KEY`. Raises ValueError unless there is one."""
+    """Parse a value of `FORWARDED_CERTIFICATE_KEY`. Raises ValueError unless it has exactly one certificate."""
     [encoded] = _FORWARDED_PEM.findall(value)
     return _read_pem_peer(unquote_to_bytes(encoded))
 
 
 @lru_cache(maxsize=_PEERS_CACHED)
 def read_der_peer(der: bytes) -> Peer:
-    """Return the client certificate of a connection of the standard library."""
+    """Parse a client certificate in DER format, as returned by the standard library's ``ssl`` module."""
     return _read_pem_peer(ssl.DER_cert_to_PEM_cert(der).encode())
 
 

@@ -1,23 +1,27 @@
-"""The JWTs that the gateway issues: access tokens for clients, and bank tokens that show banks who is calling.
+"""The JWTs that the gateway issues: access tokens for clients, and bank tokens that identify a caller to banks.
 
-A token follows RFC 9068, with the restrictions of RFC 8725. The only algorithm is ES256. The header has ``alg``,
-``typ`` and ``kid`` and nothing else, so a token cannot supply its own key or require an extension. Every claim is
-required, and the lifetime is capped. ``cnf`` binds the token to the client certificate that logged in (RFC 8705),
-so a stolen token is useless without that certificate's key. For the console, a name of all its valid certificates
-takes the place of the thumbprint (`nodes.rpc.context.Caller.binding`).
+Tokens follow RFC 9068, with the restrictions of RFC 8725. The only algorithm is ES256. The header contains only
+``alg``, ``typ`` and ``kid``, so a token cannot supply its own key or require an extension. All of the claims below
+are required, and the lifetime is capped. ``cnf`` binds the token to the client certificate that was used to log in
+(RFC 8705), so a stolen token is useless without that certificate's private key. For the console, the thumbprint is
+replaced by a name that covers all of its valid certificates (`nodes.rpc.context.Caller.binding`).
 
     iss   spiffe://<cluster>/gateway     iat, nbf, exp  Unix time, in whole seconds
-    aud   <cluster>                      jti            the id of the session
+    aud   <cluster>                      jti            the ID of the session
     sub   the user                       cnf            {"x5t#S256": <certificate thumbprint>}
     role  as in interbank.v1.Role
 
-A bank never receives an access token. It receives a bank token, which has the same form, user, role and lifetime,
-but names no session and no certificate, so the gateway accepts it from nobody. The bank token of an operator's
-request has the subject ``@operator``, which no user can have. That of an API key has one more claim, ``scope``,
-with the names of the key's scopes between spaces. A key has no access token.
+A bank never receives an access token. Instead, it receives a *bank token* with the same format, user, role and
+lifetime. A bank token identifies no session and no certificate, so the gateway never accepts it from a caller. The
+bank token for an operator's request has the subject ``@operator``, which is not a valid user name. The bank token
+for an API key has an additional claim, ``scope``, which lists the key's scopes, separated by spaces. An API key
+has no access token.
 
-Every token of a customer whom a bank has enrolled has the claim ``bank``, with the name of that bank.
-An approval token is an access token with the claim ``approval``, which limits it to what the approval page needs.
+If a customer was enrolled by a bank, all of the customer's tokens contain the claim ``bank`` with that bank's
+name.
+
+An *approval token* is an access token with the claim ``approval``, which restricts it to the methods that the
+approval page needs.
 """
 
 import math
@@ -44,7 +48,7 @@ _OPERATOR_LIFETIME_S = 60
 _API_KEY_RENEWAL_S = LIFETIME_S_MAX // 2
 _SCOPES = {scope.name.lower(): scope for scope in Scope}
 _UNBOUND = "none"
-"""The session and the certificate of a bank token. No session id and no thumbprint is this short."""
+"""The session and the certificate of a bank token. No session ID and no thumbprint is this short."""
 _ALGORITHM = "ES256"
 _TYPE = "at+jwt"
 _LENGTH_MAX = 2048
@@ -79,7 +83,7 @@ class AccessToken(NamedTuple):
 
 
 class TokenError(Exception):
-    """A token is rejected. The message is safe to return; ``user`` is set if the signature is valid."""
+    """A token was rejected. The message is safe to return, and ``user`` is set if the signature was valid."""
 
     def __init__(self, message: str, user: str = "") -> None:
         super().__init__(message)
@@ -87,9 +91,10 @@ class TokenError(Exception):
 
 
 def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePublicKey]) -> AccessToken:
-    """Verify the signature and form of a token of ``cluster``, given ``keys`` by id; raises `jwt.PyJWTError`.
+    """Verify the signature and the format of a token for ``cluster``, and return its claims.
 
-    The caller must check the validity period and the certificate binding.
+    ``keys`` contains the public keys by key ID. Raises `jwt.PyJWTError` if the token is invalid. The caller must
+    check the validity period and the certificate binding.
     """
     if len(token) > _LENGTH_MAX or not token.isascii():
         raise jwt.InvalidTokenError
@@ -135,9 +140,10 @@ def _parse_scopes(claim: object) -> tuple[Scope, ...]:
 
 
 class TokenIssuer:
-    """Issues and verifies the gateway's tokens. ``clock`` returns Unix time, and decides which keys banks receive.
+    """Issues and verifies the gateway's tokens.
 
-    Verifying a signature takes about 70 us, so accepted tokens are cached.
+    ``clock`` returns Unix time, and is used to decide which public keys the banks still need. Verifying a
+    signature takes about 70 microseconds, so accepted tokens are cached.
     """
 
     def __init__(self, keys: TokenKeys, cluster: str, *, clock: Callable[[], float] = clock.now_s) -> None:
@@ -150,7 +156,7 @@ class TokenIssuer:
         self.use_keys(keys)
 
     def use_keys(self, keys: TokenKeys) -> None:
-        """Replace the keys. Tokens of a retired key stay valid until it expires."""
+        """Replace the keys. Tokens that were signed by a retired key stay valid until that key expires."""
         self._signing_key = keys.signing_key
         self.key_id = key_id(keys.signing_key.public_key())
         self._keys = {key_id(key): (key, float(until)) for key, until in keys.retired}
@@ -193,7 +199,7 @@ class TokenIssuer:
     def api_key_bank_token(
         self, user: str, role: int, scopes: tuple[Scope, ...], now: float, bank: str = ""
     ) -> str:
-        """Return the token that banks receive for an API key. It is signed once in half an hour."""
+        """Return the bank token for an API key. A new token is signed every half hour."""
         issued_at = int(now) // _API_KEY_RENEWAL_S * _API_KEY_RENEWAL_S
         return self._bank_tokens(
             user, role, issued_at, issued_at + LIFETIME_S_MAX, _UNBOUND, _UNBOUND, scopes, bank
@@ -248,7 +254,11 @@ class TokenIssuer:
         if claims.expires_at <= now:
             raise TokenError("the token has expired: log in again", claims.user)
         if claims.thumbprint != thumbprint:
-            raise TokenError("the token was issued to another certificate: log in with this one", claims.user)
+            raise TokenError(
+                "the token was issued to another certificate: log in again with the certificate that you are"
+                " using",
+                claims.user,
+            )
         if cached is None:
             self._cache[token] = claims
         return claims

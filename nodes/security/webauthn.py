@@ -1,7 +1,8 @@
-"""The messages of WebAuthn, built and verified with Yubico's fido2. All are in the JSON forms that browsers use.
+"""Builds and verifies WebAuthn messages with Yubico's fido2 library, in the JSON formats that browsers use.
 
-Every passkey is discoverable, so that a login needs no user name, and every use must verify the user. No
-attestation is requested. The signature counter is ignored, because passkeys that are synchronized leave it at 0.
+Every passkey is a discoverable credential, so a login does not require a user name. User verification is required
+each time a passkey is used. Attestation is not requested. The signature counter is ignored, because passkeys that
+are synchronized between devices leave it at 0.
 
 Source: W3C, Web Authentication Level 3, sections 7.1 and 7.2.
 """
@@ -34,7 +35,7 @@ _ALGORITHMS = -7, -8, -257
 _VERIFY_USER = UserVerificationRequirement.REQUIRED
 _CLUSTER_BYTES = 8
 _ID_BYTES_MAX = 1023
-"""WebAuthn's limit for a credential id."""
+"""WebAuthn's limit for a credential ID."""
 _LISTED_ID_BYTES_MAX = 3072
 """A challenge travels in an error's metadata, of which a gRPC client reliably accepts only 8 KiB."""
 _KEY_LABELS = 1, 3, -1, -2, -3
@@ -53,7 +54,7 @@ class Credential(NamedTuple):
     challenge: bytes
     origin: str
     user: str
-    """The user whom the passkey names; empty if the response has no user handle."""
+    """The user name in the response's user handle, or an empty string if the response has no user handle."""
 
 
 def parse_credential(text: str) -> Credential:
@@ -70,7 +71,7 @@ def parse_credential(text: str) -> Credential:
 def creation_options(
     origin: str, challenge: bytes, cluster: tuple[str, str], user: str, existing: Sequence[Passkey]
 ) -> str:
-    """Return the options for a new passkey of ``user``. ``cluster`` is the cluster's name and its id."""
+    """Return the options for creating a passkey for ``user``. ``cluster`` is the cluster's name and ID."""
     name, cluster_id = cluster
     options, _ = _server(origin, name).register_begin(
         PublicKeyCredentialUserEntity(name=user, id=_user_handle(cluster_id, user), display_name=user),
@@ -117,9 +118,10 @@ def _usable_key(reported: CoseKey) -> CoseKey:
 
 
 def request_options(challenge: bytes, allowed: Sequence[Passkey] = ()) -> str:
-    """Return the options that ask for a signature by one of the ``allowed`` passkeys, or by any passkey.
+    """Return the options that request a signature from one of the ``allowed`` passkeys, or from any passkey.
 
-    Unusually long credential ids are not listed. The browser then offers every passkey that it has for the host.
+    If the credential IDs are unusually long, they are not listed. The browser then offers every passkey that it
+    has for the host.
     """
     if sum(len(credential_id(passkey.credential)) for passkey in allowed) > _LISTED_ID_BYTES_MAX:
         allowed = ()
@@ -131,7 +133,7 @@ def request_options(challenge: bytes, allowed: Sequence[Passkey] = ()) -> str:
 
 
 def verify_signature(credential: Credential, passkeys: Sequence[Passkey]) -> Passkey:
-    """Return the one of ``passkeys`` that has signed the credential. Raises `CredentialError`.
+    """Return the passkey among ``passkeys`` that signed the credential. Raises `CredentialError` if none did.
 
     The caller must have checked the credential's challenge and origin.
     """
@@ -144,7 +146,7 @@ def verify_signature(credential: Credential, passkeys: Sequence[Passkey]) -> Pas
 
 
 def credential_id(passkey_credential: bytes) -> bytes:
-    """Return the id that the authenticator has given a `Passkey.credential`."""
+    """Return the credential ID that the authenticator assigned to a `Passkey.credential`."""
     return AttestedCredentialData(passkey_credential).credential_id
 
 
@@ -166,7 +168,7 @@ def _credentials(passkeys: Sequence[Passkey]) -> list[AttestedCredentialData]:
 def _user_handle(cluster_id: str, user: str) -> bytes:
     """Return at most 64 bytes, which is why each of the name's 64 ASCII characters gets only 7 bits.
 
-    An authenticator keeps one passkey for each host and handle. The cluster's id keeps two clusters on one host
+    An authenticator keeps one passkey for each host and handle. The cluster's ID keeps two clusters on one host
     from overwriting each other's passkeys.
     """
     packed = sum(ord(character) << 7 * index for index, character in enumerate(user))

@@ -1,7 +1,10 @@
 """Converts between the records of `nodes.core` and the protobuf messages that the gateway and a bank exchange.
 
-Prepares, votes and decisions travel in columns, which costs a fifth as much as one message for each.
-The wire keeps the names of 1.0: its ``TransactionKey`` is an `AttemptKey`, whose ``payer`` is the initiator.
+Prepare requests, votes and decisions are encoded in columns, with one repeated field for each attribute. This
+costs a fifth as much as encoding each item as a separate message.
+
+The wire format keeps the names of release 1.0. A ``TransactionKey`` on the wire corresponds to an `AttemptKey`,
+and its ``payer`` field contains the initiator.
 """
 
 from collections.abc import Iterable, Sequence
@@ -50,7 +53,10 @@ _NO_CONSENT = Consent("", 0, 0)
 
 
 def prepares_to_proto(prepares: Sequence[Prepare]) -> pb.Prepares:
-    """Encode prepares, without epoch and memo. A missing consent becomes empty, and banks reject it."""
+    """Encode prepare requests, without their epoch and memo.
+
+    A missing consent is encoded as an empty consent, which banks reject.
+    """
     transactions = [prepare.transaction for prepare in prepares]
     consents = [prepare.consent or _NO_CONSENT for prepare in prepares]
     token_indexes = {token: index for index, token in enumerate({each.token: None for each in consents})}
@@ -77,7 +83,10 @@ def prepares_to_proto(prepares: Sequence[Prepare]) -> pb.Prepares:
 
 
 def prepares_from_proto(message: pb.Prepares, epoch: int) -> list[Prepare]:
-    """Decode prepares, which `nodes.core.validation.validate_prepares` must then check. Raises `ProtocolError`."""
+    """Decode prepare requests. Raises `ProtocolError` if the message is malformed.
+
+    The caller must then check the result with `nodes.core.validation.validate_prepares`.
+    """
     ids, payers, payer_banks, payees, payee_banks, amounts, currencies, kinds, indexes, fingerprints, times = (
         _columns(
             message.payment_ids,
@@ -148,7 +157,7 @@ def _optional_terms_from_proto(message: pb.Terms | pb.BankTransaction) -> Mandat
 
 
 def mandate_terms_to_proto(terms: MandateTerms | None) -> checkout_pb2.MandateTerms | None:
-    """Encode the terms of a mandate, if there are any."""
+    """Encode the terms of a mandate. Return None if ``terms`` is None."""
     if terms is None:
         return None
     return checkout_pb2.MandateTerms(
@@ -167,7 +176,10 @@ def _optional_time_to_proto(at_us: int) -> Timestamp | None:
 
 
 def mandate_terms_from_proto(message: checkout_pb2.MandateTerms) -> MandateTerms:
-    """Decode terms, which `nodes.core.mandates.are_valid_terms` must then check. Raises `ProtocolError`."""
+    """Decode the terms of a mandate. Raises `ProtocolError` if the period is unknown.
+
+    The caller must then check the result with `nodes.core.mandates.are_valid_terms`.
+    """
     if message.period not in list[int](Period):
         raise ProtocolError("period: must be a known period")
     return MandateTerms(
@@ -194,7 +206,7 @@ def votes_to_proto(votes: Sequence[Vote]) -> pb.Votes:
 
 
 def votes_from_proto(message: pb.Votes) -> list[Vote]:
-    """Decode votes. An unknown kind counts as no. Raises `ProtocolError`."""
+    """Decode votes. A vote of an unknown kind counts as a no vote. Raises `ProtocolError`."""
     ids, initiators, epochs, kinds, reasons = _columns(
         message.payment_ids, message.payers, message.epochs, message.kinds, message.reasons
     )
@@ -310,7 +322,7 @@ def hold_from_proto(message: pb.BankTransaction) -> Hold:
 
 
 def reference_to_proto(reference: IdempotencyKey) -> pb.PaymentKey:
-    """Encode the key of the transaction that another one refers to."""
+    """Encode the idempotency key of the transaction that a follow-up refers to."""
     payment_id, initiator = reference
     return pb.PaymentKey(payment_id=payment_id, payer=initiator)
 

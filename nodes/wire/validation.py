@@ -1,8 +1,9 @@
-"""Validates what a bank reports about itself: only its own accounts, in currencies that exist.
+"""Validates the data that a bank reports, which must cover only its own accounts and use real currencies.
 
-These figures are shown to customers and operators, and added to those of other banks. A compromised bank must not
-be able to report for another bank, or to crash a reader with values that are out of range. Every function raises
-`ProtocolError`. The messages of two-phase commit are validated in `nodes.core.validation`.
+These figures are shown to customers and operators, and are added to the figures of other banks. A compromised bank
+must not be able to report on behalf of another bank, or to crash a reader with out-of-range values. Every function
+raises `ProtocolError` if the data is invalid. The messages of two-phase commit are validated separately, in
+`nodes.core.validation`.
 """
 
 import re
@@ -37,7 +38,10 @@ def validate_bank_snapshot(bank: str, snapshot: pb.BankSnapshot) -> None:
     _validate_currencies("snapshot", (totals.currency for totals in snapshot.totals))
     for totals in snapshot.totals:
         if len(totals.due_to_minor) > _COUNTERPARTIES_MAX or not all(map(is_bank_name, totals.due_to_minor)):
-            raise ProtocolError(f"snapshot: due_to_minor must name at most {_COUNTERPARTIES_MAX} banks")
+            raise ProtocolError(
+                f"snapshot: due_to_minor must have at most {_COUNTERPARTIES_MAX} entries, each with a valid bank"
+                " name"
+            )
     head_from_proto(snapshot.head)
 
 
@@ -48,18 +52,18 @@ def validate_totals(bank: str, response: pb.GetTotalsResponse) -> None:
 
 
 def validate_balances(bank: str, user: str, response: pb.GetBalancesResponse) -> None:
-    """Require at most one balance, that of ``user`` at ``bank``."""
+    """Check that the response contains at most one balance, and that it belongs to ``user`` at ``bank``."""
     if len(response.balances) > 1 or any(balance.account != f"{user}@{bank}" for balance in response.balances):
-        raise ProtocolError(f"balances: must be only that of {user} at {bank}")
+        raise ProtocolError(f"balances: must contain only the balance of {user} at {bank}")
     _validate_balances(response.balances)
 
 
 def validate_balance_page(bank: str, after: str, response: pb.ListBalancesResponse) -> None:
-    """Require accounts at ``bank`` whose users follow ``after``, in order."""
+    """Check that all accounts are at ``bank``, and that their user names are sorted and come after ``after``."""
     for balance in response.balances:
         user = balance.account.partition("@")[0]
         if balance.account != f"{user}@{bank}" or not is_user_name(user) or user <= after:
-            raise ProtocolError(f"balances: must be those of users at {bank}, in order")
+            raise ProtocolError(f"balances: must belong to users at {bank}, and be sorted by user name")
         after = user
     _validate_balances(response.balances)
 
@@ -71,14 +75,14 @@ def _validate_balances(balances: Sequence[payment_pb2.Balance]) -> None:
 
 
 def validate_reconciliation(response: pb.ReconcileResponse) -> None:
-    """Require the amounts, which are text, to be integers."""
+    """Check that the amounts, which are sent as text, are decimal integers."""
     amounts = [*(each.missing_minor for each in response.differences), *response.unapplied_minor.values()]
     if not all(re.fullmatch("-?[0-9]{1,40}", each) for each in amounts):
         raise ProtocolError("reconciliation: amounts must be decimal integers")
 
 
 def validate_attempts(response: pb.GetTransactionsResponse) -> None:
-    """Require each attempt to be aborted, or else prepared or committed as its kind allows."""
+    """Check that each attempt is either aborted, or prepared or committed with the right fields for its kind."""
     keys_from_proto(transaction.key for transaction in response.transactions)
     for transaction in response.transactions:
         _validate_time(transaction.at_us)
@@ -122,7 +126,7 @@ def _validate_currencies(field: str, currencies: Iterable[str]) -> None:
     # A bank may list a hundred thousand; one more than exist is enough to reject the list.
     listed = list(islice(currencies, len(EXPONENTS) + 1))
     if not EXPONENTS.keys() >= set(listed) or len(set(listed)) < len(listed):
-        raise ProtocolError(f"{field}: currencies must be ISO 4217 codes, each once")
+        raise ProtocolError(f"{field}: currencies must be ISO 4217 codes, without duplicates")
 
 
 def _validate_reason(reason: int) -> None:
@@ -143,9 +147,9 @@ def _validate_transfer(record: Entry | Hold) -> None:
         _account_type(record.credit_account, record.currency),
     )
     if sides not in _SIDES.get(TRAITS[kind].accounts, ()):
-        raise ProtocolError("transactions: must debit and credit the accounts of their kind")
+        raise ProtocolError("transactions: must debit and credit the types of account that their kind requires")
     if not is_valid_amount(kind, record.amount_minor):
-        raise ProtocolError("transactions: must have an amount, unless their kind has none")
+        raise ProtocolError("transactions: must have an amount that is valid for their kind")
     _validate_time(record.expires_at_us)
     validate_references(filter(None, [record.reference, record.mandate]))
     has_terms = (
@@ -156,7 +160,7 @@ def _validate_transfer(record: Entry | Hold) -> None:
         and (kind in ORDERED_BY_OPERATOR if initiator == BY_OPERATOR else TRAITS[kind].ordered_by != "operator")
     )
     if not has_terms:
-        raise ProtocolError("transactions: must have the initiator and the fields of their kind")
+        raise ProtocolError("transactions: must have the initiator and the fields that their kind requires")
 
 
 def _account_type(name: str, currency: str) -> str:

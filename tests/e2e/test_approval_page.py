@@ -450,7 +450,7 @@ def test_the_approval_pages_cookie_opens_nothing_else_under_any_name(cluster, sh
         }
         paid = api.post("/v1/payments", json=order, headers={"Idempotency-Key": str(uuid4())})
         for response in paid, api.get("/v1/payments"), api.get("/v1/webhook_endpoints"):
-            assert "a login for the approval page may not call" in response.json()["detail"]
+            assert "a session that was started on the approval page may not call" in response.json()["detail"]
 
 
 def test_cookies_have_the_host_prefix_behind_a_tls_proxy_and_still_work_on_loopback(cluster, tmp_path):

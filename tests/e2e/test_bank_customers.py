@@ -132,7 +132,7 @@ def test_the_approval_page_says_why_a_login_has_failed(cluster, open_page, link)
     expect(page.get_by_role("alert")).to_contain_text("are not a user here: ask ICICI")
     assert_finished(page)
     other = open_page(cluster, "", page.url)
-    expect(other.get_by_text("was not begun here")).to_be_visible()
+    expect(other.get_by_text("was not started here")).to_be_visible()
 
 
 def test_logins_in_two_tabs_each_return_to_their_own_payment_even_if_repeated_or_failed(cluster, open_page):
@@ -152,7 +152,7 @@ def test_logins_in_two_tabs_each_return_to_their_own_payment_even_if_repeated_or
     expect(second.get_by_role("alert")).to_contain_text("The login was cancelled")
     expect(second.get_by_role("main")).to_contain_text("₹399.00")
     first.goto("/login/HDFC/callback?code=stolen&state=unknown")
-    expect(first.get_by_text("was not begun here")).to_be_visible()
+    expect(first.get_by_text("was not started here")).to_be_visible()
     expect(first.get_by_role("main")).not_to_contain_text("₹")
 
 

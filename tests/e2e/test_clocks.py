@@ -75,7 +75,9 @@ def test_a_gateway_that_is_behind_accepts_no_expired_key_even_before_it_has_hear
         for bank in ("HDFC", "ICICI"):
             cluster.run("chaos", "pause", bank, "--hold")
         cluster.run("chaos", "kill", "gateway")
-        wait_until(lambda: is_refused_by("until its banks confirm its clock"), "the gateway serves")
+        wait_until(
+            lambda: is_refused_by("until the banks have confirmed that its clock is correct"), "the gateway serves"
+        )
         cluster.run("chaos", "heal", "--all")
     with connect(cluster, api_key=key.secret) as till, pytest.raises(Unauthenticated, match="has expired"):
         till.balances()

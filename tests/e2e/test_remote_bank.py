@@ -74,7 +74,7 @@ def test_up_starts_the_other_nodes_and_explains_what_the_banks_host_needs(cluste
     sbi = cluster.nodes()["SBI"]
     assert (sbi["state"], sbi["pid"]) == ("REMOTE", None)
     assert not (cluster.folder / "state" / "SBI.db").exists()
-    assert "SBI will open its new accounts (2)" in cluster.run("status", expect=2 + 16).stdout
+    assert "SBI will open its new accounts (2 pending)" in cluster.run("status", expect=2 + 16).stdout
     for command in ("restart SBI", "chaos kill SBI"):
         assert "SBI runs elsewhere" in cluster.run(*command.split(), expect=1).stderr
 

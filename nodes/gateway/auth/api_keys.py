@@ -1,11 +1,13 @@
-"""The check of the API key on each call, and the time of each key's last use.
+"""Verifies the API key on each call, and tracks when each key was last used.
 
-A user's record is read when one of the user's keys is first presented in a term. From then on the registry
-replaces it at each change, before the change is confirmed, so no copy of a key outlives its revocation.
+A user's record is read from the database when one of the user's keys is first presented in a term. From then on,
+the registry replaces the cached record at each change, before the change is confirmed. A cached key therefore
+never outlives its revocation.
 
-Unknown keys are limited for each source address. A key cannot be guessed, so the limit only protects the
-database, and it never refuses a valid key: one that is in memory is not affected, and the first call of any other
-is delayed by `_LOOKUP_DELAY_S`. Attackers and customers can therefore share an address.
+Calls with unknown keys are rate-limited by source address. A key cannot be guessed, so the limit exists only to
+protect the database, and it never rejects a valid key. A cached key is not affected at all, and the first call
+with any other valid key is delayed by `_LOOKUP_DELAY_S`. An attacker therefore cannot lock out customers who share
+the attacker's address.
 """
 
 import asyncio
@@ -38,20 +40,25 @@ _UNKNOWN = "the API key is not known here: check that it belongs to this cluster
 _ENDINGS = {
     KeyStatus.REVOKED: "was revoked",
     KeyStatus.EXPIRED: "has expired",
-    KeyStatus.INVALIDATED: "ended with its user's first passkey, or a change of the password, role or status",
+    KeyStatus.INVALIDATED: (
+        "was invalidated when its user added a first passkey, or when the user's password, role or status changed"
+    ),
 }
 
 
 def untrusted_clock() -> Unavailable:
     """Return the error for a credential whose expiry cannot be checked."""
-    message = "the gateway cannot check an expiry until its banks confirm its clock; retry later"
+    message = (
+        "the gateway cannot check whether your credentials have expired until the banks have confirmed that its"
+        " clock is correct; retry later"
+    )
     return Unavailable(message, retry_after_s=RETRY_AFTER_S)
 
 
 class ApiKeyVerifier:
-    """Await `admit` once for each call, and then call `authenticate` as often as needed.
+    """Verifies API keys. Await `admit` once for each call, and then call `authenticate` as often as needed.
 
-    ``clock`` returns Unix time, and ``monotonic`` seconds that never go back.
+    ``clock`` returns Unix time, and ``monotonic`` returns seconds on a monotonic clock.
     """
 
     def __init__(
@@ -63,9 +70,9 @@ class ApiKeyVerifier:
         monotonic: Callable[[], float],
     ) -> None:
         self.on_ended: Callable[[list[str]], None] = lambda _: None
-        """Called with the ids of keys that may have ended before their expiry."""
+        """Called with the IDs of keys that may have become invalid before their expiry."""
         self.on_user: Callable[[User], None] = lambda _: None
-        """Called with a user before the first key is accepted, and again at each change."""
+        """Called with a user's record before the user's first key is accepted, and whenever the record changes."""
         self._registry = registry
         self._tokens = tokens
         self._query = query
@@ -77,14 +84,14 @@ class ApiKeyVerifier:
         self._expiries_us: dict[str, int] = {}
         self._used_at_s: dict[str, int] = {}
         self._stored_at_s: dict[str, int] = {}
-        """These three are by id."""
+        """This dictionary and the two above it are indexed by key ID."""
         registry.on_changed.append(self._use_changes)
 
     async def admit(self, secret: str, host: str) -> None:
-        """Find the key that a caller at the IP address ``host`` presents.
+        """Look up the API key that a caller at the IP address ``host`` presents, and cache it.
 
-        Raises `Unauthenticated` if there is none, `ResourceExhausted` instead after too many such calls, and
-        `Unavailable` until the registry is open.
+        Raises `Unauthenticated` if the key is unknown, or `ResourceExhausted` if the address has presented too
+        many unknown keys. Raises `Unavailable` until the registry is open.
         """
         digest = digest_api_key(secret)
         if digest in self._keys:
@@ -102,7 +109,10 @@ class ApiKeyVerifier:
             raise self._count_failure(source, _UNKNOWN)
 
     def authenticate(self, secret: str) -> Principal:
-        """Return the user of an admitted key, and note its use. Raises `Unauthenticated` if it has ended."""
+        """Return the user of a key that `admit` has cached, and record that the key was used.
+
+        Raises `Unauthenticated` if the key is no longer valid.
+        """
         if (found := self._keys.get(digest_api_key(secret))) is None:
             raise Unauthenticated(_UNKNOWN)
         (user, key), now = found, self._clock()
@@ -113,7 +123,9 @@ class ApiKeyVerifier:
             raise Unauthenticated(f"the API key {key_id} {_ENDINGS[status]}: create a new one", about=user.name)
         if not self._registry.admits(user):
             raise Unauthenticated(
-                f"the login provider of {user.name} was withdrawn: ask the bank", about=user.name
+                f"the login provider of {user.name} was withdrawn from this cluster, so the API key is not"
+                " accepted: contact the bank",
+                about=user.name,
             )
         self._used_at_s[key_id] = now_s = int(now)
         if now_s - self._stored_at_s.get(key_id, 0) >= _STORE_USE_INTERVAL_S:
@@ -123,20 +135,23 @@ class ApiKeyVerifier:
         return Principal(user.name, user.role, key_id, bank_token, key.scopes)
 
     def recheck(self) -> None:
-        """Report the keys that a change of the providers has ended."""
+        """Report to ``on_ended`` the keys that a change to the OIDC providers has invalidated."""
         if ended := [
             key.id for user, key in self._keys.values() if user.identity and not self._registry.admits(user)
         ]:
             self.on_ended(ended)
 
     def remaining_s(self, key_id: str) -> float:
-        """Return the seconds after which a key must be authenticated again, which are 0 for an unknown id."""
+        """Return the seconds until a key must be authenticated again, or 0 if the key ID is unknown."""
         if key_id not in self._expiries_us:
             return 0
         return min(LIFETIME_S_MAX, (self._expiries_us[key_id] or math.inf) / 1e6 - self._clock())
 
     async def read_uses(self, user: User, state: GatewayState) -> dict[str, int]:
-        """Return the Unix time of the last use of each key that has had one, by id. Call it in a query."""
+        """Return the Unix time at which each of a user's keys was last used, by key ID.
+
+        Keys that have never been used are omitted. Call this in an engine query.
+        """
         stored = json.decode(
             await state.store.registry.note(key_uses_note(user.name)) or "{}", type=dict[str, int]
         )
@@ -144,12 +159,12 @@ class ApiKeyVerifier:
         return {key_id: at_s for key_id, at_s in uses.items() if at_s}
 
     async def _store_uses(self, name: str, state: GatewayState) -> None:
-        """In a note, because the hash chain keeps everything that it covers."""
+        """Store the times of last use in a note. The hash chain does not cover notes, so it does not grow."""
         note = json.encode(await self.read_uses(self._users[name], state)).decode()
         await state.store.commit(GatewayChanges(registry=RegistryWrites(notes={key_uses_note(name): note})))
 
     async def _load(self, name: str, digest: str, state: GatewayState) -> None:
-        """In a query, so that no change falls between the read and the time from which changes are followed."""
+        """Cache a user. This runs in an engine query, so that no change is missed between reading and caching."""
         user = (await state.store.registry.load_users([name])).get(name)
         if user and any(key.digest == digest for key in user.api_keys):
             self._remember(user)

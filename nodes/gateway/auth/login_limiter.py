@@ -1,14 +1,17 @@
-"""The rate limit on failed logins, which makes guessing passwords slow without locking users out.
+"""The rate limit on failed logins, which slows down password guessing without locking users out.
 
-Each attempt is charged to three leaky buckets before the password is verified, and refunded if it is correct:
+Each attempt is charged to three leaky buckets before the password is verified. The charge is refunded if the
+password is correct.
 
-- user and source: the tightest. It stops a guesser, but not the user at another source.
-- source: stops password spraying across users.
-- user: the loosest. It bounds guessing from many sources, and so can delay that user. It does not apply to a
-  source from which the user has logged in before.
+- The bucket for the user and source together has the tightest limit. It stops an attacker, but does not affect the
+  same user at another source.
+- The bucket for the source stops password spraying across many users.
+- The bucket for the user has the loosest limit. It bounds guessing from many sources, and can therefore delay the
+  real user. It does not apply to a source from which the user has logged in before.
 
-A source is a client's identity together with its address, because strangers may share a certificate.
-Unknown users are counted like existing ones, so the limits do not reveal who has an account.
+A source is a client's certificate identity together with its IP address, because unrelated people may share a
+certificate. Unknown users are counted in the same way as existing users, so the limits do not reveal who has an
+account.
 """
 
 import math
@@ -33,7 +36,9 @@ PER_SOURCE = FailureLimit(24, 2.0)
 PER_USER = FailureLimit(50, 2.0)
 
 _BUCKETS_MAX = 10_000
-"""Of each kind. A source fills one new bucket every 2 s, so it takes over a hundred to evict one early."""
+"""The maximum number of buckets of each kind. A source can fill one new bucket every 2 s, so it takes more than a
+hundred sources to evict a bucket early.
+"""
 
 
 class LoginLimiter:
@@ -51,11 +56,11 @@ class LoginLimiter:
         levels = self._add(user, source, 0)
         wait_s = max((level + 1 - limit.burst) * limit.interval_s for limit, level in levels)
         if wait_s > 0:
-            message = f"too many failed attempts: try again in {math.ceil(wait_s)} s"
+            message = f"too many failed login attempts: try again in {math.ceil(wait_s)} s"
             raise ResourceExhausted(message, retry_after_s=wait_s)
 
     def charge(self, user: str, source: str) -> None:
-        """Count an attempt as failed; raises like `check`."""
+        """Count an attempt as failed. Raises `ResourceExhausted` if a bucket is already full."""
         self.check(user, source)
         self._add(user, source, 1)
 

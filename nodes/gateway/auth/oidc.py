@@ -1,15 +1,17 @@
-"""Logins at an OpenID provider, as its client: the authorization code flow with PKCE.
+"""Login through an OpenID Connect provider, using the authorization code flow with PKCE.
 
-Anybody can begin a login, so the gateway stores nothing for one. The browser keeps a *ticket*: the time, a random
-value, and an HMAC that ties both to the provider and the redirect URI. The state, the nonce and the PKCE verifier
-derive from the ticket. The HMAC's key exists only in this term's memory, and the term remembers which tickets were
-used. An ID token is therefore accepted once: after a failover, no ticket has its nonce.
+Anyone can begin a login, so the gateway stores nothing for a login in progress. Instead, the browser keeps a
+*ticket*, which consists of the time, a random value, and an HMAC that ties both to the provider and the redirect
+URI. The state, the nonce and the PKCE verifier are derived from the ticket. The HMAC key exists only in memory,
+for the current term, and the gateway remembers which tickets have been used in that term. An ID token is therefore
+accepted only once, because after a failover no valid ticket produces its nonce.
 
-Every login is a fresh one (``prompt=login``, ``max_age=0``), and the token's ``auth_time`` must show that, unless
-the provider's `nodes.core.providers.FreshLogin` says otherwise.
+Every login asks the provider to authenticate the user again (``prompt=login``, ``max_age=0``). The token's
+``auth_time`` must confirm this, unless the provider's `nodes.core.providers.FreshLogin` setting relaxes the check.
 
-A hostile provider can forward a browser to another provider, in the hope of receiving that one's code (mix-up).
-Each provider therefore has a redirect URI of its own, and the parameter ``iss`` is compared where there is one.
+In a mix-up attack, a hostile provider redirects the browser to another provider in the hope of receiving that
+provider's authorization code. To prevent this, each provider has its own redirect URI, and the ``iss`` parameter
+is checked if the provider sends it.
 
 Source: OpenID Connect Core 1.0, section 3.1; RFC 7636; RFC 9700, section 4.4.
 """
@@ -43,11 +45,11 @@ from nodes.security.provider_client import CodeRefused, ProviderClient, Provider
 
 _USED_TICKETS_MAX = 20_000
 _IN_FLIGHT_MAX, _IN_FLIGHT_PER_SOURCE = 64, 8
-"""These three are for each provider."""
+"""These three limits apply to each provider separately."""
 
 
 class _Party:
-    """What the gateway keeps for one provider, so that one provider can exhaust nothing of another's."""
+    """The gateway's state for one provider. It is separate, so one provider cannot exhaust another's limits."""
 
     def __init__(self, provider: Provider, monotonic: Callable[[], float], proxy: Proxy | None) -> None:
         self.client = ProviderClient(provider, monotonic, proxy)
@@ -60,7 +62,10 @@ class _Party:
 
 
 class OidcLogins:
-    """The logins of one term. ``clock`` returns Unix time, and ``monotonic`` seconds. `close` it at the end."""
+    """Handles the OIDC logins of one term. Call `close` when the term ends.
+
+    ``clock`` returns Unix time, and ``monotonic`` returns seconds on a monotonic clock.
+    """
 
     def __init__(
         self,
@@ -96,13 +101,16 @@ class OidcLogins:
         return pb.BeginLoginResponse(authorization_url=url, ticket=ticket)
 
     async def complete(self, request: pb.CompleteLoginRequest, host: str, scope: SessionScope) -> User:
-        """Return the enabled user who has logged in, and use up the ticket. Raises `RpcError`."""
+        """Complete a login, mark its ticket as used, and return the user.
+
+        Raises `RpcError` if the login fails, or if the user is unknown or disabled.
+        """
         with self._calling(request.provider, host) as party:
             provider, since = party.client.provider, self._clock() - self._check_ticket(party, request)
             discovery = await party.client.discover()
             has_issuer = request.issuer or discovery.authorization_response_iss_parameter_supported
             if has_issuer and request.issuer != provider.issuer:
-                raise Unauthenticated(f"the response is not from {_describe(provider.name)}")
+                raise Unauthenticated(f"the login response did not come from {_describe(provider.name)}")
             subject = await self._redeem(party, request, since)
         identity = identity_at(provider, subject)
         user = await self._query(partial(_find_user, identity))
@@ -116,7 +124,9 @@ class OidcLogins:
             raise Unauthenticated(f"the user {user.name} was disabled or removed", about=user.name)
         self._check_ticket(party, request)  # again, and nothing suspends until it is marked
         if len(party.used) >= _USED_TICKETS_MAX:  # to forget one would allow its replay
-            raise ResourceExhausted("there are too many logins; retry later", retry_after_s=RETRY_AFTER_S)
+            raise ResourceExhausted(
+                "too many logins have been made recently; retry later", retry_after_s=RETRY_AFTER_S
+            )
         party.used[request.ticket] = None
         return user
 
@@ -124,9 +134,11 @@ class OidcLogins:
         """Return the age in seconds of a ticket that can still be used."""
         payload, _, signature = request.ticket.rpartition(".")
         if not _is_equal(signature, party.derive("ticket", payload, request.redirect_uri)):
-            raise Unauthenticated("this login was interrupted, or was not begun here: log in again")
+            raise Unauthenticated("this login was interrupted, or was not started here: log in again")
         if not _is_equal(request.state, party.derive("state", request.ticket)):
-            raise Unauthenticated("this is not the login that this browser began: log in again")
+            raise Unauthenticated(
+                "the provider's response does not belong to the login that this browser started: log in again"
+            )
         if request.ticket in party.used:
             raise Unauthenticated("this login has been used already: log in again")
         age_s = self._monotonic() - self._started_s - int(payload.partition(".")[0])
@@ -140,7 +152,10 @@ class OidcLogins:
         if provider.has_secret:
             secret = await self._query(lambda state: state.store.registry.note(secret_note(provider)))
             if not secret:
-                raise ProviderError("needs a secret that the gateway lacks until `cluster apply` is run")
+                raise ProviderError(
+                    "requires a client secret that the gateway does not have: ask the operator to run `cluster"
+                    " apply`"
+                )
         verifier, nonce = (party.derive(name, request.ticket) for name in ("verifier", "nonce"))
         tokens = await client.redeem(request.code, request.redirect_uri, verifier, secret)
         verify = partial(verify_id_token, tokens.id_token or "", provider, nonce=nonce, since=since)

@@ -1,13 +1,13 @@
-"""The challenges that passkeys sign, and the verification of the answers.
+"""Issues the challenges that passkeys sign, and verifies the signed responses.
 
-A challenge has 16 random bytes, its deadline, the digest of what it asks for, and a message authentication code.
-The code also covers the session. Its key lasts for one term, so a restart or a failover ends every challenge.
+A challenge consists of 16 random bytes, a deadline, a digest of the action to be confirmed, and a message
+authentication code (MAC). The MAC also covers the session. Its key lasts for one term, so a restart or a failover
+invalidates every challenge. An unanswered challenge therefore uses no memory, and an attacker cannot evict other
+users' challenges. The gateway stores a challenge only after it has been answered correctly, in order to reject a
+replay.
 
-An unanswered challenge therefore takes no memory, and nobody can push out the challenges of others. The gateway
-remembers a challenge only once it has been answered correctly, to refuse a second use.
-
-The signed answer travels with the request that it confirms. No confirmation waits at the gateway, where a thief
-who shares the session could use it first.
+The signed response is sent together with the request that it confirms. The gateway never stores a confirmation for
+later use, because an attacker who has stolen the session could use it first.
 """
 
 import hmac
@@ -36,13 +36,17 @@ _BODY = struct.Struct("!16sd32s")
 """The random bytes, the deadline in seconds since the start of the term, and the digest."""
 _LOGIN, _REGISTRATION = (sha256(purpose).digest() for purpose in (b"login", b"registration"))
 _NOT_ACCEPTED = (
-    "this passkey was not accepted; it may have been removed, or be for another account: use another one"
+    "this passkey was not accepted, perhaps because it was removed or belongs to another account: use another"
+    " passkey"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class PasskeySettings:
-    """What cluster.yaml says about passkeys. ``origins`` are those of the console, as browsers write them."""
+    """The passkey settings from cluster.yaml.
+
+    ``origins`` lists the console's origins, in the form in which browsers send them.
+    """
 
     cluster_name: str = ""
     cluster_id: str = ""
@@ -51,7 +55,10 @@ class PasskeySettings:
 
 
 class PasskeyRequired(FailedPrecondition):
-    """The call has changed nothing, and succeeds if it is repeated with the answer to ``challenge``."""
+    """The call requires confirmation with a passkey, and has changed nothing.
+
+    The caller must repeat the call with the signed response to ``challenge``.
+    """
 
     def __init__(self, challenge: pb.PasskeyChallenge) -> None:
         super().__init__("confirm this with your passkey in the console, or use an API key")
@@ -59,16 +66,20 @@ class PasskeyRequired(FailedPrecondition):
 
 
 def digest_request(request: Message) -> bytes:
-    """Return the SHA-256 of a whole request and its type, for a confirmation of anything but a transaction."""
+    """Return the SHA-256 digest of a request and its type. A passkey signs it to confirm the request.
+
+    Transactions are confirmed with a different digest.
+    """
     kind = f"request {request.DESCRIPTOR.full_name} "
     return sha256(kind.encode() + request.SerializeToString(deterministic=True)).digest()
 
 
 class PasskeyVerifier:
-    """Issues and verifies the challenges of one term. ``monotonic`` returns seconds that never go back.
+    """Issues and verifies the passkey challenges of one term. ``monotonic`` returns monotonic seconds.
 
-    A method that takes a credential raises `PermissionDenied`, whose message a person can act on. Failures count
-    against the login limit of their source, beyond which the method raises `ResourceExhausted`.
+    Every method that takes a credential raises `PermissionDenied` if verification fails, with a message that tells
+    the user what to do. Failures count towards the login rate limit of their source. Once that limit is reached,
+    the method raises `ResourceExhausted`.
     """
 
     def __init__(self, settings: PasskeySettings, limiter: LoginLimiter, monotonic: Callable[[], float]) -> None:
@@ -87,22 +98,25 @@ class PasskeyVerifier:
             raise FailedPrecondition(self._explain_origin())
 
     def begin_login(self, origin: str) -> pb.PasskeyChallenge:
-        """Return a challenge that any user's passkey can answer. Raises like `require_origin`."""
+        """Return a login challenge that any user's passkey can sign. Raises the same error as `require_origin`."""
         self.require_origin(origin)
         return pb.PasskeyChallenge(options=webauthn.request_options(self._issue("", _LOGIN)))
 
     def read_login(self, caller: Caller, text: str) -> Credential:
-        """Parse the answer to a login's challenge. The attempt counts as failed until `verify_login` succeeds."""
+        """Parse the response to a login challenge. The attempt counts as failed until `verify_login` succeeds."""
         self._limiter.charge(*_limit_keys(caller))
         return self._parse(text)
 
     def verify_login(self, caller: Caller, credential: Credential, passkeys: Sequence[Passkey]) -> Passkey:
-        """Return the one of the named user's ``passkeys`` that has signed the credential."""
+        """Return the passkey that signed the credential. ``passkeys`` belong to the user that it identifies."""
         with self._spending(caller, credential, "", _LOGIN):
             return webauthn.verify_signature(credential, passkeys)
 
     def begin_registration(self, caller: Caller, user: User, origin: str) -> str:
-        """Return the options for a new passkey. Their challenge is the proof that ``user`` has authenticated."""
+        """Return the WebAuthn options for creating a passkey.
+
+        The challenge in the options later serves as proof that ``user`` has authenticated.
+        """
         challenge = self._issue(_session_of(caller), _REGISTRATION)
         cluster = self._settings.cluster_name, self._settings.cluster_id
         return webauthn.creation_options(origin, challenge, cluster, user.name, user.passkeys)
@@ -115,9 +129,9 @@ class PasskeyVerifier:
             return Passkey(webauthn.verify_creation(credential), passkey_host(credential.origin), name, now_us)
 
     def confirm(self, caller: Caller, user: User, digest: bytes) -> Passkey:
-        """Return the passkey of ``user`` that has confirmed ``digest`` in this call.
+        """Return the passkey with which ``user`` has confirmed ``digest`` in this call.
 
-        Raises `PasskeyRequired` if the call has no credential.
+        Raises `PasskeyRequired`, with a new challenge, if the call contains no passkey credential.
         """
         if not caller.passkey_credential:
             options = webauthn.request_options(self._issue(_session_of(caller), digest), user.passkeys)
@@ -138,21 +152,25 @@ class PasskeyVerifier:
         try:
             return webauthn.parse_credential(text)
         except CredentialError:
-            raise _refusal("the browser's answer cannot be read: try again, or use another browser") from None
+            raise _refusal(
+                "the browser's passkey response cannot be read: try again, or use another browser"
+            ) from None
 
     @contextmanager
     def _spending(self, caller: Caller, credential: Credential, session: str, digest: bytes) -> Iterator[None]:
         """Check the challenge and the origin, and spend the challenge if the block verifies the credential."""
         body, code = credential.challenge[: _BODY.size], credential.challenge[_BODY.size :]
         if not hmac.compare_digest(code, self._authentication_code(body, session)):
-            raise _refusal("this passkey prompt is from another session, or from before a restart: try again")
+            raise _refusal(
+                "this passkey prompt belongs to another session, or was issued before a restart: try again"
+            )
         _, deadline_s, signed_digest = _BODY.unpack(body)
         if deadline_s <= self._elapsed_s():
             raise _refusal(f"this passkey prompt has expired after {CEREMONY_S // 60} minutes: try again")
         if body in self._spent:
             raise _refusal("the answer to this passkey prompt has already been used: try again")
         if signed_digest != digest:
-            raise _refusal("the passkey has confirmed something other than this request: try again")
+            raise _refusal("the passkey confirmed something other than this request: try again")
         if credential.origin not in self._origins:
             raise _refusal(self._explain_origin())
         try:

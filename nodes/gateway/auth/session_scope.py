@@ -1,4 +1,4 @@
-"""The scope that a login asks for: who may start the session, and what the session may do."""
+"""The scope that a login requests, which determines who may start the session and what the session may do."""
 
 from enum import IntEnum
 
@@ -25,4 +25,4 @@ def parse_session_scope(number: int) -> SessionScope:
     try:
         return SessionScope(number)
     except ValueError:
-        raise invalid_fields(("scope", "must be a SessionScope that this gateway knows")) from None
+        raise invalid_fields(("scope", "must be a SessionScope value that this gateway supports")) from None

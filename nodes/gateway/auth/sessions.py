@@ -1,17 +1,20 @@
-"""Sessions: login, logout, password changes, and the check of the token on each call.
+"""Manages sessions: login, logout, password changes, and the verification of the token on each call.
 
 A token is accepted only while its session is in the database, and a session is durable before its token is
-returned. A session ends with a logout or a password change, and whenever the registry changes its user's
-role, password, subject or status, or withdraws the user's provider. Reverting that change does not restore it.
-Adding a user's first passkey, and removing any passkey, also ends the user's sessions.
+returned. A session is revoked when the user logs out or changes their password. It is also revoked when the
+registry changes the user's role, password, OIDC subject or status, or withdraws the user's OIDC provider.
+Reverting such a change does not restore the session. Adding a user's first passkey, or removing any passkey, also
+revokes the user's sessions.
 
-Each change is applied in memory at once, and its commit is queued in the same order. An ended session is therefore
-rejected before that is durable, and a logout or a password change also ends a session whose commit is pending.
+Each change is applied in memory at once, and its commit is queued in the same order. A revoked session is
+therefore rejected even before the revocation is durable. For the same reason, a logout or a password change also
+revokes a session whose creation has not been committed yet.
 
-A failed login does not reveal whether the user exists: an unknown user gets the same error after the same work.
-A user whom the login's scope excludes is treated as if the password were wrong, even by the rate limit.
+A failed login does not reveal whether the user exists, because an unknown user receives the same error after the
+same amount of work. If the login's scope excludes the user, the attempt is treated as a wrong password, even by
+the rate limit.
 
-Only the users who have had a session or have been charged in this term are kept in memory.
+A user is kept in memory only if the user has had a session, or has been charged under a mandate, in this term.
 """
 
 import asyncio
@@ -66,11 +69,13 @@ from nodes.storage.interface import GatewayChanges, GatewayStore, Session, Sessi
 _Result = TypeVar("_Result")
 
 LOGINS_IN_FLIGHT_MAX = 64
-"""Running and queued logins. One certificate may have half of them, and one address at the console an eighth."""
+"""The maximum number of running and queued logins. One certificate may use half of this limit, and one IP address
+at the console may use an eighth.
+"""
 SESSIONS_PER_USER_MAX = 1000
-"""One more login ends the user's oldest session."""
+"""The maximum number of sessions for one user. A further login revokes the user's oldest session."""
 RECENT_LOGIN_S = 300
-"""For this long, a login can take the place of a password that is typed again (`authenticate_afresh`)."""
+"""How long a login counts as recent, so that it can replace re-entering the password (`authenticate_afresh`)."""
 _NICE_INCREMENT = 5
 """Leaves the hashing thread a quarter of a saturated core, on which a login takes 0.1 s."""
 _IMITATED_HASHES = 100
@@ -87,14 +92,17 @@ class LoginResult:
     role: int
     token_id: str
     approval_token: str = field(repr=False)
-    """A token of the same session for the approval page; empty unless the console or the scope needs one."""
+    """A second token for the same session, restricted to the approval page. It is empty unless the login was made
+    through the console or with the approval scope.
+    """
     must_add_passkey: bool
 
 
 class SessionManager:
-    """The gateway's sessions, cached in memory. Use it from one event loop, call `load` first, and `close` it.
+    """The gateway's sessions, cached in memory.
 
-    ``query`` is that of the engine. ``clock`` returns Unix time, and ``monotonic`` seconds that never go back.
+    Use the manager from a single event loop. Call `load` first, and `close` at the end. ``query`` is the engine's
+    query function. ``clock`` returns Unix time, and ``monotonic`` returns seconds on a monotonic clock.
     """
 
     def __init__(
@@ -108,9 +116,11 @@ class SessionManager:
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.on_ended: Callable[[list[str]], None] = lambda _: None
-        """Called with the ids of the sessions and API keys that may have ended before their expiry."""
+        """Called with the IDs of the sessions and API keys that may have become invalid before their expiry."""
         self.on_user: Callable[[User], None] = lambda _: None
-        """Called with a user before the first session or API key is accepted, and again at each change."""
+        """Called with a user's record before the user's first session or API key is accepted, and whenever the
+        record changes.
+        """
         self._tokens = tokens
         self._registry = registry
         self._query = query
@@ -132,15 +142,17 @@ class SessionManager:
         self._hashes: list[str] = []
         """Some users' hashes, whose costs the hash of an unknown user imitates. Empty until `load`."""
         self._sessions: dict[str, dict[str, Session]] = {}
-        """By user and token id, oldest first."""
+        """The sessions by user and token ID, oldest first."""
         self._deadlines: dict[str, float] = {}
         """The monotonic expiry of each durable session, so that setting the clock back extends no session."""
         self._loaded: list[Session] = []
-        """The sessions of earlier terms, until a trusted clock tells how long they have left."""
+        """The sessions of earlier terms. They wait here until the clock is trusted to compute their expiry."""
         self._early_tokens = LRUCache[str, None](_EARLY_TOKENS_MAX)
         """The tokens that were issued before any bank had confirmed the clock."""
         self._login_purposes: dict[str, object] = {}
-        """By token id. They are not stored, so after a restart or a failover the user logs in again."""
+        """The purpose of each login, by token ID. Purposes are not stored, so after a restart or a failover the
+        user must log in again.
+        """
         registry.on_changed.append(self._use_changes)
         self.api_keys = ApiKeyVerifier(registry, tokens, query, clock, monotonic)
         # Looked up at each call, because both are replaced later.
@@ -148,7 +160,10 @@ class SessionManager:
         self.api_keys.on_user = lambda user: self.on_user(user)  # noqa: PLW0108
 
     async def load(self, store: GatewayStore) -> None:
-        """Load the sessions once, and end the outdated ones. Call it in a query, whenever the registry is open."""
+        """Load the sessions on the first call, and revoke any that are outdated.
+
+        Call this in an engine query, each time the registry is loaded and is open.
+        """
         passwords = await store.registry.read_passwords(0, _IMITATED_HASHES)
         if not self._hashes:
             sessions = await store.sessions()
@@ -172,9 +187,10 @@ class SessionManager:
         self._hashing.shutdown(wait=False, cancel_futures=True)
 
     def authenticate(self, token: str, binding: str) -> Principal:
-        """Return the user of a token that a caller with this `Caller.binding` presents, or of an admitted key.
+        """Return the user that a session token or an admitted API key belongs to.
 
-        Raises `Unauthenticated`, or `Unavailable` until the registry is open.
+        ``binding`` is the `Caller.binding` of the caller who presents the token. Raises `Unauthenticated` if the
+        token is not valid, and `Unavailable` until the registry is open.
         """
         if token.startswith(API_KEY_PREFIX):
             return self.api_keys.authenticate(token)
@@ -217,14 +233,12 @@ class SessionManager:
         )
 
     def require_durable_endings(self) -> None:
-        """Raise `Unavailable` while a session that has ended here would still be valid at the next leader."""
+        """Raise `Unavailable` while a revoked session is not durable yet, so the next leader would accept it."""
         if (commit := self._last_ending) and (not commit.done() or commit.cancelled() or commit.exception()):
-            raise Unavailable(
-                "the end of a session is not recorded yet; log out again", retry_after_s=RETRY_AFTER_S
-            )
+            raise Unavailable("the logout has not been saved yet; log out again", retry_after_s=RETRY_AFTER_S)
 
     def remaining_s(self, token_id: str) -> float:
-        """Return the seconds until a session or an API key may expire. They are not positive if it is unknown."""
+        """Return the seconds until a session or an API key may expire, or at most 0 if the ID is unknown."""
         if token_id in self._deadlines:
             return self._deadlines[token_id] - self._monotonic()
         return self.api_keys.remaining_s(token_id)
@@ -239,10 +253,11 @@ class SessionManager:
         host: str = "",
         scope: SessionScope = SessionScope.ANY,
     ) -> LoginResult:
-        """Create a session that is bound to ``caller``, whose IP address is ``host``.
+        """Verify a password, and create a session that is bound to ``caller``, whose IP address is ``host``.
 
-        A ``new_password`` replaces the current one, and ends the user's other sessions. Raises `InvalidArgument`,
-        `Unauthenticated`, or `ResourceExhausted` for the rate limit and for too many logins in flight.
+        If ``new_password`` is given, it replaces the current password, and the user's other sessions are revoked.
+        Raises `InvalidArgument` for a malformed request and `Unauthenticated` for wrong credentials. Raises
+        `ResourceExhausted` if the rate limit is reached or too many logins are in flight.
         """
         name = fold_user(name)
         if not is_user_name(name):
@@ -260,29 +275,34 @@ class SessionManager:
             not self._is_current(user.name, user.credential_digest)
             or self._users[user.name].passkeys != user.passkeys
         ):
-            raise Unauthenticated(f"the user {user.name} was changed meanwhile: log in again", about=user.name)
+            raise Unauthenticated(
+                f"the user {user.name} was changed during this login: log in again", about=user.name
+            )
         return await self._create_session(user, caller, scope)
 
     def provider_of(self, name: str) -> str:
-        """Return the name of the provider at which a user with a session logs in; empty if there is none."""
+        """Return the OIDC provider's name for a user who has a session, or an empty string if there is none."""
         user = self._users.get(name)
         return user.identity.provider if user and user.identity else ""
 
     def merchant_name_of(self, name: str) -> str:
-        """Return the registered name of a user with a session; empty if the user is not a merchant."""
+        """Return the merchant name of a user who has a session, or an empty string if there is none."""
         user = self._users.get(name)
         return user.merchant.name if user and user.merchant else ""
 
     def can_log_in_afresh(self, name: str) -> bool:
-        """Return False for a user with a session whose provider may log people in without asking them."""
+        """Return whether a user who has a session can be made to authenticate again.
+
+        This is false if the user's OIDC provider may complete a login without prompting the user.
+        """
         provider = self._registry.providers.get(self.provider_of(name))
         return provider is None or provider.fresh_login != FreshLogin.NEVER
 
     def require_current(self, caller: Caller) -> None:
-        """Raise `Unauthenticated` if the caller's session or API key has ended since the call began.
+        """Raise `Unauthenticated` if the caller's session or API key has become invalid since the call began.
 
-        Call it just before a change that outlasts the session, with nothing that suspends in between.
-        An accepted proposal depends on its approver's session, because the proposer may have logged out.
+        Call this immediately before a change that outlasts the session, with no ``await`` in between. For an
+        accepted proposal, the approver's session is checked, because the proposer may have logged out.
         """
         caller = caller.approver or caller
         if caller.principal:
@@ -291,11 +311,13 @@ class SessionManager:
     async def authenticate_afresh(
         self, caller: Caller, request: Message, password: str, host: str, purpose: object = None
     ) -> User:
-        """Require more than a session, before a change that outlasts it, and return the user as verified.
+        """Authenticate the caller again before a change that outlasts the session, and return the verified user.
 
-        A user who has a passkey confirms the ``request`` with it. Any other user types the password again, under
-        the limits of `log_in`, unless `is_login_fresh` holds for the ``purpose``. Raises `PasskeyRequired`, or
-        `PermissionDenied`, because `Unauthenticated` would say that the session has ended.
+        A user who has a passkey must confirm the ``request`` with it. Any other user must enter their password
+        again, subject to the rate limits of `log_in`, unless `is_login_fresh` is true for the ``purpose``.
+
+        Raises `PasskeyRequired` or `PermissionDenied`. A wrong password does not raise `Unauthenticated`, because
+        clients take that error to mean that the session has ended.
         """
         assert caller.principal is not None
         name = caller.principal.user
@@ -309,23 +331,33 @@ class SessionManager:
             return user
         if not self.can_log_in_afresh(name):
             raise PermissionDenied(
-                "this needs a fresh login, which your login provider cannot confirm: ask its administrator"
+                "this action requires a fresh login, which your login provider cannot confirm: contact the"
+                " provider's administrator"
             )
         if not self.is_login_fresh(caller, purpose):
             if self.provider_of(name):
                 minutes = RECENT_LOGIN_S // 60
                 raise PermissionDenied(
-                    f"this needs a login within the last {minutes} minutes: log in again, and repeat it"
+                    f"this action requires a login within the last {minutes} minutes: log in again, and then"
+                    " repeat the action"
                 )
-            raise PermissionDenied("this needs your password again", [("password", "is required")])
+            raise PermissionDenied(
+                "this action requires you to enter your password again", [("password", "is required")]
+            )
         return self._users[name]
 
     def confirm_request(self, caller: Caller, request: Message) -> User:
-        """Require that the caller's passkey has signed exactly ``request``. Raises like `authenticate_afresh`."""
+        """Require that the caller's passkey has signed exactly ``request``, and return the user.
+
+        Raises the same errors as `authenticate_afresh`.
+        """
         return self._confirm(caller, digest_request(request), rpc=request.DESCRIPTOR.name.removesuffix("Request"))
 
     def confirm_transaction(self, caller: Caller, transaction: Transaction) -> str:
-        """Like `confirm_request`, for a transaction. Return the bank token that the caller's principal lacks."""
+        """Like `confirm_request`, but for a transaction. Return the token that proves consent to the banks.
+
+        The principal of a user who has a passkey does not contain that token.
+        """
         self._confirm(
             caller, digest_transaction(transaction), payment_id=format_payment_id(transaction.payment_id)
         )
@@ -341,11 +373,12 @@ class SessionManager:
         return user
 
     def is_login_fresh(self, caller: Caller, purpose: object = None) -> bool:
-        """Return whether the caller's login counts as fresh authentication. It must be recent.
+        """Return whether the caller's login counts as fresh authentication.
 
-        A login at a provider then counts if `can_log_in_afresh` holds, and one with a password only for a change
-        that has a ``purpose``. The console's cookie works without a certificate, so there the login must have had
-        that same purpose.
+        The login must be recent. A recent login through an OIDC provider counts if `can_log_in_afresh` is true. A
+        recent login with a password counts only for a change that has a ``purpose``. In the console, the login
+        must also have been made for that same purpose, because the console's cookie works without a client
+        certificate.
         """
         assert caller.principal is not None
         name, token_id = caller.principal.user, caller.principal.token_id
@@ -362,7 +395,7 @@ class SessionManager:
         return not caller.identity.is_console or self._login_purposes.get(token_id) == purpose
 
     def note_purpose(self, login: LoginResult, purpose: object) -> None:
-        """Remember the change for which a user has just logged in."""
+        """Record the purpose of a login, which is the change that the user logged in to make."""
         if login.token_id in self._deadlines:
             self._login_purposes[login.token_id] = purpose
 
@@ -393,12 +426,12 @@ class SessionManager:
                 return await self._verify_password(name, password, source, new_password, scope)
 
     async def log_out(self, principal: Principal, *, everywhere: bool = False) -> None:
-        """End a session, or all sessions of its user, durably."""
+        """Durably revoke the principal's session or, with ``everywhere``, all sessions of the same user."""
         sessions = self._sessions_of(principal.user)
         await self._commit(ended=[each for each in sessions if everywhere or each.token_id == principal.token_id])
 
     async def end_sessions(self, user: str) -> None:
-        """End all sessions of a user durably."""
+        """Durably revoke all sessions of a user."""
         await self._commit(ended=self._sessions_of(user))
 
     def list_sessions(self, user: str) -> list[Session]:
@@ -454,7 +487,10 @@ class SessionManager:
         return user, await self._offload(hash_password, new_password, password_hash) if new_password else ""
 
     async def follow_user(self, name: str, state: GatewayState) -> None:
-        """Pass a user who exists to ``on_user``, now and at each change. Call it in a query, to miss no change."""
+        """Cache an existing user, and pass the user's record to ``on_user`` now and whenever it changes.
+
+        Call this in an engine query, so that no change is missed.
+        """
         self._users |= await state.store.registry.load_users([name])
         self.on_user(self._users[name])
 

@@ -1,4 +1,4 @@
-"""Keeps the gateway's evidence about the banks' clocks current (`nodes.core.clocks`)."""
+"""Periodically compares the gateway's clock with the banks' clocks (see `nodes.core.clocks`)."""
 
 import asyncio
 from contextlib import suppress

@@ -1,10 +1,12 @@
 """The gateway's connection to one bank: a long-lived stream that is reopened whenever it fails.
 
-Each attempt uses a new channel, so it reaches a bank that came back with another address or certificate.
+Each connection attempt uses a new channel, so it can reach a bank that has restarted with a different address or
+certificate.
 
-When certificates change, a new stream is opened before the old one is closed, and takes over between two batches.
-The protocol treats this like any reconnect: the bank lists its in-doubt attempts, and the gateway resends what
-the bank has not answered. Messages that arrive on both streams are idempotent.
+When certificates change, a new stream is opened before the old stream is closed, and takes over between two
+batches. The protocol treats this like any other reconnection: the bank lists its in-doubt attempts, and the
+gateway resends the requests that the bank has not answered. Messages are idempotent, so it is harmless if one
+arrives on both streams.
 """
 
 import asyncio
@@ -62,25 +64,26 @@ class BankListener(Protocol):
     divergence: DivergenceCheck
 
     def query(self, function: Callable[[GatewayState], Awaitable[Response]]) -> Awaitable[Response]:
-        """Run ``function`` between two batches."""
+        """Run ``function`` between two of the engine's batches."""
 
     def record_bank_time(self, bank: str, sample: Sample | None) -> None:
-        """Handle the time in the handshake of a stream that has opened, or None if there was none."""
+        """Handle the time that a bank reported in its handshake. ``sample`` is None if it reported no time."""
 
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
         """Handle the first message of a stream."""
 
     def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
-        """Handle each later message, with the bank's votes."""
+        """Handle a message after the first one. These messages contain the bank's votes."""
 
     def bank_disconnected(self, bank: str) -> None:
         """Handle the loss of the stream."""
 
 
 class BankConnection:
-    """The connection to the bank ``name``. `run` keeps it open, and reports to ``engine`` what the bank sends.
+    """The connection to the bank ``name``. `run` keeps it open, and passes the bank's messages to ``engine``.
 
-    ``open_channel`` takes the bank's name and address. ``token_keys`` returns the public keys that verify tokens.
+    ``open_channel`` takes the bank's name and address, and returns a channel. ``token_keys`` returns the public
+    keys that verify tokens.
     """
 
     def __init__(
@@ -96,9 +99,9 @@ class BankConnection:
         self.name = name
         self.address = ""
         self.divergence = ""
-        """Why the last handshake found the bank's database or the gateway's stale; empty if it did not."""
+        """The error if the last handshake found the bank's or the gateway's database stale, or an empty string."""
         self.last_error = ""
-        """Why the last stream failed or could not be opened; empty once a stream opens."""
+        """The reason why the last stream failed or could not be opened. It is cleared when a stream opens."""
         self.attempted = asyncio.Event()
         """Set once the first attempt to connect has succeeded or failed."""
         self._open_channel = open_channel
@@ -133,15 +136,18 @@ class BankConnection:
         return self.is_connected and self._is_stale
 
     def send(self, batch: Batch) -> None:
-        """Send a batch of prepares and decisions; `nodes.bank.service.BankService.Transact` receives it.
+        """Send a batch of prepare requests and decisions to `nodes.bank.service.BankService.Transact`.
 
-        Without a stream the batch is dropped. The bank recovers the decisions when it reconnects.
+        If no stream is open, the batch is dropped. The bank recovers the decisions when it reconnects.
         """
         if self._stream is not None:
             self._stream.send(batch)
 
     def dial(self, address: str) -> None:
-        """Connect to ``address``. A new one ends the current stream or attempt: that replica may be frozen."""
+        """Connect to ``address``.
+
+        A new address cancels the current stream or connection attempt, because the old replica may be frozen.
+        """
         if address != self.address and self._scope is not None and not self._scope.expired():
             self._scope.reschedule(0)
         if not self.is_connected or address != self.address:
@@ -149,10 +155,10 @@ class BankConnection:
             self._dial_requested.set()
 
     def renew(self, within_s: float | None = None) -> None:
-        """Switch to a new channel with the current certificates, without interrupting payments.
+        """Switch to a new channel that uses the current certificates, without interrupting payments.
 
-        Pass ``within_s`` if the bank's certificate was revoked. A handshake in progress then ends at once, and all
-        older streams are aborted after that time, together with the queries on their channels.
+        Pass ``within_s`` if the bank's certificate was revoked. Any handshake in progress is then cancelled at
+        once. All older streams, and the queries on their channels, are aborted after ``within_s`` seconds.
         """
         self._renewal_requested.set()
         self._is_stale = True
@@ -186,7 +192,7 @@ class BankConnection:
             return response
 
     async def get_transactions(self, payment_id: bytes) -> pb.GetTransactionsResponse:
-        """Return the bank's transactions with a payment id."""
+        """Return the bank's records of the transactions that have this payment ID."""
         async with self._query() as stub:
             request = pb.GetTransactionsRequest(payment_id=payment_id)
             response = await stub.GetTransactions(request, timeout=deadlines.peer_call_s)
@@ -201,7 +207,7 @@ class BankConnection:
             return response
 
     async def send_inquiry(self) -> pb.SendInquiryResponse:
-        """Make the bank ask about its in-doubt attempts now."""
+        """Make the bank request the decisions on its in-doubt attempts now."""
         async with self._query() as stub:
             return await stub.SendInquiry(pb.SendInquiryRequest(), timeout=deadlines.peer_call_s)
 
@@ -377,7 +383,10 @@ class BankConnection:
 async def fan_out(
     connections: Sequence[BankConnection], query: Callable[[BankConnection], Awaitable[Response]]
 ) -> tuple[dict[str, Response], dict[str, str]]:
-    """Query banks concurrently. Return the responses and the unavailable banks' errors, both by bank name."""
+    """Query several banks concurrently.
+
+    Returns two dictionaries by bank name: the responses, and the error messages of the banks that are unavailable.
+    """
     results = await asyncio.gather(*map(query, connections), return_exceptions=True)
     responses, errors = {}, {}
     for connection, result in zip(connections, results, strict=True):

@@ -1,13 +1,14 @@
-"""Detects a stale database, at a bank or at the gateway, before the two exchange transactions.
+"""Detects a stale database, at a bank or at the gateway, before the two nodes exchange transactions.
 
-A database that was truncated, restored from an old copy or recreated lacks something that its peer has recorded:
-the peer's newest checkpoint of its hash chain, or the newest transaction between the two. The gateway does not
-connect to such a bank until its database is repaired.
+A database that was truncated, recreated or restored from an old copy is missing something that its peer has
+recorded. That is either the peer's newest checkpoint of the node's hash chain, or the newest transaction between
+the two nodes. The gateway does not connect to a bank with a stale database until the database is repaired.
 
-If two banks report that the gateway's own database is stale, the gateway disconnects from all banks, because its
-further decisions would be lost when the right database is restored. One report is not enough for that, or a
-compromised bank could stop all transactions. But while one bank reports it, and until all banks have been checked,
-presumed abort is suspended: a missing decision may have been a commit, so the banks keep their holds.
+If two banks report that the gateway's own database is stale, the gateway disconnects from all banks, because any
+further decisions would be lost when the correct database is restored. A single report is not enough, or else one
+compromised bank could stop all transactions. However, the gateway suspends presumed abort while any bank reports a
+stale database, and until all banks have been checked. A missing decision may have been a commit, so the banks keep
+their holds in the meantime.
 """
 
 import time
@@ -27,13 +28,15 @@ _QUORUM = 2
 
 
 class StaleDatabaseError(ConnectionError):
-    """The bank's database or the gateway's lacks something that the other has recorded."""
+    """The bank's or the gateway's database is missing something that the other node has recorded."""
 
 
 class Challenge(Record, frozen=True):
-    """What a bank must know: the gateway's checkpoint of its chain, and their newest committed attempt.
+    """The records that a bank must have in order to pass the handshake.
 
-    The bank may advance on another stream during the handshake, so its response is compared with these values.
+    These are the gateway's checkpoint of the bank's hash chain, and the newest committed attempt that involves the
+    bank. The bank may make progress on another stream during the handshake, so its response is compared with these
+    saved values.
     """
 
     checkpoint: PeerCheckpoint | None
@@ -50,13 +53,13 @@ class Challenge(Record, frozen=True):
 class DivergenceCheck:
     """Compares the banks' handshake responses with the gateway's records.
 
-    Run `challenge` and `check` as queries, between batches. ``on_stale`` is called with `gateway_error` when that
-    is set.
+    Run `challenge` and `check` as engine queries, between batches. When `gateway_error` is set, ``on_stale`` is
+    called with its value.
     """
 
     def __init__(self, on_stale: Callable[[str], None] = lambda _: None) -> None:
         self.gateway_error = ""
-        """Set once two banks have reported that the gateway's database is stale."""
+        """The error message, once two banks have reported that the gateway's database is stale."""
         self._on_stale = on_stale
         self._checked: set[str] = set()
         self._reporters: set[str] = set()
@@ -76,8 +79,9 @@ class DivergenceCheck:
         self._checked.add(bank)
         if evidence := _check_bank(challenge, response):
             return (
-                f"{bank}'s database is stale or was replaced ({evidence}): restore the newest copy, or, if that is"
-                f" lost, run `cluster down` and `cluster recover {bank} --reason WHY`"
+                f"{bank}'s database is stale or was replaced ({evidence}): restore the newest copy of the"
+                f" database or, if that copy is lost, run `cluster down` and then `cluster recover {bank}"
+                " --reason WHY`"
             )
         if evidence := await _check_gateway(state.store, bank, response):
             return self._report_stale_gateway(bank, evidence)
@@ -85,18 +89,23 @@ class DivergenceCheck:
         return ""
 
     def may_lack_records(self, banks: Iterable[str]) -> bool:
-        """Return whether the gateway's database may be stale: a bank reports so, or one is not yet checked."""
+        """Return whether the gateway's database may be stale.
+
+        This is true if a bank reports that it is stale, or if a bank has not been checked yet during the start-up
+        grace period.
+        """
         is_waiting = time.monotonic() < self._grace_ends_at_s and not self._checked.issuperset(banks)
         return is_waiting or bool(self._reporters)
 
     def _report_stale_gateway(self, bank: str, evidence: str) -> str:
         error = (
-            f"its database is stale or was replaced ({evidence}): run `cluster down` and `cluster recover gateway"
-            " --reason WHY`, or, if no payment was made since, restore the newest copy"
+            f"its database is stale or was replaced ({evidence}): run `cluster down` and then `cluster recover"
+            " gateway --reason WHY` or, if no payment has been made since the newest copy of the database,"
+            " restore that copy"
         )
         self._reporters.add(bank)
         if len(self._reporters) < _QUORUM:
-            return f"{error}; only {bank} reports this, so the problem may be there"
+            return f"{error}; only {bank} reports this, so the problem may be at that bank instead"
         self.gateway_error = error
         self._on_stale(error)
         return error
@@ -105,9 +114,9 @@ class DivergenceCheck:
 async def check_gateway_checkpoint(
     store: GatewayStore, recoveries: Sequence[Recovery], bank: str, checkpoint: PeerCheckpoint
 ) -> str:
-    """Describe how a bank's checkpoint differs from the gateway's chain; empty if it matches.
+    """Describe how a bank's checkpoint differs from the gateway's hash chain, or return an empty string.
 
-    A checkpoint from before a recovery of the gateway is compared with what that recovery recorded.
+    A checkpoint that predates a recovery of the gateway is compared with the record of that recovery.
     """
     recovery = last_gateway_recovery(recoveries)
     if recovery and checkpoint.number < recovery.entry:

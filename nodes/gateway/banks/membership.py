@@ -1,4 +1,4 @@
-"""Which banks belong to the cluster: those that may register, and the connections of those that have."""
+"""Tracks which banks may register with the gateway, and the connections of the banks that have registered."""
 
 from collections.abc import Set
 
@@ -6,7 +6,7 @@ from nodes.gateway.banks.connection import BankConnection
 
 
 class Membership:
-    """The banks of one epoch. It enters each in ``connected``, which is `Coordinator.connected`."""
+    """The banks of one epoch. Each bank is also added to ``connected``, which is `Coordinator.connected`."""
 
     def __init__(self, connected: dict[str, bool]) -> None:
         self.connections: dict[str, BankConnection] = {}
@@ -14,9 +14,10 @@ class Membership:
         self._admitted: Set[str] = frozenset()
 
     def admit(self, banks: Set[str]) -> None:
-        """Replace the banks that may register. Those that are left out must have no connection.
+        """Replace the set of banks that may register. A bank that is removed must no longer be connected.
 
-        An admitted bank that has not registered is unavailable rather than unknown, so clients retry.
+        An admitted bank that has not registered yet is reported as unavailable rather than unknown, so clients
+        retry.
         """
         for bank in self._admitted - banks:
             self._connected.pop(bank, None)
@@ -39,7 +40,7 @@ class Membership:
         return [connection for _, connection in sorted(self.connections.items())]
 
     def has_distant(self) -> bool:
-        """Return whether any connected bank is distant."""
+        """Return whether any connected bank is distant, meaning that the network dominates its latency."""
         return any(connection.is_distant for connection in self.connections.values())
 
     def unregistered(self) -> set[str]:
@@ -47,10 +48,10 @@ class Membership:
         return self._connected.keys() - self.connections.keys()
 
     def unattempted(self) -> set[str]:
-        """Return the registered banks to which the first attempt to connect has not ended."""
+        """Return the registered banks for which the first connection attempt has not finished yet."""
         return {name for name, connection in self.connections.items() if not connection.attempted.is_set()}
 
     def disconnect_all(self, reason: str) -> None:
-        """End the stream to every bank."""
+        """Abort the stream to every bank."""
         for connection in self.connections.values():
             connection.disconnect(reason)

@@ -1,20 +1,20 @@
-"""Pacing: how soon a request to a bank may follow one that the bank has not acknowledged yet.
+"""Decides how soon a request to a bank may follow an earlier request that is still unacknowledged.
 
-The latency of a request is the network's round trip plus the time for which the request occupies the two nodes.
-The next request should reach the bank just as the bank has finished the previous one. If it arrived earlier, it
-would wait there for a commit of its own, whereas at the gateway it would still collect further payments. The
-interval between two requests is therefore their recent latency minus the round trip. When either node is busy,
-the latency rises, and the requests become fewer and larger.
+The latency of a request is the network round trip plus the time that the two nodes spend processing it. Ideally,
+the next request reaches the bank just as the bank finishes the previous one. A request that arrives earlier only
+waits at the bank for its own commit, whereas at the gateway it could still have collected more payments. The
+interval between two requests is therefore the recent latency minus the round-trip time. When either node is busy,
+the latency rises, so requests become less frequent and larger.
 
-Source: TCP Vegas for the queueing delay as a signal; RFC 9002, section 5, for the minimum round trip and for the
-delay that the receiver reports.
+Source: TCP Vegas, for using queueing delay as a signal; RFC 9002, section 5, for the minimum round-trip time and
+the delay that the receiver reports.
 """
 
 import math
 from collections import deque
 
 WINDOW_MAX = 32
-"""No further request is sent while this many are in flight."""
+"""The maximum number of requests to one bank that may be in flight."""
 _ROUND_TRIP_MIN_S = 0.002
 """A bank that is nearer than this is local. The event loop's timers could not pace its requests."""
 _ROUND_TRIP_SAMPLES = 32
@@ -32,9 +32,9 @@ class Pacer:
         """The moving average of the latency beyond the round trip."""
 
     def record(self, latency_s: float, processing_s: float, *, was_pipelined: bool) -> None:
-        """Record the latency of a request, of which the bank claims to have spent ``processing_s`` on it.
+        """Record the latency of a request. ``processing_s`` is the processing time that the bank reported.
 
-        ``was_pipelined`` states whether the request was sent behind another.
+        ``was_pipelined`` is true if the request was sent while an earlier request was still in flight.
         """
         sample_s = max(0.0, latency_s - processing_s)
         # A request that may have queued behind our own must not raise the estimate: the queue would grow with it.
@@ -50,7 +50,7 @@ class Pacer:
         return self._round_trip_s > max(self._busy_s, _ROUND_TRIP_MIN_S)
 
     def interval_s(self) -> float:
-        """Return the time from one request to the next, or infinity if the next must await the acknowledgement."""
+        """Return the interval between requests, or infinity if each must wait for the previous acknowledgement."""
         if not self.is_distant:
             return math.inf
         # A window that filled early in a round trip would stall the stream for the rest of it.

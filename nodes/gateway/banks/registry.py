@@ -1,7 +1,8 @@
-"""Dials each admitted bank at its registered address, and keeps the connections running.
+"""Connects to each admitted bank at its registered address, and keeps the connections running.
 
-A bank's certificate may stay valid for a year after the bank has left the cluster, so the registry decides on
-membership (`nodes.core.registry.Bank`). Of a bank's replicas, the leader registers its own address.
+A bank's certificate can remain valid for a year after the bank has left the cluster, so membership is determined
+by the registry (`nodes.core.registry.Bank`), not by certificates. If a bank has several replicas, its leader
+registers its own address.
 """
 
 import asyncio
@@ -32,7 +33,10 @@ _REVOCATION_GRACE_S = 0.4
 
 
 class BankRegistry:
-    """Creates the connections in ``engine``, and runs each in a task. ``server`` has the current certificates."""
+    """Creates the bank connections for ``engine``, and runs each connection in its own task.
+
+    The connections use the current certificates of ``server``.
+    """
 
     def __init__(
         self,
@@ -53,10 +57,11 @@ class BankRegistry:
         term.survey_peers = partial(self._survey, prober)
 
     async def admit(self, store: GatewayStore, banks: Mapping[str, Bank]) -> None:
-        """Admit exactly these banks, and dial those that registered in earlier runs. Call it in a query.
+        """Admit exactly these banks, and connect to the ones that registered in earlier runs.
 
-        A bank whose stored address is not a declared one must register again first. In a copy of a cluster, the
-        stored address is that of the original cluster's bank, which must not serve both gateways.
+        Call this in an engine query. If a bank's stored address is not among its declared addresses, the bank must
+        register again first. This protects a cluster that has been copied: the copy's stored address still points
+        to the original cluster's bank, which must not serve both gateways.
         """
         for name in await store.forget_banks(banks):
             self._log.info("bank_removed", bank=name)

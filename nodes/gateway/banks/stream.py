@@ -1,7 +1,8 @@
-"""One Transact stream to a bank: prepares and decisions go out, votes and acknowledgements come back.
+"""One Transact stream to a bank, which sends prepare requests and decisions, and receives votes.
 
-Batches that the engine produces while the bank is busy are coalesced into the next message. Messages to a distant
-bank are pipelined (`nodes.gateway.banks.pacing`), so that a payment does not wait for the round trip of another.
+While the bank is busy, the batches that the engine produces are coalesced into the next message. Messages to a
+distant bank are pipelined (`nodes.gateway.banks.pacing`), so that one payment does not have to wait for the round
+trip of another payment.
 """
 
 import asyncio
@@ -47,7 +48,10 @@ class Barrier(Struct):
 
 
 class Batch(Struct):
-    """What one batch of the engine sends to one bank. ``head`` is the gateway's chain head after that batch."""
+    """The messages that one engine batch sends to one bank.
+
+    ``head`` is the head of the gateway's hash chain after that batch.
+    """
 
     prepares: list[Prepare]
     decisions: list[DecisionMessage]
@@ -65,11 +69,12 @@ class _SentRequest(Struct):
 
 
 class InFlightWindow:
-    """Numbers the requests of a stream, and matches responses to those that are not yet acknowledged.
+    """Numbers the requests on a stream, and matches each response to the requests that it acknowledges.
 
-    A bank with its own ledger votes later than it acknowledges, but may not send more items than it was sent: a
-    message can hold a million votes, with which a compromised bank could occupy the gateway. Nor may it skip a
-    snapshot barrier, which would delay the inquiries of all other banks.
+    A bank with its own ledger acknowledges a request first and votes later. Even so, a bank may not send more
+    items than it has received, because a single message can hold a million votes, which a compromised bank could
+    use to tie up the gateway. A bank may not skip a snapshot barrier either, because that would delay the
+    inquiries of all other banks.
     """
 
     def __init__(self) -> None:
@@ -89,7 +94,10 @@ class InFlightWindow:
         return self.acked_number + len(self._requests)
 
     def delay_s(self, items: int) -> float:
-        """Return how long a request with this many items must wait, or infinity if until an acknowledgement."""
+        """Return how many seconds a request with this many items must wait before it is sent.
+
+        The result is infinity if the request must wait for an acknowledgement.
+        """
         if len(self._requests) < (2 if items >= _LARGE_MESSAGE_ITEMS else 1):
             return 0.0
         if len(self._requests) >= WINDOW_MAX:
@@ -97,7 +105,7 @@ class InFlightWindow:
         return max(0.0, self._requests[-1].sent_at_s + self.pacer.interval_s() - time.monotonic())
 
     def add(self, request: pb.TransactRequest) -> None:
-        """Give ``request`` the next number."""
+        """Assign the next number to ``request``, and add the request to the window."""
         items = len(request.prepares.payment_ids) + len(request.decisions.payment_ids)
         self._requests.append(_SentRequest(items, request.snapshot_number, time.monotonic(), bool(self._requests)))
         request.number = self.sent_number
@@ -124,10 +132,10 @@ class InFlightWindow:
 
 
 class BankStream:
-    """One stream on a channel of its own. Call `open`, then `run`, which closes the channel when it ends.
+    """One stream on its own channel. Call `open` and then `run`, which closes the channel when it finishes.
 
     ``on_response`` receives every response after the opening message. ``token_keys`` returns the public keys that
-    verify tokens, as PEM.
+    verify tokens, in PEM format.
     """
 
     def __init__(
@@ -156,7 +164,7 @@ class BankStream:
         """Pulsed when the queue is sent, a request is acknowledged or the stream closes."""
         self._aborted = asyncio.Event()
         self.abort_reason = ""
-        """Why `abort` was first called; empty if it was not."""
+        """The reason passed to the first call of `abort`, or an empty string if the stream was not aborted."""
 
     @property
     def is_distant(self) -> bool:
@@ -176,7 +184,7 @@ class BankStream:
         return opening
 
     async def run(self) -> None:
-        """Exchange messages until the stream is drained; raises if it fails."""
+        """Exchange messages until the stream is drained. Raises an exception if the stream fails."""
         try:
             await first_to_end(self._read(), self._write(), self._watch_acks(), self._watch_abort())
         finally:
@@ -223,7 +231,7 @@ class BankStream:
         return clock_pb2_grpc.ClockServiceStub(self._channel)
 
     def drain(self) -> None:
-        """Send what is queued, pass on the remaining responses, and then close."""
+        """Send the queued batches, deliver the remaining responses, and then close the stream."""
         self._is_draining = True
         self._update_writable()
 
@@ -318,7 +326,7 @@ class BankStream:
 
 
 def coalesce(batches: Sequence[Batch]) -> list[pb.TransactRequest]:
-    """Pack batches into as few requests as possible. A barrier ends its request."""
+    """Pack batches into as few requests as possible. A snapshot barrier is always the last item of its request."""
     requests: list[pb.TransactRequest] = []
     start = 0
     for end, batch in enumerate(batches, 1):

@@ -1,14 +1,14 @@
-"""The server interceptors, outermost first.
+"""The server interceptors, listed from outermost to innermost.
 
     ================  ==================================================================================
     `logging`         writes one line for each call, with its request and response
     `errors`          turns exceptions into statuses, and reports denials to the audit log
-    `authentication`  establishes who is calling: the certificate, and the user behind a bearer token
-    `access_control`  enforces the access rules in the .proto files; denies by default
+    `authentication`  identifies the caller from its certificate and its bearer token
+    `access_control`  enforces the access rules in the .proto files, and denies by default
     `limits`          enforces each client's concurrency limit and rate limit
-    `reads`           at the gateway, makes the calls that only read take turns with those of other users
+    `reads`           schedules read-only calls fairly between users (at the gateway only)
     ================  ==================================================================================
 
-`base` has what they share: the state of a call, and the caching of wrapped handlers. Ownership (a customer sees
-only their own accounts) depends on the request, so each service checks it.
+`base` contains the code that they share: the state of a call, and the cache of wrapped handlers. Ownership checks,
+such as that a customer sees only their own accounts, depend on the request, so each service performs them itself.
 """

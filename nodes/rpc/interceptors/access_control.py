@@ -1,11 +1,12 @@
-"""Access control: the access rules that the .proto files declare, enforced on every call.
+"""Enforces the access rules that the .proto files declare, on every call.
 
-A rule names the kinds of certificate that may call a method and, if the method requires a session, the roles of
-the user. A call is denied unless a rule allows it, and a server that has a method without a rule does not start.
+A rule lists the kinds of certificate that may call a method. If the method requires a session, the rule also lists
+the permitted user roles. A call is denied unless a rule allows it, and a server refuses to start if one of its
+methods has no rule. Some operator methods have a second rule, which allows the console to call them with the token
+of the user who is logged in.
 
-Some methods for operators have a second rule, under which the console calls them with the token of its user.
-An API key also needs one of the rule's scopes, so a method that declares none refuses every key.
-Likewise, an approval token is accepted only if the rule lists the user's role in ``approval_roles``.
+An API key must also have one of the rule's scopes, so a method that declares no scopes rejects every API key.
+Similarly, a token for the approval page is accepted only if the rule lists the user's role in ``approval_roles``.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -28,7 +29,10 @@ _STANDARD_SERVICES = ("grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerRe
 
 
 class AccessRule(NamedTuple):
-    """Who may call one method. ``roles`` holds values of interbank.v1.Role; if empty, no session is needed."""
+    """Specifies who may call one method.
+
+    ``roles`` contains interbank.v1.Role values. If it is empty, the method does not require a session.
+    """
 
     peers: frozenset[PeerKind]
     roles: frozenset[int]
@@ -40,7 +44,7 @@ class AccessRule(NamedTuple):
 
     @property
     def is_read_only(self) -> bool:
-        """Whether a console rule's method changes nothing, which is so exactly if an auditor may call it."""
+        """Whether the method of a console rule is read-only. This is true exactly if auditors may call it."""
         return access_pb2.ROLE_AUDITOR in self.roles
 
     def for_identity(self, identity: Identity) -> "AccessRule":
@@ -53,10 +57,10 @@ _ANY_CERTIFICATE = AccessRule(frozenset(PeerKind), frozenset())
 
 
 class AccessControlInterceptor(Interceptor):
-    """Denies the calls that ``rules``, keyed by ``/package.Service/Method``, do not allow.
+    """Denies every call that the ``rules`` do not allow. The rules are keyed by ``/package.Service/Method``.
 
-    ``on_console_call`` is called before each call that a console rule allows to a user, with that rule.
-    It may raise `RpcError`.
+    When a console rule allows a user's call, ``on_console_call`` is called with that rule before the call runs. It
+    may raise `RpcError` to reject the call.
     """
 
     def __init__(
@@ -69,7 +73,7 @@ class AccessControlInterceptor(Interceptor):
         self._on_console_call = on_console_call
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
-        """Check the method's rule. Once is enough for a stream, because a change of role ends the session."""
+        """Check the method's rule. A stream is checked only once, because a role change revokes the session."""
         self.check(call)
         return await proceed(call)
 
@@ -88,7 +92,9 @@ class AccessControlInterceptor(Interceptor):
             assert caller.principal is not None
             user, role = caller.principal.user, caller.principal.role
             if caller.principal.is_for_approval and role not in rule.approval_roles:
-                raise PermissionDenied(f"a login for the approval page may not call {_name(call)}: log in again")
+                raise PermissionDenied(
+                    f"a session that was started on the approval page may not call {_name(call)}: log in again"
+                )
             if caller.principal.must_add_passkey and not rule.before_required_passkey:
                 raise PermissionDenied(
                     f"this cluster requires a passkey for staff: {user} must add one in the console first"
@@ -96,18 +102,18 @@ class AccessControlInterceptor(Interceptor):
             if role not in rule.roles:
                 allowed = " or ".join(sorted(map(describe_role, rule.roles)))
                 raise PermissionDenied(
-                    f"{_name(call)} needs the role {allowed}; {user} has the role {describe_role(role)}"
+                    f"{_name(call)} requires the role {allowed}, but {user} has the role {describe_role(role)}"
                 )
             if rule is declared.console:
                 self._on_console_call(call, rule)
 
 
 def require_scope(principal: Principal, scopes: Collection[int], action: str) -> None:
-    """Raise `PermissionDenied` for an API key that has none of the ``scopes`` that allow ``action``."""
+    """Raise `PermissionDenied` if the principal is an API key that has none of the ``scopes`` for ``action``."""
     if principal.scopes is None or any(scope in scopes for scope in principal.scopes):
         return
     if not scopes:
-        raise PermissionDenied(f"no API key may call {action}: log in with the password instead")
+        raise PermissionDenied(f"no API key may call {action}: log in and use a session instead")
     needed, held = (
         " or ".join(map(describe_scope, sorted(scopes))),
         ", ".join(map(describe_scope, principal.scopes)),

@@ -1,16 +1,19 @@
-"""Authentication: which certificate is calling, and which user is behind it.
+"""Authenticates each call: identifies the calling certificate, and the user behind it.
 
-The TLS handshake has checked the certificate's signature. Every call checks the rest again, because a connection
-outlives revocations and a resumed TLS session skips the certificate altogether (RFC 8446, section 2.2). On an open
-stream the token is checked again for each message, and the certificate whenever revocations or CAs change.
+The TLS handshake has already verified the certificate's signature. All other checks are repeated on every call,
+because a connection can outlive a revocation, and a resumed TLS session skips the certificate altogether (RFC
+8446, section 2.2). On an open stream, the token is checked again for each message, and the certificate is checked
+again whenever the revocations or the CAs change.
 
-A call may come through a proxy, which passes on its caller's certificate. Certificates are public, so that is
-believed only from Envoy and the HTTP API, for clients, and from another replica of this node, for anybody but the
-gateway. A replica must also present the fencing token of the lease, so that a node's key alone is not enough.
-The console forwards no certificate, only the address of its user, which counts for rate limits and the audit log.
+A call may arrive through a proxy, which forwards its caller's certificate. Certificates are public, so a forwarded
+certificate is accepted only from trusted senders. Envoy and the HTTP API may forward client certificates. Another
+replica of this node may forward any certificate except the gateway's. A replica must also present the fencing
+token of the lease, so that the node's private key alone is not enough. The console forwards no certificate. It
+forwards only its user's IP address, which is used for rate limits and the audit log.
 
-An API key takes the place of a token. The HTTP API forwards no certificate for a caller who has only a key. Such a
-call is always authenticated by its key, whatever the method, so that it never has the rights of the API itself.
+An API key can be used in place of a token. For a caller that has only an API key, the HTTP API forwards no
+certificate. Such a call is always authenticated by its key, regardless of the method, so that it never gains the
+privileges of the HTTP API itself.
 """
 
 import asyncio
@@ -54,15 +57,20 @@ _TOKEN_CHECK_INTERVAL_S = 5.0
 _CALLER_REMEMBERED_S = 24 * 3600
 
 Authenticate = Callable[[str, str], Principal]
-"""Takes a token and the caller's `Caller.binding`, and returns the user. Raises `RpcError`."""
+"""A function that takes a token and the caller's `Caller.binding`, and returns the user. It raises `RpcError` if
+the token is not accepted.
+"""
 AdmitApiKey = Callable[[str, str], Awaitable[None]]
-"""Takes an API key and the caller's IP address, and prepares `Authenticate` for that key. Raises `RpcError`."""
+"""A function that takes an API key and the caller's IP address, and loads the key so that `Authenticate` can
+verify it. It raises `RpcError` if the key is not accepted.
+"""
 
 
 class AuthenticationInterceptor(Interceptor):
-    """Sets `Call.caller`. ``authenticate`` may be None if no rule requires a session.
+    """Authenticates a call, and sets `Call.caller`.
 
-    Without ``admit_api_key``, an API key is treated like any other token.
+    ``authenticate`` may be None if no rule requires a session. If ``admit_api_key`` is None, an API key is treated
+    like any other token.
     """
 
     def __init__(
@@ -74,7 +82,7 @@ class AuthenticationInterceptor(Interceptor):
     ) -> None:
         super().__init__()
         self.fencing_token = ""
-        """That of the lease which this process holds; empty if it holds none."""
+        """The fencing token of the lease that this process holds, or an empty string if it holds no lease."""
         self._tls = tls
         self._has_ca_changed = False
         self._rules = rules
@@ -101,11 +109,11 @@ class AuthenticationInterceptor(Interceptor):
         return await (self._proceed_until_revoked(call, proceed) if call.is_streaming else proceed(call))
 
     def authenticate(self, call: Call) -> None:
-        """Like `intercept`, for a unary call that needs a session. An API key must have been admitted before."""
+        """Like `intercept`, for a unary call that requires a session. An API key must already be admitted."""
         self._verify_token(call, self.verify_certificate(call), _bearer_token(call.metadata))
 
     def reauthenticate(self, call: Call) -> None:
-        """Raise `RpcError` if the certificate, the session or the API key of an admitted call has ended since."""
+        """Raise `RpcError` if the certificate, session or API key of an admitted call is no longer valid."""
         self.verify_certificate(call)
         if (caller := call.authenticated_caller).principal:
             assert self._authenticate is not None
@@ -123,7 +131,7 @@ class AuthenticationInterceptor(Interceptor):
                     scope.reschedule(0)
 
     def caller_expiries(self) -> dict[Identity, float]:
-        """Return the Unix time at which the certificate of each recent caller expires, except for nodes."""
+        """Return the Unix time at which each recent caller's certificate expires. Nodes are not included."""
         since_s = time.monotonic() - _CALLER_REMEMBERED_S
         streaming = {call.peer.identity for call in self._streams}
         return {
@@ -194,7 +202,9 @@ class AuthenticationInterceptor(Interceptor):
         else:
             token = str(dict(call.metadata).get(FENCING_TOKEN_KEY, "")).encode()
             if not token or not secrets.compare_digest(token, self.fencing_token.encode()):
-                raise Unavailable("this replica does not hold that lease", retry_after_s=0.1)
+                raise Unavailable(
+                    "this replica does not hold the lease under which the call was forwarded", retry_after_s=0.1
+                )
             is_allowed = identity.kind is not PeerKind.GATEWAY
         if not is_allowed:
             raise PermissionDenied(f"{sender.path} may not forward calls of {identity.path} to this node")
@@ -205,20 +215,26 @@ class AuthenticationInterceptor(Interceptor):
             try:
                 call.peer, call.proxy = read_forwarded_peer(",".join(values)), call.peer
             except ValueError:
-                raise PermissionDenied(f"{FORWARDED_CERTIFICATE_KEY} must have exactly one Cert") from None
+                raise PermissionDenied(
+                    f"{FORWARDED_CERTIFICATE_KEY} must contain exactly one Cert element"
+                ) from None
             _read_forwarded_host(call)
 
     def _verify_peer(self, call: Call, peer: Peer) -> Identity:
         identity, cluster = peer.identity, self._tls.identity.cluster
         if identity is None:
-            problem = "the certificate must have exactly one URI, a SPIFFE ID of a payment cluster"
+            problem = (
+                "the certificate must contain exactly one URI, which must be the SPIFFE ID of a member of a"
+                " payment cluster"
+            )
         elif identity.cluster != cluster:
             problem = f"the certificate belongs to the cluster {identity.cluster}, not to {cluster}"
         elif peer.valid_until < clock.now_s():
             problem = f"the certificate of {identity.path} has expired: use a new one"
         elif not self._has_trusted_issuer(identity, call, peer):
             problem = (
-                f"the certificate of {identity.path} is signed by an authority no longer trusted: use a new one"
+                f"the certificate of {identity.path} is signed by an authority that is no longer trusted: use a"
+                " new one"
             )
         elif self._tls.revoked and peer.is_revoked(self._tls.revoked):
             problem = f"the certificate of {identity.path} was revoked: ask the operator for a new one"
@@ -248,7 +264,9 @@ class AuthenticationInterceptor(Interceptor):
 def _require_right_clock(call: Call, identity: Identity) -> None:
     """Refuse clients while the clock is wrong. Operators and the other nodes must still reach the gateway."""
     if clock.verdict().offset_us and identity.kind in _CLIENTS and not call.method.startswith(_TIMELESS_SERVICES):
-        raise Unavailable("the gateway's clock is wrong; nothing was started, retry later", (), RETRY_AFTER_S)
+        raise Unavailable(
+            "the gateway's clock is wrong, so the request was not started; retry later", (), RETRY_AFTER_S
+        )
 
 
 def _read_forwarded_host(call: Call) -> None:
@@ -263,5 +281,7 @@ def _has_api_key(metadata: Metadata) -> bool:
 def _bearer_token(metadata: Metadata) -> str:
     values = [value for key, value in metadata if key == "authorization"]
     if len(values) != 1 or not isinstance(values[0], str) or not values[0].startswith("Bearer "):
-        raise Unauthenticated("log in first: exactly one 'authorization: Bearer <token>' is needed")
+        raise Unauthenticated(
+            "log in first: the call must have exactly one 'authorization: Bearer <token>' header"
+        )
     return values[0].removeprefix("Bearer ")

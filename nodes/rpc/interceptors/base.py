@@ -30,18 +30,20 @@ class Call:
     """One call on its way through the interceptors."""
 
     method: str
-    """``/package.Service/Method``."""
+    """The full name of the method, in the form ``/package.Service/Method``."""
     context: Context
     peer: Peer
     """The client certificate as presented. It is trusted only once `caller` is set."""
     metadata: Metadata
     is_streaming: bool
     request: Message | None
-    """The request of a method that takes exactly one; None if it cannot be decoded."""
+    """The request of a method that takes a single request, or None if the request cannot be decoded."""
     requests: AsyncIterator[bytes] | None
     """The encoded requests of a method that takes a stream."""
     request_id: str = ""
-    """Set by the logging interceptor, and sent to the caller as soon as a stream of requests is admitted."""
+    """The request ID. The logging interceptor sets it, and the caller receives it as soon as a stream of requests
+    is admitted.
+    """
     proxy: Peer | None = None
     """The proxy or follower that forwarded the call. Authentication sets it, and replaces `peer`."""
     caller: Caller | None = None
@@ -59,7 +61,10 @@ class Call:
         return self.caller
 
     def for_each_request(self, hook: MessageHook) -> None:
-        """Call ``hook`` with each request of a stream, before the method gets it. It may raise `RpcError`."""
+        """Register ``hook`` to be called with each request of a stream, before the method receives it.
+
+        The hook may raise `RpcError` to fail the call.
+        """
         if self.requests is not None:
             self.request_hooks.append(hook)
 
@@ -74,7 +79,7 @@ class Call:
 
 
 current_call: ContextVar[Call] = ContextVar("current_call")
-"""Set by the logging interceptor."""
+"""The current call. The logging interceptor sets this variable."""
 
 Proceed = Callable[[Call], Awaitable[Message | None]]
 """Runs the remaining interceptors and the method. Returns the response, or None if the method streams."""
@@ -95,7 +100,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable["MethodHandler | None"]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> "MethodHandler | None":
-        """Return the wrapped handler of a call. An unknown method has none, and is not cached."""
+        """Return the wrapped handler for a call. For an unknown method, return None and cache nothing."""
         method = handler_call_details.method
         if method not in self._handlers:
             inner = await continuation(handler_call_details)
@@ -178,7 +183,7 @@ def _try_decode(decode: Callable[[bytes], Message], encoded: bytes) -> Message |
 
 
 def require_decoded(request: Message | None) -> Message:
-    """Return a request. Raises `RpcError` for one that could not be decoded."""
+    """Return ``request``, or raise `RpcError` if it is None because it could not be decoded."""
     if request is None:
         # gRPC's status code specification prescribes INTERNAL for a request that cannot be parsed.
         raise RpcError("the request cannot be decoded")

@@ -1,8 +1,8 @@
 """Turns exceptions into gRPC statuses.
 
-An `RpcError` becomes its status. Any other exception becomes INTERNAL with an id, and its text goes only to the
-log; gRPC itself would send it to the caller. A disk failure ends the process, which no longer knows what is
-durable.
+An `RpcError` is converted to its own status. Any other exception becomes INTERNAL with a random error ID. The
+exception's text is written only to the log, whereas gRPC by default would send it to the caller. A disk failure
+terminates the process, because the process can no longer know which of its writes are durable.
 """
 
 import asyncio

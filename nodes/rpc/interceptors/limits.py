@@ -1,12 +1,15 @@
-"""Admission control: a concurrency limit and an optional rate limit for each client identity.
+"""Admission control, with a concurrency limit and an optional rate limit for each client identity.
 
-A call over a limit is rejected at once with RESOURCE_EXHAUSTED and RetryInfo; nothing waits. No limit is shared
-between identities, and nodes and operators have none, so clients cannot use up what health checks and two-phase
-commit need. Limits follow the identity and not the certificate, because a client keeps its old certificates after
-a renewal, and can derive a second one from each: an ECDSA signature (r, s) is equally valid as (r, -s).
+A call that exceeds a limit is not queued. It is rejected at once with RESOURCE_EXHAUSTED and RetryInfo. Each
+identity has its own limits, and nodes and operators are exempt, so clients cannot use up the capacity that health
+checks and two-phase commit need.
 
-Strangers share the console's identity, so its limits apply to each user, and before a login to each address.
-A call with an API key counts for that key, whichever certificate it comes with.
+Limits apply to the identity rather than to the certificate, because a client keeps its old certificates after a
+renewal. A client can also derive a second valid certificate from each one, because an ECDSA signature (r, s) is
+also valid as (r, -s).
+
+Unrelated people share the console's identity, so the console's limits apply to each user separately, or to each IP
+address before login. A call with an API key counts towards the limits of that key, regardless of its certificate.
 """
 
 import time
@@ -36,15 +39,21 @@ class Limits:
     """The limits of each client identity."""
 
     max_concurrent_calls: int = 256
-    """Unary calls and open streams together."""
+    """The maximum number of unary calls and open streams, counted together."""
     rate_limit: int | None = None
-    """Requests per second, in bursts of up to as many. A call is one request, and so is each item of a batch."""
+    """The maximum number of requests per second, which is also the maximum burst size, or None for no limit. Each
+    call counts as one request, and so does each item of a batch.
+    """
     exempt_methods: frozenset[str] = frozenset()
     """Methods, as ``/package.Service/Method``, that no limit applies to."""
 
 
 class Admission(NamedTuple):
-    """The first ``admitted`` requests are within the rate limit. ``error`` rejects any others."""
+    """The result of a rate limit check for a batch of requests.
+
+    The first ``admitted`` requests are within the limit. ``error`` is the error for the remaining requests, if
+    any.
+    """
 
     admitted: int
     error: ResourceExhausted | None = None
@@ -59,7 +68,10 @@ def admit_items(count: int) -> Admission:
 
 
 class LimitsInterceptor(Interceptor):
-    """Enforces `Limits`. It follows authentication, so a revoked certificate cannot use its successor's quota."""
+    """Enforces `Limits`.
+
+    It runs after authentication, so a revoked certificate cannot use up the quota of its replacement.
+    """
 
     def __init__(self, limits: Limits, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__()
@@ -107,7 +119,7 @@ class LimitsInterceptor(Interceptor):
         return key
 
     def release(self, key: str) -> None:
-        """Count the end of a call."""
+        """Release the concurrency slot of a call that has finished."""
         if key:
             self._concurrency.release(key)
 
@@ -118,14 +130,17 @@ class LimitsInterceptor(Interceptor):
         if admitted == count:
             return Admission(count)
         self.rejections[client, "rate_limit"] += count - admitted
-        message = f"{key} exceeds its rate limit of {self._rate} requests per second; retry later"
+        message = f"{key} has exceeded its rate limit of {self._rate} requests per second; retry later"
         # Until the rejected requests fit, or as many of them as ever can.
         excess = level + min(count - admitted, self._rate) - self._rate
         return Admission(admitted, ResourceExhausted(message, retry_after_s=excess / self._rate))
 
 
 class ConcurrencyLimit:
-    """Limits how many ``what`` (such as "logins") are in flight for each identity, and optionally in total."""
+    """Limits the number of operations in flight for each identity, and optionally in total.
+
+    ``what`` is the name of the operations in error messages, such as "logins".
+    """
 
     def __init__(self, what: str, *, per_identity: int, total: int | None = None) -> None:
         self._what = what
@@ -134,7 +149,7 @@ class ConcurrencyLimit:
         self._in_flight: Counter[str] = Counter()
 
     def acquire(self, identity: str, holder: str = _CERTIFICATE) -> None:
-        """Take a slot. Raises `ResourceExhausted`, which names the ``holder``, at once if none is free."""
+        """Take a slot, or raise `ResourceExhausted` at once if none is free. The error mentions ``holder``."""
         if self._in_flight[identity] >= self._per_identity:
             message = f"{holder} has too many {self._what} in flight; retry later"
             raise ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
@@ -144,14 +159,14 @@ class ConcurrencyLimit:
         self._in_flight[identity] += 1
 
     def release(self, identity: str) -> None:
-        """Return a slot."""
+        """Release a slot."""
         self._in_flight[identity] -= 1
         if not self._in_flight[identity]:
             del self._in_flight[identity]
 
     @contextmanager
     def hold(self, identity: str, holder: str = _CERTIFICATE) -> Iterator[None]:
-        """Hold a slot until the context exits. Raises like `acquire`."""
+        """Hold a slot until the context exits. Raises `ResourceExhausted` if no slot is free."""
         self.acquire(identity, holder)
         try:
             yield

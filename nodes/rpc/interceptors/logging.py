@@ -1,13 +1,16 @@
 """The request log.
 
-A unary call has one line, ``rpc``, written when it ends, with its request, response, status and duration. A stream
-has ``stream_opened`` and ``stream_closed``, and a ``stream_request`` or ``stream_response`` line with the item
-counts of each message that has items. Sensitive fields are masked (`nodes.telemetry.logs.describe`).
-A forwarded call has the proxy or replica that presented its certificate in ``via``. A payment that was
-forwarded in a batch has its line only at the forwarder (`nodes.replica.service`).
+A unary call produces one ``rpc`` line when it ends, with its request, response, status and duration. A stream
+produces a ``stream_opened`` line and a ``stream_closed`` line. Each stream message that contains items also
+produces a ``stream_request`` or ``stream_response`` line with the item counts. Sensitive fields are masked (see
+`nodes.telemetry.logs.describe`).
 
-Lines are formatted and written every 20 ms, so that no caller waits for them. A process that crashes or is killed
-loses the lines of that time. ``ts`` is the time of the event, so a line may follow a younger one of another kind.
+For a forwarded call, ``via`` identifies the proxy or replica that forwarded it. A payment that is forwarded in a
+batch is logged only by the forwarding process (see `nodes.replica.service`).
+
+Lines are formatted and written every 20 ms, so that callers do not wait for them. If the process crashes or is
+killed, the lines of the last interval are lost. ``ts`` is the time of the event, not of the write, so a line can
+appear after a newer line of another kind.
 """
 
 import asyncio
@@ -47,7 +50,7 @@ class LoggingInterceptor(Interceptor):
         self._is_closed = False
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
-        """Give the call a request id, and log it when it ends."""
+        """Assign a request ID to the call, and log the call when it ends."""
         started_s = time.perf_counter()
         call.request_id = _request_id(call.metadata)
         bind_contextvars(request_id=call.request_id)
@@ -68,7 +71,7 @@ class LoggingInterceptor(Interceptor):
                 self._defer(call, partial(_format_end, call, response, code, time.perf_counter() - started_s))
 
     def close(self) -> None:
-        """Write the pending lines, and any later ones at once, because the event loop is about to end."""
+        """Write the pending lines, and stop buffering later lines, because the event loop is about to stop."""
         self._is_closed = True
         self._flush()
 
@@ -116,7 +119,7 @@ def caller_name(peer: Peer) -> str:
 
 
 def _request_id(metadata: Metadata) -> str:
-    """Return the request id that the caller sent, or a new one."""
+    """Return the request ID that the caller sent, or a new one."""
     for key, value in metadata:
         if key == REQUEST_ID_KEY and isinstance(value, str) and _REQUEST_ID.fullmatch(value):
             return value

@@ -1,11 +1,11 @@
-"""Makes every call that only reads a `nodes.common.read_scheduler.Reader` of its user.
+"""Schedules read-only calls fairly, by running each as a `nodes.common.read_scheduler.Reader` of its user.
 
-A method only reads if it declares ``idempotency_level = NO_SIDE_EFFECTS``, or streams the responses to a single
-request. Such a call takes a turn for each use of the engine, and is charged for all the time that it keeps the
-loop, including that for serializing its response. A call that does not use the engine, or that fails
-before it does, takes a turn at its end.
+A method is considered read-only if it declares ``idempotency_level = NO_SIDE_EFFECTS``, or if it streams responses
+to a single request. Such a call waits for its turn each time it uses the engine. It is charged for all the time
+during which it occupies the event loop, including the time to serialize its response. A call that does not use the
+engine, or that fails before using it, waits for one turn at the end.
 
-A call may wait for seconds, so its credentials are checked again just before each response.
+A call may wait for several seconds, so its credentials are checked again just before each response.
 """
 
 import time
@@ -39,7 +39,10 @@ _UNDECLARED_READS = (
 
 
 def is_read(method: str) -> bool:
-    """Return whether calls of ``/package.Service/Method`` take turns. A wait would distort a clock's sample."""
+    """Return whether calls to ``/package.Service/Method`` are scheduled as reads.
+
+    GetTime is excluded, because waiting for a turn would distort the clock measurement.
+    """
     if not method.startswith("/interbank.") or method == GET_TIME:
         return False
     descriptor = find_method(method)
@@ -51,7 +54,10 @@ def is_read(method: str) -> bool:
 
 
 class ReadsInterceptor(Interceptor):
-    """Counts refused calls in ``rejections``. ``reauthenticate`` raises `RpcError` for a revoked credential."""
+    """Schedules read-only calls, and counts the calls that it rejects in ``rejections``.
+
+    ``reauthenticate`` must raise `RpcError` if the call's credentials have been revoked.
+    """
 
     def __init__(
         self,
@@ -69,7 +75,7 @@ class ReadsInterceptor(Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable["MethodHandler | None"]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> "MethodHandler | None":
-        """Wrap only the handlers of reads, so that a payment costs no more."""
+        """Wrap only the handlers of read-only methods, so that payments incur no overhead."""
         inner = await continuation(handler_call_details)
         if inner is None or not is_read(handler_call_details.method):
             return inner

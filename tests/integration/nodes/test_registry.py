@@ -79,7 +79,9 @@ def test_a_payment_that_waits_for_a_new_bank_is_not_declined_for_lack_of_its_acc
     nodes.users |= {f"a{n}": replace(nodes.users["bob"], name=f"a{n}", accounts={"HDFC": 0}) for n in range(400)}
     nodes.start("gateway")
     nodes.apply()
-    assert "HDFC will open its new accounts (402) when it has connected" in nodes.status("gateway").warnings
+    assert (
+        "HDFC will open its new accounts (402 pending) once it has connected" in nodes.status("gateway").warnings
+    )
     with nodes.client() as alice:
         request = alice.request("bob@HDFC", 5, payer="alice@HDFC")
         assert code_of(alice.stub.Pay, request, metadata=alice.metadata) is grpc.StatusCode.UNAVAILABLE
@@ -143,7 +145,7 @@ def test_the_accounts_of_release_1_0_are_recognized_and_a_differing_balance_is_s
     bob, earlier = nodes.users["bob"], nodes.users.pop("alice")
     nodes.declare("bob", accounts={"HDFC": 1})
     nodes.apply()
-    warning = "HDFC does not open the account of bob: it was opened with another balance"
+    warning = "HDFC refuses to open the account of bob: it was opened with another balance"
     wait_until(lambda: warning in str(nodes.status("gateway").warnings), "the warning")
     assert nodes.pending() == ["bob@HDFC"]
     request = admin_pb2.AddUserRequest(

@@ -124,7 +124,7 @@ def test_a_revoked_bank_is_disconnected_both_ways_and_its_new_certificate_is_acc
         assert (unavailable.value.code(), "HDFC" in unavailable.value.details()) == (CODE.UNAVAILABLE, True)
         assert alice.pay("charlie@SBI", 1).outcome == pb.OUTCOME_COMMITTED
         wait_until(lambda: "was revoked" in nodes.status("HDFC").not_ready_reason, "HDFC reports the revocation")
-        assert nodes.status("HDFC").warnings == ["its certificate was revoked: `cluster certs rotate HDFC`"]
+        assert nodes.status("HDFC").warnings == ["its certificate was revoked: run `cluster certs rotate HDFC`"]
         # The revocation survives a restart: the gateway reads it from its disk.
         nodes.kill("gateway")
         nodes.spawn("gateway")

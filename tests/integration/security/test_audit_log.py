@@ -85,8 +85,12 @@ def test_a_denial_is_logged_under_the_caller_and_no_user_named_in_the_request(ta
     found = [(line.get("user"), line["request"]["user"], line["details"]) for line in denials(target)[before:]]
     assert found == [
         ("bob", "alice", "bob may not read other users' accounts"),
-        ("dave", "alice", "GetBalance needs the role auditor or customer; dave has the role operator"),
-        ("charlie", "alice", "the token was issued to another certificate: log in with this one"),
+        ("dave", "alice", "GetBalance requires the role auditor or customer, but dave has the role operator"),
+        (
+            "charlie",
+            "alice",
+            "the token was issued to another certificate: log in again with the certificate that you are using",
+        ),
         (None, "alice", "the token is not valid: log in again"),
     ]
 

@@ -116,7 +116,9 @@ async def test_a_bank_that_gives_payers_no_outcome_is_reported_and_false_totals_
     async with serving(target, CompromisedBank(respond)):
         assert await asyncio.to_thread(pay) is CODE.DATA_LOSS
         [warning] = (await asyncio.to_thread(target.nodes.status, "gateway")).warnings
-        assert warning.startswith(f"{BANK} reports committed payments on which the gateway has no decision (1)")
+        assert warning.startswith(
+            f"{BANK} reports committed payments on which the gateway has no decision (1 in total)"
+        )
         currencies.append("of no country")
         await asyncio.to_thread(target.call, "OperatorService/CreateSnapshot", files=target.operator)
         await asyncio.to_thread(

@@ -42,7 +42,7 @@ async def test_an_answer_within_the_contract_is_passed_on(name, answer):
 NONSENSE = {
     "transfer": {
         "nothing": None,
-        "a text": "applied",
+        "text field": "applied",
         "booleans": [True, True],
         "an endless iterator": itertools.repeat(Answer(FIRST.id)),
         "too few": [Answer(FIRST.id)],
@@ -55,7 +55,7 @@ NONSENSE = {
     "accounts": {
         "a mapping": {"alice": ALICE},
         "one twice": [ALICE, ALICE],
-        "one that was not asked for": [replace(ALICE, name="treasury")],
+        "an account that was not requested": [replace(ALICE, name="treasury")],
         "an unknown status": [replace(ALICE, status="dormant")],
         "an unknown currency": [replace(ALICE, currency="inr")],
         "a float": [replace(ALICE, balance_minor=10.0)],
@@ -99,7 +99,10 @@ async def test_calls_that_hang_time_out_and_take_a_bounded_number_of_threads_unt
     client = client_of(lambda: may_return.wait() and [])
     errors = [(await client.complete(CALLS["accounts"])).error for _ in range(3)]
     may_return.set()
-    assert errors == [*["accounts: no answer within 0 s"] * 2, "accounts: 2 earlier calls have not returned"]
+    assert errors == [
+        *["accounts: no answer within 0 s"] * 2,
+        "accounts: no thread is free, because 2 earlier calls have not returned",
+    ]
     async with asyncio.timeout(30):
         while (await client.complete(CALLS["accounts"])).error:  # noqa: ASYNC110
             await asyncio.sleep(0.005)

@@ -43,12 +43,12 @@ def load(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ({"factory": "absent:Ledger"}, "No module named 'absent'; install that module, or put it into /"),
+        ({"factory": "absent:Ledger"}, "No module named 'absent'; install that module, or put it in /"),
         ({"factory": "builtins:dict"}, "has no method transfer"),
         ({}, "missing 1 required positional argument: 'fails_at'; correct the connector or its options"),
         ({"fails_at": "start"}, "OSError: cannot use ***, or the password ***"),
-        ({"content": DSN}, "options.json must have the connector's options as a JSON object"),
-        ({"dsn": "other"}, "option dsn is also in"),
+        ({"content": DSN}, "options.json must contain the connector's options as a JSON object"),
+        ({"dsn": "other"}, "option dsn is set twice, because it is also in"),
     ],
 )
 def test_a_connector_that_cannot_be_loaded_is_one_error(load, arguments, expected):

@@ -338,4 +338,4 @@ async def test_reconciliation_finds_another_writer_in_suspense(node, ledger):
     await node.pay(payment(10))
     ledger.balances = ledger.balances | {SUSPENSE: 7}
     [finding] = (await reconcile(node.engine, node.engine.ledger, correct=False)).findings
-    assert finding.startswith("@suspense has ₹0.07")
+    assert finding.startswith("the balance of @suspense is ₹0.07")

@@ -128,7 +128,7 @@ async def test_a_bank_approves_exactly_one_correction(node, ledger, tmp_path):
     proposed, approved = tmp_path / "corrections.proposed", tmp_path / "corrections.approved"
     await forget(node, ledger, payment(10))
     approved.write_text("alice -1\n")
-    with pytest.raises(NotApproved, match="renames"):
+    with pytest.raises(NotApproved, match="rename that file"):
         await correct(node, approvals=tmp_path)
     assert proposed.read_text().splitlines()[1:] == ["@clearing +10", "alice -10"]
     assert balances(ledger) == {"alice": 100}
@@ -154,7 +154,7 @@ async def test_what_a_customer_has_spent_meanwhile_is_taken_from_unapplied(node,
 async def test_a_transfer_in_another_currency_is_a_finding(node, ledger):
     await node.pay(payment(10))
     ledger.applied.append(Transfer("0" * 32, "alice", "bob", 1, "EUR", "other"))
-    assert "another currency" in (await compare(node)).findings[0]
+    assert "a currency other than" in (await compare(node)).findings[0]
 
 
 async def test_a_copy_with_holds_and_authorizations_does_not_vote_until_it_is_corrected(start, ledger, tmp_path):

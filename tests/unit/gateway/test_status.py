@@ -57,4 +57,4 @@ def test_a_stale_database_is_a_warning(reporter):
 def test_payments_that_a_bank_contradicts_are_a_warning(reporter):
     reporter.engine.coordinator.contradicted[bytes(16), "alice"] = "HDFC"
     [shown] = describe(reporter).warnings
-    assert shown.startswith("HDFC reports committed payments on which the gateway has no decision (1)")
+    assert shown.startswith("HDFC reports committed payments on which the gateway has no decision (1 in total)")

@@ -56,7 +56,7 @@ def test_a_node_that_peers_reject_is_not_ready_and_says_why(tls, role):
         status = get_status(replace(tls, **change), role)
         assert not status.is_ready
         assert status.not_ready_reason.startswith(cause)
-        assert status.warnings == [f"{status.not_ready_reason}: `cluster certs rotate {remedy}`"]
+        assert status.warnings == [f"{status.not_ready_reason}: run `cluster certs rotate {remedy}`"]
 
 
 def test_the_gateway_warns_30_days_before_a_clients_certificate_expires(tls):

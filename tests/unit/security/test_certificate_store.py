@@ -45,8 +45,8 @@ def test_a_signed_list_is_enforced_together_with_the_unsigned_file_of_1_0(bank):
 def test_an_older_unsigned_or_foreign_list_is_refused(bank, tmp_path):
     offer(bank, 5, {TILL: 7})
     for pem, error in [
-        (bank.authority.revocation_list(4, {SHOP: 9}), "has the number 4, but 5 is in force"),
-        (bank.authority.revocation_list(5, {SHOP: 9}), "has the number 5, but 5 is in force"),
+        (bank.authority.revocation_list(4, {SHOP: 9}), "has the number 4, which is not newer than list 5"),
+        (bank.authority.revocation_list(5, {SHOP: 9}), "has the number 5, which is not newer than list 5"),
         (b'{"revoked": []}', "is not signed: it must be an X.509 CRL"),
         (Authority(tmp_path / "other").revocation_list(6, {SHOP: 9}), "not signed by this cluster's authority"),
     ]:
@@ -117,12 +117,15 @@ def test_an_export_that_has_missed_a_revocation_does_not_replace_the_certificate
 def test_only_a_certificate_for_its_own_name_and_key_from_its_authority_is_installed(bank, tmp_path):
     request, before = bank.store.create_request(bank.tls), bank.tls
     for pem, error in [
-        (bank.authority.sign(request, Identity(CLUSTER, PeerKind.BANK, "SBI")), "is not that of bank/HDFC"),
+        (bank.authority.sign(request, Identity(CLUSTER, PeerKind.BANK, "SBI")), "does not belong to bank/HDFC"),
         (bank.authority.sign(signing_request(key_pem(generate_key()), "HDFC"), bank.identity), "signing request"),
         (Authority(tmp_path / "other").sign(request, bank.identity), "not signed by this cluster's authority"),
         (bank.authority.sign(request, bank.identity, days=(-9, -1)), "has expired"),
-        (bank.authority.sign(request, bank.identity, days=(-1, 2)), "the certificate in use expires later"),
-        (b"text", "is not PEM"),
+        (
+            bank.authority.sign(request, bank.identity, days=(-1, 2)),
+            "in use is preferred to the new one, because it expires later",
+        ),
+        (b"text", "is not in PEM format"),
     ]:
         with pytest.raises((ValueError, StoreConflict), match=error):
             bank.store.install(bank.tls, pem)
@@ -138,7 +141,7 @@ def test_a_revoked_process_makes_no_request(bank):
 def test_a_process_with_the_command_line_of_1_0_runs_and_says_why_it_keeps_nothing(bank):
     bank.store = CertificateStore(bank.files, None, PeerKind.BANK, "HDFC")
     bank.reload_tls()
-    with pytest.raises(StoreConflict, match="without --certificate-store: export it again"):
+    with pytest.raises(StoreConflict, match="without --certificate-store: export the deployment again"):
         offer(bank, 1, {TILL: 7})
 
 
@@ -146,9 +149,9 @@ def test_a_proof_holds_only_for_its_signer_and_statement_while_recent_and_not_re
     till = bank.authority.tls(PeerKind.CLIENT, "till")
     proof = prove(till, b"this")
     verify_proof(proof, b"this", TILL, bank.tls)
-    with pytest.raises(ValueError, match="the signature is not that of client/till"):
+    with pytest.raises(ValueError, match="the signature was not made by client/till"):
         verify_proof(proof, b"that", TILL, bank.tls)
-    with pytest.raises(ValueError, match="the certificate is not that of client/shop"):
+    with pytest.raises(ValueError, match="the certificate does not belong to client/shop"):
         verify_proof(proof, b"this", SHOP, bank.tls)
     with monkeypatch.context() as patch:
         patch.setattr(proofs.clock, "now_s", lambda: proof.signed_at + 301)

@@ -68,7 +68,7 @@ def test_a_strong_password_may_consist_of_any_characters(text):
         (HASH.replace("jQ$", "jR$"), "must be an argon2id hash"),  # bits beyond the last byte
         (HASH[:-1], "must be an argon2id hash"),
         (HASH + "\n", "must be an argon2id hash"),
-        (HASH.replace("m=19456", "m=19455"), "is weaker than m=19456,t=2"),
+        (HASH.replace("m=19456", "m=19455"), "is weaker than the minimum of m=19456,t=2"),
         (HASH.replace("t=2", "t=1"), "is weaker than"),
         (HASH.replace("J9jQ$", "J9$"), "is weaker than"),
         (HASH[: HASH.rindex("$")] + "$8KJA8D0n+nCcOBOe", "is weaker than"),

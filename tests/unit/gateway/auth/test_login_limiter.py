@@ -65,7 +65,7 @@ def test_correct_passwords_neither_count_nor_make_up_for_wrong_ones(limiter):
 def test_the_error_says_when_one_more_attempt_is_allowed(limiter, clock):
     count_allowed(limiter, [("alice", "shell")] * BURST)
     clock.now_s += 4.5
-    with pytest.raises(ResourceExhausted, match="too many failed attempts: try again in 11 s") as caught:
+    with pytest.raises(ResourceExhausted, match="too many failed login attempts: try again in 11 s") as caught:
         limiter.charge("alice", "shell")
     assert caught.value.retry_after_s == pytest.approx(10.5)
     clock.now_s += 10.6

@@ -79,10 +79,13 @@ async def test_an_enrolled_customer_logs_in_afresh_with_pkce_and_the_token_names
     [
         ({"encode": unsigned}, "is not signed with RS256"),
         ({"encode": keyed_with_the_public_key}, "is not signed with RS256"),
-        ({"encode": partial(sign, key="forger", kid="first")}, "is not signed with a key of the provider"),
-        ({"encode": partial(sign, key="forger")}, "is not signed with a key of the provider"),
-        ({"encode": with_its_own_key}, "is not signed with a key of the provider"),
-        ({"encode": altered}, "is not signed with a key of the provider"),
+        (
+            {"encode": partial(sign, key="forger", kid="first")},
+            "is not signed with any of the provider's published keys",
+        ),
+        ({"encode": partial(sign, key="forger")}, "is not signed with any of the provider's published keys"),
+        ({"encode": with_its_own_key}, "is not signed with any of the provider's published keys"),
+        ({"encode": altered}, "is not signed with any of the provider's published keys"),
         ({"encode": lambda _: "a.b.c"}, "is malformed"),
         ({"encode": lambda claims: sign([claims])}, "is malformed"),
         ({"padding": "x" * 70_000}, "is malformed"),
@@ -145,7 +148,7 @@ async def test_the_other_asymmetric_algorithms_work_among_keys_that_are_unusable
 @pytest.mark.filterwarnings("ignore:The RSA key is 1024 bits")
 async def test_a_weak_key_signs_nothing(gateway):
     gateway.provider.documents["/keys"] = {"keys": [public_jwk("weak")]}
-    with pytest.raises(Unauthenticated, match="not signed with a key"):
+    with pytest.raises(Unauthenticated, match="not signed with any of the provider's published keys"):
         await gateway.log_in("HDFC", "1", encode=lambda claims: jwt.encode(claims, rsa_key("weak"), "RS256"))
 
 
@@ -183,11 +186,11 @@ async def test_a_full_memory_of_used_logins_refuses_only_that_provider(gateway, 
 @pytest.mark.parametrize(
     ("field", "value", "problem"),
     [
-        ("provider", "ICICI", "was not begun here"),
-        ("redirect_uri", "https://pay.example/login/ICICI/callback", "was not begun here"),
-        ("ticket", "", "was not begun here"),
-        ("state", "é", "not the login that this browser began"),
-        ("issuer", "https://other.example", "is not from the login provider of HDFC"),
+        ("provider", "ICICI", "was not started here"),
+        ("redirect_uri", "https://pay.example/login/ICICI/callback", "was not started here"),
+        ("ticket", "", "was not started here"),
+        ("state", "é", "does not belong to the login that this browser started"),
+        ("issuer", "https://other.example", "did not come from the login provider of HDFC"),
     ],
 )
 async def test_the_code_of_a_mixed_up_response_is_sent_to_nobody(gateway, field, value, problem):
@@ -200,14 +203,14 @@ async def test_the_code_of_a_mixed_up_response_is_sent_to_nobody(gateway, field,
 
 async def test_a_provider_that_promises_to_name_itself_must_do_so(gateway):
     gateway.provider.discovery["authorization_response_iss_parameter_supported"] = True
-    with pytest.raises(Unauthenticated, match="the response is not from"):
+    with pytest.raises(Unauthenticated, match="the login response did not come from"):
         await gateway.log_in("HDFC", "1")
 
 
 async def test_a_stolen_code_is_useless_with_another_ticket(gateway):
     stolen, own = [gateway.provider.log_in("HDFC", await gateway.begin("HDFC"), "1") for _ in range(2)]
     own.code = stolen.code
-    with pytest.raises(Unauthenticated, match="does not accept the code"):
+    with pytest.raises(Unauthenticated, match="does not accept the authorization code"):
         await gateway.complete(own)
 
 
@@ -230,21 +233,21 @@ async def test_keys_are_cached_and_follow_a_rotation_but_unknown_ones_cause_no_f
     await gateway.log_in("HDFC", "1", encode=partial(sign, key="second"))
     provider.documents["/keys"] = {"keys": []}
     clock.now_s += 300
-    with pytest.raises(Unauthenticated, match="not signed with a key"):
+    with pytest.raises(Unauthenticated, match="not signed with any of the provider's published keys"):
         await gateway.log_in("HDFC", "1", encode=partial(sign, key="second"))
 
 
 @pytest.mark.parametrize(
     ("path", "document", "problem"),
     [
-        (DISCOVERY, {"issuer": "https://other.example"}, "names another issuer"),
-        (DISCOVERY, {"token_endpoint": "http://10.0.0.1/token"}, "names an endpoint that is not"),
-        (DISCOVERY, {"authorization_endpoint": "javascript://localhost/%0aalert(1)"}, "names an endpoint that"),
+        (DISCOVERY, {"issuer": "https://other.example"}, "reports an issuer that differs"),
+        (DISCOVERY, {"token_endpoint": "http://10.0.0.1/token"}, "lists an endpoint that is not"),
+        (DISCOVERY, {"authorization_endpoint": "javascript://localhost/%0aalert(1)"}, "lists an endpoint that"),
         (DISCOVERY, {"jwks_uri": "https://localhost:1/keys"}, "cannot be reached"),
         (DISCOVERY, {"jwks_uri": "https://a..b/keys"}, "cannot be reached"),
         (DISCOVERY, {"jwks_uri": "https://xn--/keys"}, "cannot be reached"),
         (DISCOVERY, {"jwks_uri": 1}, "has sent an invalid discovery document"),
-        (DISCOVERY, 302, "has sent the status 302"),
+        (DISCOVERY, 302, "has returned HTTP status 302"),
         pytest.param("/keys", b" " * 270_000, "has sent more than 256 KiB", id="long"),
         pytest.param("/keys", b'{"keys": [{"a":' + b"[" * 60_000, "has sent an invalid key set", id="deep"),
         ("/token", bytearray(b"nonsense\r\n\r\n"), "has sent no valid HTTP response"),

@@ -67,11 +67,11 @@ async def test_a_refused_code_is_not_sent_again_and_a_wrong_secret_is_named(gate
     await gateway.declare(HDFC={"client_secret": "wrong"})
     request = gateway.provider.log_in("HDFC", await gateway.begin("HDFC"), "1")
     request.code = "unknown"
-    with pytest.raises(Unauthenticated, match="does not accept the code"):
+    with pytest.raises(Unauthenticated, match="does not accept the authorization code"):
         await gateway.complete(request)
     assert [path for path, _, _ in gateway.provider.requests].count("/token") == 1
     gateway.provider.documents["/token"] = bytearray(b"HTTP/1.1 401 No\r\n\r\nUnauthorized")
-    with pytest.raises(Unauthenticated, match="client id or secret"):
+    with pytest.raises(Unauthenticated, match="client ID or secret"):
         await gateway.log_in("HDFC", "1")
 
 
@@ -106,7 +106,7 @@ async def test_the_issuer_may_have_a_path_and_its_document_another_url(enrolling
 async def test_a_document_at_another_url_must_still_name_the_issuer(gateway):
     with fake_provider() as other:
         await gateway.declare(HDFC={"discovery_url": other.issuer + DISCOVERY})
-        with pytest.raises(Unavailable, match="names another issuer"):
+        with pytest.raises(Unavailable, match="reports an issuer that differs"):
             await gateway.begin("HDFC")
 
 
@@ -154,7 +154,7 @@ async def test_the_key_is_found_among_many_however_little_describes_it(gateway, 
 @pytest.mark.parametrize("changes", [{"use": "enc"}, {"key_ops": ["encrypt"]}, {"alg": "PS256"}], ids=str)
 async def test_a_key_for_another_purpose_signs_nothing(gateway, changes):
     gateway.provider.documents["/keys"] = {"keys": [with_members("first", **changes)]}
-    with pytest.raises(Unauthenticated, match="not signed with a key"):
+    with pytest.raises(Unauthenticated, match="not signed with any of the provider's published keys"):
         await gateway.log_in("HDFC", "1")
 
 
@@ -200,7 +200,7 @@ async def test_another_claim_takes_the_place_of_sub(enrolling, value):
     await enrolling.enrol("HDFC", carol="7")
     assert await user_after_login(enrolling, "pairwise", oid=value) == "carol"
     for wrong in None, "", ["7"], True:
-        with pytest.raises(Unauthenticated, match="has no valid claim oid"):
+        with pytest.raises(Unauthenticated, match="has no valid oid claim"):
             await enrolling.log_in("HDFC", "7", oid=wrong)
 
 
@@ -234,10 +234,10 @@ async def test_a_claim_that_the_token_lacks_comes_from_the_userinfo_of_the_same_
     await enrolling.enrol("HDFC", carol=EMAIL)
     assert await user_after_login(enrolling) == "carol"
     assert provider.requests[-1][:2] == ("/me", "Bearer access")
-    with pytest.raises(Unavailable, match="UserInfo of another person"):
+    with pytest.raises(Unavailable, match="UserInfo claims for a different user"):
         await enrolling.log_in("HDFC", "2")
     provider.documents["/me"] = {"sub": "1", "email_verified": True}
-    with pytest.raises(Unauthenticated, match="no valid claim email"):
+    with pytest.raises(Unauthenticated, match="no valid email claim"):
         await enrolling.log_in("HDFC", "1", email=EMAIL)
 
 
@@ -278,13 +278,13 @@ async def test_a_sound_provider_has_no_findings_and_the_check_tells_whether_its_
     ("path", "document", "is_fatal", "advice"),
     [
         (DISCOVERY, 404, True, "set `discovery_url`"),
-        (DISCOVERY, {"issuer": "https://id.example/"}, True, "if https://id.example/ is the right one"),
+        (DISCOVERY, {"issuer": "https://id.example/"}, True, "if https://id.example/ is the correct issuer"),
         (DISCOVERY, {"issuer": "https://id.example/{tenantid}"}, True, "your own tenant"),
         (DISCOVERY, {"issuer": "\x1b[2J"}, True, "your own tenant"),
         (DISCOVERY, {"token_endpoint": "http://id.example/token"}, True, "X-Forwarded-Proto"),
         (DISCOVERY, {"token_endpoint": "http://localhost:1/token"}, True, "outgoing_proxy"),
         (DISCOVERY, {"id_token_signing_alg_values_supported": ["HS256"]}, True, "a signing key"),
-        (DISCOVERY, {"code_challenge_methods_supported": ["plain"]}, False, "enable it"),
+        (DISCOVERY, {"code_challenge_methods_supported": ["plain"]}, False, "enable PKCE"),
         (DISCOVERY, {"claims_supported": ["sub"]}, False, "`fresh_login`"),
         ("/keys", {}, True, "a signing key"),
         ("/keys", {"keys": [public_jwk("weak")]}, True, "2,048 bits"),

@@ -114,7 +114,7 @@ async def test_the_right_password_of_an_excluded_user_is_treated_as_a_wrong_one(
         return errors
 
     right = await refusals(f"{user}123")
-    assert "too many failed attempts" in right[-1][1]
+    assert "too many failed login attempts" in right[-1][1]
     assert right == await refusals("wrong")
     assert await gateway.store.sessions() == []
     await enrolling.start()

@@ -403,7 +403,7 @@ async def test_an_unconfirmed_clock_admits_new_logins_and_ends_no_earlier_sessio
         sessions = await gateway.start()
         new = (await sessions.log_in("alice", "alice123", caller())).token
         assert sessions.authenticate(new, caller().binding).user == "alice"
-        with pytest.raises(Unavailable, match="until its banks confirm its clock"):
+        with pytest.raises(Unavailable, match="until the banks have confirmed that its clock is correct"):
             sessions.authenticate(earlier, caller().binding)
     gateway.clock.now_s -= 40 * 86_400
     assert sessions.authenticate(earlier, caller().binding).user == "alice"

@@ -119,7 +119,7 @@ async def test_after_five_minutes_a_mandate_needs_the_password_but_a_retry_and_a
     granted = await switch.approve(alice, first)
     switch.gateway.clock.now_s += RECENT_LOGIN_S + 1
     assert await switch.approve(alice, first, payment_id=granted.payment_id) == granted
-    for password, message in (("", "needs your password"), ("a guess", "password is wrong")):
+    for password, message in (("", "requires you to enter your password"), ("a guess", "password is wrong")):
         with pytest.raises(PermissionDenied, match=message):
             await switch.approve(alice, second, password=password)
     assert await switch.active_mandates() == {granted.mandate_id}
@@ -134,7 +134,7 @@ async def test_another_transaction_under_the_same_key_does_not_make_a_grant_a_re
     switch.gateway.clock.now_s += RECENT_LOGIN_S + 1
     key = {"payment_id": str(uuid4())}
     other = await switch.begin_approval(alice, await switch.ask(amount_minor=5), grants_mandate=False, **key)
-    with pytest.raises(PermissionDenied, match="needs your password"):
+    with pytest.raises(PermissionDenied, match="requires you to enter your password"):
         await (await switch.begin_approval(alice, link, **key))
     switch.vote()
     await other
@@ -145,7 +145,7 @@ async def test_a_restart_does_not_make_a_login_recent_again(switch):
     switch.gateway.clock.now_s += RECENT_LOGIN_S + 1
     await switch.gateway.start(monotonic=Clock())
     await switch.connect()
-    with pytest.raises(PermissionDenied, match="needs your password"):
+    with pytest.raises(PermissionDenied, match="requires you to enter your password"):
         await switch.approve(alice, link)
 
 
@@ -154,7 +154,7 @@ async def test_a_login_at_the_console_grants_only_the_mandate_for_which_it_was_m
     on_page = await switch.log_in("alice", CONSOLE, wanted)
     for stolen in (await switch.log_in("alice", CONSOLE), on_page):
         assert (await switch.call(stolen, "GetOwnCheckout", link=of_accomplice)).needs_fresh_authentication
-        with pytest.raises(PermissionDenied, match="needs your password"):
+        with pytest.raises(PermissionDenied, match="requires you to enter your password"):
             await switch.approve(stolen, of_accomplice)
     assert (await switch.approve(on_page, wanted)).mandate_id
 

@@ -358,5 +358,7 @@ def test_a_link_is_not_broken_if_it_is_connected_or_newer_than_the_gateways_repo
 def test_a_start_succeeds_while_the_commit_log_catches_up_but_not_if_it_cannot_be_written():
     behind = [node("gateway", warnings=["its commit log has been catching up for 14 s, and has reached ..."])]
     assert (exit_code(behind), exit_code_of_start(behind, [])) == (16, 0)
-    failed = [node("gateway", warnings=["the disk is full; it lacks the changes of the last 14 s"])]
+    failed = [
+        node("gateway", warnings=["the disk is full; the commit log is missing the changes of the last 14 s"])
+    ]
     assert exit_code_of_start(failed, []) == 16

@@ -101,7 +101,7 @@ def test_a_short_rate_limit_is_waited_out_and_a_long_one_reported(alice):
 
     def limit(*args, **options):
         if (delay_s := delays_s.pop()) is not None:
-            raise ResourceExhausted("client/shell exceeds its rate limit", delay_s)
+            raise ResourceExhausted("client/shell has exceeded its rate limit", delay_s)
         return balances(*args, **options)
 
     alice.gateway.balances = limit

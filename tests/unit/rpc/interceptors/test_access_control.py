@@ -30,7 +30,7 @@ async def test_a_user_with_the_wrong_role_is_denied(gateway):
     async with gateway.channel() as channel:
         error = await fails(pay(channel, BEARER))
     assert error.code() is CODE.PERMISSION_DENIED
-    assert error.details() == "Pay needs the role customer; alice has the role operator"
+    assert error.details() == "Pay requires the role customer, but alice has the role operator"
 
 
 @pytest.mark.parametrize("kind", PeerKind)

@@ -77,7 +77,7 @@ async def test_each_api_key_has_one_quota_with_or_without_a_certificate(clock):
     interceptor = LimitsInterceptor(Limits(rate_limit=1), clock)
     first, second = (Principal("bob", 1, key_id, scopes=(1,)) for key_id in ("key_1", "key_2"))
     await admit(interceptor, principal=first)
-    with pytest.raises(ResourceExhausted, match="the API key key_1 exceeds"):
+    with pytest.raises(ResourceExhausted, match="the API key key_1 has exceeded"):
         await admit(interceptor, "", principal=first, kind=PeerKind.API)
     await admit(interceptor, "", principal=second, kind=PeerKind.API)
 
