@@ -1,6 +1,8 @@
-"""The conformance kit, `cluster conform`: it repeats, races and kills a connector (docs/how-to/own-ledger.md).
+"""The conformance kit, `cluster conform`, which tests a ledger connector (see docs/how-to/own-ledger.md).
 
-`settings` reads conform.yaml, and `target` turns it into connectors and commands. A `probe` calls those and keeps
-the balances that the ledger must have. The cases are in `sequential`, `concurrent`, `outages` and
-`whole_cluster`. `run` runs them, and `report` writes the results.
+The kit repeats calls, runs them concurrently, and kills processes while calls are in progress.
+
+`settings` reads conform.yaml, and `target` creates the connectors and shell commands that it describes. `probe`
+calls them and tracks the balances that the ledger should have. The test cases are in `sequential`, `concurrent`,
+`outages` and `whole_cluster`. `run` runs the cases, and `report` formats the results.
 """

@@ -1,6 +1,6 @@
-"""The cases with races and kills. There, a call may fail, and is repeated as the node would repeat it.
+"""The cases that make concurrent calls or kill processes. A failed call is retried, as a node would retry it.
 
-A mistake in locking shows only if calls overlap at the right moment, so each race is run many times.
+A locking bug shows only if calls overlap at the right moment, so each race is run many times.
 """
 
 import secrets
@@ -29,8 +29,10 @@ _LONG_LISTS_S = 4.0
 
 @case(
     "rule 2",
-    "One id that arrives on many connections at once takes effect once, and all get the same answer.",
-    "The id is looked up before the lock is taken, or has no unique constraint, or the lock is in one process.",
+    "A transfer that arrives on many connections at once is applied only once, and every connection receives the"
+    " same answer.",
+    "The transfer ID is looked up before the lock is acquired, the ID has no unique constraint, or the lock"
+    " works only within one process.",
 )
 def racing_repeats(probe: Probe) -> None:
     def send_and_find(transfers: list[Transfer], after: int) -> None:
@@ -52,8 +54,9 @@ def racing_repeats(probe: Probe) -> None:
 
 @case(
     "rule 2",
-    "A debit that arrives on many connections while its funds arrive is refused on all of them, or on none.",
-    "A refusal is answered before it is stored, or is stored after the lock has been released.",
+    "If a debit arrives on many connections at the same time as the credit that funds it, it is refused on all"
+    " connections or on none.",
+    "A refusal is returned before it is stored, or is stored after the lock has been released.",
 )
 def racing_refusals(probe: Probe) -> None:
     probe.begin()
@@ -68,8 +71,10 @@ def racing_refusals(probe: Probe) -> None:
 
 @case(
     "rules 1 and 7",
-    "No lookup and no page shows a transfer that is refused, or that a failing call rolls back.",
-    "The debit is booked first and reversed if the credit is refused, or readers see uncommitted work.",
+    "A transfer that is refused, or rolled back by a failed call, is never visible in a balance or in the list"
+    " of transfers.",
+    "The debit is booked first and then reversed if the credit is refused, or readers can see uncommitted"
+    " changes.",
 )
 def racing_readers(probe: Probe) -> None:
     probe.begin(100)
@@ -95,8 +100,9 @@ def racing_readers(probe: Probe) -> None:
 
 @case(
     "rule 3",
-    "Of two different transfers that race under one id, only one is answered.",
-    "Only the locks of the accounts protect the id. It needs a unique constraint, whose violation fails the call.",
+    "If two different transfers with the same ID arrive concurrently, only one of them receives an answer.",
+    "The transfer ID is protected only by the account locks. Add a unique constraint on the ID, and fail the"
+    " call if it is violated.",
 )
 def racing_contents(probe: Probe) -> None:
     probe.begin()
@@ -111,9 +117,10 @@ def racing_contents(probe: Probe) -> None:
 
 @case(
     "rule 4",
-    "Debits that race each other take exactly what the balance covers.",
-    "The balance is read without a lock, or under a lock of one process only, or a conflict is answered as a"
-    " refusal instead of failing the call.",
+    "Concurrent debits from one account are applied until its balance is used up, and the remaining debits are"
+    " refused.",
+    "The balance is read without a lock, or under a lock that works only within one process. Or a database"
+    " conflict is reported as a refusal instead of failing the call.",
 )
 def racing_debits(probe: Probe) -> None:
     probe.begin()
@@ -136,8 +143,9 @@ def racing_debits(probe: Probe) -> None:
 
 @case(
     "rule 1",
-    "No update is lost when transfers from and to the same accounts race.",
-    "A balance is read, changed and written back while only the debited account, or the customer's, is locked.",
+    "No balance update is lost when transfers from and to the same accounts run concurrently.",
+    "A balance is read, changed and written back while only the debited account, or only the customer's account,"
+    " is locked.",
 )
 def racing_credits(probe: Probe) -> None:
     probe.begin()
@@ -153,9 +161,9 @@ def racing_credits(probe: Probe) -> None:
 
 @case(
     "rule 4",
-    "A debit and a cash withdrawal that race cannot both take the same money, and neither is lost.",
-    "The connector takes a lock that the ledger's other business does not take, or writes back a balance that it"
-    " read earlier.",
+    "A debit and a concurrent cash withdrawal cannot both spend the same money, and neither update is lost.",
+    "The connector uses a lock that the ledger's other operations do not use, or it writes back a balance that"
+    " it read earlier.",
 )
 def racing_withdrawals(probe: Probe) -> None:
     withdraw, name = probe.command("withdraw"), probe.first
@@ -168,7 +176,9 @@ def racing_withdrawals(probe: Probe) -> None:
         transfers = [probe.new(name, SUSPENSE, 100), *probe.round_trips(CLEARING, probe.second, 40)]
         if probe.send(transfers, may_fail=True)[0] is APPLIED:
             if (minor := probe.read_balances()[name]) < 0:
-                raise Failure("both have taken the same money", sent, [f"{name} has {minor}"])
+                raise Failure(
+                    "the debit and the withdrawal both spent the same money", sent, [f"{name} has {minor}"]
+                )
             probe.insist([probe.new(SUSPENSE, name, 100)])
 
     probe.begin()
@@ -182,9 +192,10 @@ def racing_withdrawals(probe: Probe) -> None:
 
 @case(
     "rule 7",
-    "Under load, no transfer appears below a position that has been listed, and each is listed at its answer.",
-    "Positions come from a sequence or a clock, so a transaction can take a lower one and commit later. Take them"
-    " under a lock that is held until the commit.",
+    "Under load, each transfer is listed as soon as it has been answered, and never appears below a position"
+    " that was already listed.",
+    "Positions come from a sequence or a clock, so a database transaction can obtain a lower position but commit"
+    " later. Assign positions under a lock that is held until the commit.",
 )
 def paging_under_load(probe: Probe) -> None:
     probe.begin()
@@ -216,10 +227,10 @@ def paging_under_load(probe: Probe) -> None:
 
 @case(
     "rules 1, 2 and 7",
-    "Kills during calls lose no answer, and leave no transfer half done.",
-    "Answers or the counter of positions are in memory, the answer and the balances are committed separately, the"
-    " commit is asynchronous, or a repeat or a page shows what is not yet committed. If calls keep failing, the"
-    " connector does not connect to its database again.",
+    "Killing the ledger and the connector during calls loses no answer, and leaves no transfer partly applied.",
+    "Answers or the position counter are kept only in memory, the answer and the balances are committed"
+    " separately, commits are asynchronous, or a repeat or a page exposes uncommitted data. If calls keep"
+    " failing, the connector does not reconnect to its database.",
 )
 def kills(probe: Probe) -> None:
     probe.require("restart")
@@ -256,9 +267,10 @@ def kills(probe: Probe) -> None:
 
 @case(
     "rules 2, 3, 4 and 7",
-    "A restart changes nothing: no position, stored field, refusal, status or withdrawal.",
-    "Something is only in memory, or is rebuilt differently: positions are counted again, amounts are read back as"
-    " floating-point numbers, or a failed call keeps in memory what it has not written.",
+    "Positions, stored fields, refusals, account statuses and withdrawals are all unchanged after a restart.",
+    "Some state is kept only in memory, or is rebuilt differently after a restart. For example, positions are"
+    " renumbered, amounts are read back as floating-point numbers, or a failed call leaves unwritten changes in"
+    " memory.",
 )
 def recovery(probe: Probe) -> None:
     probe.require("restart", "withdraw", "freeze", "unfreeze")
@@ -297,8 +309,10 @@ def recovery(probe: Probe) -> None:
 
 @case(
     "rule 2",
-    "The oldest transfers of the ledger, also those of earlier runs, are still known when they come again.",
-    "Ids are in a cache with a limit or an expiry, a start reads only the end of a log, or a job deletes them.",
+    "The ledger still recognizes repeats of its oldest transfers, including transfers from earlier runs of the"
+    " kit.",
+    "Transfer IDs are kept in a cache with a size limit or an expiry time, only the end of a log is read at"
+    " startup, or a clean-up job deletes old IDs.",
 )
 def old_ids(probe: Probe) -> None:
     probe.begin()
@@ -329,12 +343,14 @@ def _restart_under_load(probe: Probe, customer: str, *others: Callable[[], objec
         last = len(probe.answered)
     race(writers)
     if len(probe.errors) == errors:
-        raise CannotRun("no call failed during `commands.restart`, which must kill the connector's server too")
+        raise CannotRun(
+            "no call failed during `commands.restart`: the command must also kill the connector's server"
+        )
     return known, last
 
 
 def race(calls: Sequence[Callable[[], _Result]]) -> list[_Result]:
-    """Make all calls at the same moment."""
+    """Start all calls at the same moment in separate threads, and return their results."""
     barrier = threading.Barrier(len(calls))
 
     def run(call: Callable[[], _Result]) -> _Result:
@@ -347,7 +363,7 @@ def race(calls: Sequence[Callable[[], _Result]]) -> list[_Result]:
 
 @contextmanager
 def repeating(calls: Sequence[Callable[[], object]]) -> Iterator[None]:
-    """Repeat each call in a thread during the block. Afterwards, raise what any of them has raised."""
+    """Repeat each call in its own thread until the block exits, and then re-raise any exception from a call."""
     stop = threading.Event()
 
     def repeat(call: Callable[[], object]) -> None:

@@ -1,42 +1,49 @@
-# The settings of `cluster conform` (docs/how-to/own-ledger.md). Paths are relative to this file.
-# The kit moves money, so point it only at a test ledger.
+# Settings for `cluster conform`, which tests a ledger connector (see docs/how-to/own-ledger.md).
+# Paths are relative to this file. The tests move money, so run them only against a test ledger.
 
-# As in cluster.yaml. Serve the connector with server.crt and server.key, and require a certificate from ca.crt.
+# The connector to test, in the same format as a bank's `ledger` setting in cluster.yaml. Configure the connector's
+# server to use server.crt and server.key, and to require a client certificate issued by ca.crt.
 ledger: {url: "https://localhost:8443", ca: ca.crt, certificate: node.crt, key: node.key}
-# Or a connector in Python, here from my_ledger.py beside this file:
+# To test a connector written in Python, use this form instead. It loads my_ledger.py from this directory.
 # ledger: {connector: "my_ledger:Ledger", options: {currency: INR}}
 
+# The currency of the test accounts, as an ISO 4217 code.
 currency: INR
 
-# Create these in the ledger first.
+# The test accounts. Create them in the ledger before you run the tests. An account is "linked" if the connector
+# finds it under a user name.
 accounts:
-  first: alice # linked and active, without an overdraft, holds or limits
-  second: bob # the same
-  closed: carol # linked and closed
-  unlinked: treasury # the ledger's own name or number of an account that has money, and is not linked
-  # foreign: dave # linked and active, in another currency
-  # held: erin # linked and active, with a hold or an overdraft, so that its available amount is not its balance
+  first: alice # a linked, active account without an overdraft, holds or limits
+  second: bob # a second account that meets the same conditions
+  closed: carol # a linked account that is closed
+  unlinked: treasury # the ledger's internal name or number for an account that contains money and is not linked
+  # foreign: dave # a linked, active account in another currency
+  # held: erin # a linked, active account whose available amount differs from its balance (a hold or an overdraft)
 
-# Shell commands, run in this folder. A case that needs a missing one cannot run.
+# Shell commands that act on the ledger directly. They run in this directory. If a test case needs a command that
+# is not set, the case is reported as not run.
 commands:
-  # Pay out cash as the institution's other business does. Exit with 0 only if the balance covered it.
+  # Withdraw cash as the institution's other systems would. Exit with code 0 only if the balance was sufficient.
   # withdraw: ./bank withdraw "$ACCOUNT" "$AMOUNT_MINOR"
+  # Freeze and unfreeze an account.
   # freeze: ./bank freeze "$ACCOUNT"
   # unfreeze: ./bank unfreeze "$ACCOUNT"
-  # Create an empty account and link it to a new user. Close such an account.
+  # `open` creates an empty account and links it to a new user. `close` closes an account created by `open`.
   # open: ./bank open "$ACCOUNT"
   # close: ./bank close "$ACCOUNT"
   # Kill the ledger's database and the connector's server with SIGKILL, and start them again in the background.
   # restart: ./bank crash
-  # Stop only the ledger, and let it continue. The connector must keep running.
+  # Suspend and resume the ledger. The connector must keep running while the ledger is suspended.
   # pause: kill -STOP $(cat ledger.pid)
   # resume: kill -CONT $(cat ledger.pid)
-  # Kill only the ledger and start it again in the background, or end the connector's connections to it.
+  # Break the connector's connections to the ledger, for example by killing only the ledger and starting it again
+  # in the background.
   # disconnect: kill -9 $(cat ledger.pid); ./start-ledger &
 
-# The longest pause, in seconds. It must outlast every timeout in the connector.
+# The longest time for which the tests pause the ledger, in seconds. It must exceed every timeout in the connector.
 pause_s: 35
 
-# Name the cases about something that your ledger does not have: foreign-account if it has one currency, held-funds
-# if it has neither holds nor overdrafts, paused-ledger and lost-connection if it runs in the connector's process.
+# The test cases to skip because they do not apply to your ledger. List foreign-account if the ledger has only one
+# currency, and held-funds if it has neither holds nor overdrafts. List paused-ledger and lost-connection if the
+# ledger runs in the same process as the connector.
 not_applicable: []

@@ -1,4 +1,4 @@
-"""The cases in which the ledger fails while the connector keeps running, and so has to report what it has seen."""
+"""The cases in which the ledger fails while the connector keeps running and must report the failure correctly."""
 
 import time
 from collections.abc import Callable
@@ -17,10 +17,12 @@ _READ_INTERVAL_S = 0.01
 
 
 @case(
-    "rule 1 and the errors",
-    "While the ledger is paused, a call waits or fails. Afterwards, each repeated transfer takes effect once.",
-    "A timeout is reported as a refusal, as applied, or as an empty result. Or the connector retries under a new"
-    " id, or remembers the error. Fail the call instead, because the ledger may still apply the transfer.",
+    "rule 1 and the rules on errors",
+    "While the ledger is paused, calls either wait or fail. After it resumes, each retried transfer is applied"
+    " exactly once.",
+    "A timeout is reported as a refusal, a success or an empty result. Or the connector retries with a new ID,"
+    " or stores the error as the answer. After a timeout, fail the call, because the ledger may still apply the"
+    " transfer.",
 )
 def paused_ledger(probe: Probe) -> None:
     probe.require("pause", "resume")
@@ -36,16 +38,20 @@ def paused_ledger(probe: Probe) -> None:
                 probe.run_command("resume")
             answer.result()
         if is_early:
-            problem = "a debit was answered while the ledger was paused, or `commands.pause` does not pause it"
+            problem = (
+                "a debit was answered while the ledger should have been paused: either the connector answered"
+                " without the ledger, or `commands.pause` does not pause it"
+            )
             raise Failure(problem, describe([debit]), ["applied, before the command `resume`"])
         traffic.check("the commands `pause` and `resume`")
 
 
 @case(
-    "the errors",
-    "A lost connection to the ledger fails a call at most, and the connector connects again by itself.",
-    "The error is reported as a refusal or as an empty result, or a commit whose reply was lost is booked again."
-    " If calls keep failing, the connector keeps its broken connection.",
+    "the rules on errors",
+    "Losing the connection to the ledger causes nothing worse than a failed call, and the connector reconnects"
+    " automatically.",
+    "The error is reported as a refusal or an empty result, or a transfer is booked again after the reply to its"
+    " commit was lost. If calls keep failing, the connector is still using the broken connection.",
 )
 def lost_connection(probe: Probe) -> None:
     probe.require("disconnect")

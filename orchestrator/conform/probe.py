@@ -1,4 +1,4 @@
-"""What a case works with: calls whose results are checked, and the balances that the ledger must have."""
+"""The probe that each case uses to call the connector, check its responses, and track the expected balances."""
 
 import secrets
 import threading
@@ -16,7 +16,7 @@ from orchestrator.conform.settings import HINTS
 from orchestrator.conform.target import LOG_NAME, Target
 
 APPLIED = None
-"""The refusal of a transfer that has none."""
+"""The value of ``refusal`` for a transfer that was applied."""
 _CASE_TIMEOUT_S = 300.0
 _RETURN_TIMEOUT_S = 60.0
 _ATTEMPTS = 20
@@ -25,7 +25,10 @@ _SHOWN_MAX = 6
 
 
 class Failure(Exception):
-    """The ledger has broken the contract. ``sent`` and ``got`` are lines for the report."""
+    """The ledger has violated the connector contract.
+
+    ``sent`` and ``got`` are lines for the report, which describe the request and the response.
+    """
 
     def __init__(self, problem: str, sent: Sequence[str] = (), got: Sequence[str] = ()) -> None:
         super().__init__(problem)
@@ -33,25 +36,29 @@ class Failure(Exception):
 
 
 class CallFailed(Failure):
-    """A call has raised an error, or has had an invalid response."""
+    """A call raised an error or returned an invalid response."""
 
 
 class TimedOut(Failure):
-    """A call has had no response in time."""
+    """A call did not return in time."""
 
 
 class CannotRun(Failure):
-    """A case lacks something, so it says nothing about the ledger. ``hints`` say what to add to the settings."""
+    """A case could not run because a prerequisite is missing. ``hints`` describe the settings to add."""
 
     hints: Sequence[str] = ()
 
 
 class NotApplicable(Failure):
-    """The settings say that the ledger does not have what a case is about."""
+    """According to the settings, the ledger does not have the feature that a case tests."""
 
 
 class Case(NamedTuple):
-    """What a connector must do, by which ``rule`` of the guide, and the usual ``cause`` if it does not."""
+    """A test case.
+
+    ``claim`` states what the connector must do, and ``rule`` refers to the corresponding rule in the guide.
+    ``cause`` describes the mistakes that usually make the case fail.
+    """
 
     name: str
     rule: str
@@ -61,52 +68,58 @@ class Case(NamedTuple):
 
 
 def case(rule: str, claim: str, cause: str) -> Callable[[Callable[["Probe"], None]], Case]:
-    """Turn a function into a `Case` of that name."""
+    """Return a decorator that turns a function into a `Case` named after the function."""
     return lambda run: Case(run.__name__.replace("_", "-"), rule, claim, cause, run)
 
 
 class Probe:
-    """The state of one case. Threads may share it. Every method raises `Failure`."""
+    """The state of one running case. It is thread-safe, and every method can raise `Failure`."""
 
     def __init__(self, target: Target) -> None:
         self.target, self.first, self.second = target, target.accounts.first, target.accounts.second
         self.answered: dict[str, tuple[Transfer, Refusal | None]] = {}
         self.balances: dict[str, int] = {}
-        """What the ledger's must be: those at `begin`, and the effect of every first answer since."""
+        """The expected balances: the balances at `begin`, plus the effect of each transfer applied since."""
         self.errors: list[str] = []
-        """Of the calls that were repeated."""
+        """The errors from calls that were retried."""
         self.may_be_down = False
-        """Whether every call is repeated until the ledger is back, as after a restart."""
+        """Whether to retry every failed call until the ledger is available again, as needed after a restart."""
         self._connectors = {name: cycle(target.connectors) for name in ("transfer", "accounts", "transfers")}
         self._lock, self._deadline_s = threading.Lock(), time.monotonic() + _CASE_TIMEOUT_S
 
     # -- preparing --------------------------------------------------------------
 
     def begin(self, first_minor: int = 0) -> None:
-        """Give the first account this balance, and empty the second and suspense. Raises `CannotRun`."""
+        """Set the first account's balance to ``first_minor``, and empty the second and the suspense account.
+
+        Raises `CannotRun` if the accounts cannot be prepared.
+        """
         try:
             self.balances = self.read_balances()
             self.set_balances({self.first: first_minor, self.second: 0, SUSPENSE: 0})
         except TimedOut:
             raise
         except Failure as failure:
-            problem = f"its accounts cannot be prepared: {failure.problem}"
+            problem = f"the test accounts cannot be prepared: {failure.problem}"
             raise CannotRun(problem, failure.sent, failure.got) from failure
 
     def set_balances(self, wanted_minor: dict[str, int]) -> None:
-        """Move the differences from or to clearing."""
+        """Set account balances by transferring the differences from or to the clearing account."""
         for name, minor in wanted_minor.items():
             if change := minor - self.balances[name]:
                 self.apply(self.new(*((CLEARING, name) if change > 0 else (name, CLEARING)), abs(change)))
 
     def new(self, debit: str, credit: str, amount_minor: int, **changes: Any) -> Transfer:
-        """Return a transfer that no run has sent."""
+        """Return a new transfer with a random ID."""
         key = secrets.token_hex(16)
         transfer = Transfer(key, debit, credit, amount_minor, self.target.currency, f"conform {key}")
         return replace(transfer, **changes) if changes else transfer
 
     def round_trips(self, source: str, name: str, count: int) -> list[Transfer]:
-        """Return ``count`` pairs of transfers to an account and back, which leave a trace if either is lost."""
+        """Return ``count`` pairs of transfers to an account and back.
+
+        The two amounts differ, so the balance reveals the loss of either transfer.
+        """
         return [each for _ in range(count) for each in (self.new(source, name, 3), self.new(name, source, 2))]
 
     def require(self, *commands: str) -> None:
@@ -129,12 +142,15 @@ class Probe:
     def run_command(self, name: str, **variables: object) -> None:
         """Run a command that must succeed. Raises `CannotRun`."""
         if not self.command(name)(**variables):
-            raise CannotRun(f"`commands.{name}` has failed: see {LOG_NAME}")
+            raise CannotRun(f"`commands.{name}` failed: see {LOG_NAME}")
 
     # -- transfer ---------------------------------------------------------------
 
     def send(self, transfers: Sequence[Transfer], *, may_fail: bool = False) -> list[Refusal | None]:
-        """Return the answers, which must agree with all earlier ones. With ``may_fail``, errors are repeated."""
+        """Send transfers, and return their answers after checking them against all earlier answers.
+
+        If ``may_fail`` is true, a call that fails is retried.
+        """
         answers = self._call("transfer", lambda: describe(transfers), list(transfers), may_fail=may_fail)
         if [each.id for each in answers] != [each.id for each in transfers]:
             got = [
@@ -152,15 +168,22 @@ class Probe:
                 if first != transfer:
                     sent = [f"first {_show(first)}", f"then  {_show(transfer)}"]
                     raise Failure(
-                        "expected an error for other content under one id", sent, [_word(answer.refusal)]
+                        "expected an error, because the transfer ID was reused with different content",
+                        sent,
+                        [_word(answer.refusal)],
                     )
                 if refusal != answer.refusal:
                     got = [f"first {_word(refusal)}, then {_word(answer.refusal)}"]
-                    raise Failure("an id has had two different answers", describe(transfers, index), got)
+                    raise Failure(
+                        "the same transfer ID received two different answers", describe(transfers, index), got
+                    )
         return [each.refusal for each in answers]
 
     def expect(self, *steps: tuple[Transfer, *tuple[Refusal | None, ...]]) -> None:
-        """Send one list. Each step is a transfer, and the answers that it may get. Then check the balances."""
+        """Send one list of transfers, and check the answers and the resulting balances.
+
+        Each step consists of a transfer followed by its acceptable answers.
+        """
         transfers, before = [step[0] for step in steps], dict(self.balances)
         for index, (step, answer) in enumerate(zip(steps, self.send(transfers), strict=True)):
             if answer not in step[1:]:
@@ -172,17 +195,17 @@ class Probe:
         self.check_balances(describe(transfers))
 
     def apply(self, *transfers: Transfer) -> None:
-        """`expect` all to be applied."""
+        """Send transfers, and require that all of them are applied."""
         self.expect(*((each, APPLIED) for each in transfers))
 
     def insist(self, transfers: Sequence[Transfer]) -> None:
-        """Send transfers that must be applied, beside other threads. Errors are repeated, as the node does."""
+        """Send transfers that must be applied while other threads run. Retry after errors, as a node does."""
         for index, answer in enumerate(self.send(transfers, may_fail=True)):
             if answer is not APPLIED:
-                raise Failure("expected applied", describe(transfers, index), [answer])
+                raise Failure("expected the transfer to be applied", describe(transfers, index), [answer])
 
     def attempt(self, transfers: Sequence[Transfer]) -> None:
-        """Send transfers once, and allow an error."""
+        """Send transfers once, and ignore the error if the call fails."""
         try:
             self.send(transfers)
         except CallFailed:
@@ -198,20 +221,22 @@ class Probe:
         counts = Counter(each.name for each in accounts)
         for each in accounts:
             if counts[each.name] > 1 or each.name not in names:
-                raise Failure("an account came twice, or under a name that was not asked for", sent, [str(each)])
+                raise Failure(
+                    "an account was returned twice, or under a name that was not requested", sent, [str(each)]
+                )
             if max(abs(each.balance_minor), abs(each.available_minor)) > BALANCE_MAX:
-                raise Failure("a balance is beyond 2**63 - 1", sent, [str(each)])
+                raise Failure("a balance is outside the supported range of ±(2**63 - 1)", sent, [str(each)])
         return {each.name: each for each in accounts}
 
     def read_balances(self) -> dict[str, int]:
-        """Return those of the two test accounts and of the own accounts."""
+        """Return the balances of the two test accounts and of the node's own accounts."""
         found = self.accounts(names := [self.first, self.second, *OWN_ACCOUNTS])
         if missing := [name for name in names if name not in found]:
             raise Failure(f"{', '.join(missing)} not found", [f"accounts({names})"], [f"only {list(found)}"])
         return {name: found[name].balance_minor for name in names}
 
     def check_balances(self, sent: Sequence[str]) -> None:
-        """Compare the ledger's balances with `balances`. No call may be under way."""
+        """Compare the ledger's balances with the expected `balances`. No other call may be in progress."""
         actual = self.read_balances()
         if wrong := [(name, minor) for name, minor in self.balances.items() if actual[name] != minor]:
             got = [f"{name} has {actual[name]}, but must have {minor}" for name, minor in wrong]
@@ -220,19 +245,19 @@ class Probe:
     # -- transfers --------------------------------------------------------------
 
     def page(self, after: int, limit: int = PAGE) -> list[Posting]:
-        """Return one page."""
+        """Return one page of the ledger's list of transfers, after checking its length and its positions."""
         sent = [f"transfers(after={after}, limit={limit})"]
         page: list[Posting] = self._call("transfers", lambda: sent, after, limit)
         if len(page) > limit:
             raise Failure("the page is longer than its limit", sent, [f"{len(page)} transfers"])
         for earlier, later in pairwise([after, *(each.position for each in page)]):
             if not earlier < later <= BALANCE_MAX:
-                problem = "positions must be above `after`, ascend, and fit into 63 bits"
+                problem = "positions must be greater than `after`, be in ascending order, and fit into 63 bits"
                 raise Failure(problem, sent, [f"position {later} follows {earlier}"])
         return page
 
     def read_list(self, after: int) -> list[Posting]:
-        """Read as the node does, which takes the first short page for the end."""
+        """Read the list of transfers as a node does, stopping at the first page that is not full."""
         postings = page = self.page(after)
         while len(page) == PAGE:
             postings += (page := self.page(page[-1].position))
@@ -246,21 +271,23 @@ class Probe:
         return position
 
     def check_list(self, start: int) -> list[Posting]:
-        """Return the list above ``start``, which must be exactly what has been applied since `end_of_list`."""
+        """Return the transfers listed after ``start``, and check that they are exactly the applied transfers."""
         postings, sent = self.read_list(start), [f"transfers(after={start}, limit={PAGE}), up to a short page"]
         counts = Counter(each.transfer.id for each in postings)
         for posting in postings:
             transfer, refusal = self.answered.get(posting.transfer.id, (None, None))
             got = [f"at {posting.position}: {_show(posting.transfer)}"]
             if transfer is None:
-                raise Failure("the list has a transfer that the kit has not sent", sent, got)
+                raise Failure("the list contains a transfer that the kit did not send", sent, got)
             if refusal is not APPLIED or counts[transfer.id] > 1:
                 problem = "a refused transfer is listed" if refusal else "a transfer is listed twice"
                 raise Failure(problem, describe([transfer]), got)
             if posting.transfer != transfer:
-                raise Failure("a transfer is listed with other content", describe([transfer]), got)
+                raise Failure(
+                    "a transfer is listed with different content than was sent", describe([transfer]), got
+                )
         if lost := [each for each, refusal in self.answered.values() if not refusal and each.id not in counts]:
-            got = [f"{len(postings)} transfers above position {start}, without {len(lost)} that were applied"]
+            got = [f"{len(postings)} transfers above position {start}; {len(lost)} applied transfers are missing"]
             raise Failure("an applied transfer is not listed", describe(lost[:1]), got)
         return postings
 
@@ -281,15 +308,15 @@ class Probe:
                 if isinstance(error.__cause__, TimeoutError) and not is_awaited:
                     raise TimedOut("the call did not return", sent(), [str(error)]) from error
                 if not (is_awaited or (may_fail and attempts < _ATTEMPTS)):
-                    problem = f"the call has failed {attempts} times" if attempts > 1 else "the call has failed"
+                    problem = f"the call failed {attempts} times" if attempts > 1 else "the call failed"
                     raise CallFailed(problem, sent(), [str(error)]) from error
                 self.errors.append(str(error))
             time.sleep(_PAUSE_S * min(attempts, 5))
-        raise TimedOut(f"the case did not end within {_CASE_TIMEOUT_S:g} s", sent())
+        raise TimedOut(f"the case did not finish within {_CASE_TIMEOUT_S:g} s", sent())
 
 
 def describe(transfers: Sequence[Transfer], marked: int | None = None) -> list[str]:
-    """Return lines for a call of ``transfer``: its first few items, or those up to the one that is ``marked``."""
+    """Return report lines for a ``transfer`` call: its first few items, or the items up to index ``marked``."""
     if len(transfers) == 1:
         return [_show(transfers[0])]
     start = max(0, (marked or 0) - _SHOWN_MAX + 1)
@@ -308,7 +335,7 @@ def expect_unchanged(earlier: Sequence[Posting], now: Sequence[Posting], event: 
 
 
 def _lacks(settings: Sequence[str]) -> CannotRun:
-    error = CannotRun(f"it needs {' and '.join(f'`{name}`' for name in settings)} in the settings")
+    error = CannotRun(f"this case needs {' and '.join(f'`{name}`' for name in settings)} in the settings")
     error.hints = [f"{name}: {HINTS[name]}" for name in settings]
     return error
 

@@ -1,4 +1,4 @@
-"""The results of the kit, as text for people, as JSON and as JUnit XML."""
+"""Formats the results of the conformance kit as text, JSON or JUnit XML."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -12,21 +12,24 @@ _LINE_MAX = 700
 
 
 def format_result(result: Result, *, is_wide: bool) -> list[str]:
-    """Return a line with the outcome, and those that explain it. A wide line also has the case's claim."""
+    """Return a line with the outcome, followed by any explanation. ``is_wide`` adds the case's claim."""
     outcome = result.outcome if result.outcome in ("passed", "skipped") else result.outcome.upper()
     title = f"{result.case.name:<20} {result.case.claim}" if is_wide else result.case.name
     return [f"{outcome:<8} {title}", *(f"    {line}" for line in _explain(result))]
 
 
 def summarize(results: Sequence[Result]) -> str:
-    """Return the verdict."""
+    """Return the summary line, which counts the outcomes and states whether the connector conforms."""
     counts = Counter(each.outcome for each in results)
     figures = f"{counts['passed']} passed, {counts['failed']} failed, {counts['not run']} not run"
     figures += f", {counts['skipped']} skipped as not applicable." if counts["skipped"] else "."
     if counts["failed"]:
-        return f"{figures} The connector does not conform. Begin with the first failure, which may cause others."
+        return (
+            f"{figures} The connector does not conform. Fix the first failure first, because it may cause the"
+            " others."
+        )
     if counts["not run"]:
-        return f"{figures} A case that was not run is not a pass."
+        return f"{figures} A case that was not run does not count as passed."
     return f"{figures} The connector conforms."
 
 
@@ -37,7 +40,10 @@ def to_json(result: Result) -> dict[str, object]:
 
 
 def to_junit(results: Sequence[Result]) -> bytes:
-    """Return a test suite. A case that was not run is an error, because CI takes a skipped test for a success."""
+    """Return the results as a JUnit XML test suite.
+
+    A case that was not run is reported as an error, because CI systems treat a skipped test as a success.
+    """
     counts = Counter(each.outcome for each in results)
     totals = {
         "tests": len(results),
@@ -70,7 +76,9 @@ def _explain(result: Result) -> list[str]:
     if isinstance(failure, CannotRun):
         sections["add"] = failure.hints
     if result.errors:
-        sections["note"] = [f"{len(result.errors)} calls failed and were repeated; the first: {result.errors[0]}"]
+        sections["note"] = [
+            f"{len(result.errors)} calls failed and were retried; the first error was: {result.errors[0]}"
+        ]
     return [
         f"{'' if index else f'{label}:':<13}{_clean(line)}"
         for label, lines in sections.items()

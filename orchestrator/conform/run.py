@@ -1,4 +1,4 @@
-"""Runs the cases against a target, one after another. A case that could not run is not a pass."""
+"""Runs the cases against a target, one after another. A case that could not run does not count as passed."""
 
 import re
 import time
@@ -21,7 +21,7 @@ _NODES_REFERENCE = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12} ")
 
 
 class Result(NamedTuple):
-    """The end of a case. ``errors`` are those of calls that succeeded when they were repeated."""
+    """The result of one case. ``errors`` lists the errors from calls that succeeded when they were retried."""
 
     case: Case
     failure: Failure | None
@@ -30,7 +30,7 @@ class Result(NamedTuple):
 
     @property
     def outcome(self) -> Literal["passed", "failed", "not run", "skipped"]:
-        """In the words of the report."""
+        """The outcome of the case, as it appears in the report."""
         if self.failure is None:
             return "passed"
         if isinstance(self.failure, NotApplicable):
@@ -40,8 +40,9 @@ class Result(NamedTuple):
 
 @case(
     "mutual TLS",
-    "The server answers only a client with a certificate from its CA.",
-    "The server asks for no certificate, or does not verify it. Node needs `rejectUnauthorized` too.",
+    "The server responds only to clients that present a certificate issued by its CA.",
+    "The server does not request a client certificate, or does not verify it. In Node.js, you must also set"
+    " `rejectUnauthorized`.",
 )
 def client_certificate(probe: Probe) -> None:
     def call_all(stranger: Connector) -> Iterator[str]:
@@ -58,14 +59,17 @@ def client_certificate(probe: Probe) -> None:
     for description, stranger in probe.target.strangers.items():
         if answered := list(call_all(stranger)):
             raise Failure(
-                "anybody can call the connector", [f"calls with {description}"], [f"answers to {answered}"]
+                "the connector accepts calls from unauthenticated clients",
+                [f"calls with {description}"],
+                [f"these calls were answered: {answered}"],
             )
 
 
 @case(
     "the limits of a call",
-    "The server accepts a body of 4 MiB, and ignores a field that it does not know.",
-    "The framework or a proxy has a lower limit, such as 1 MB, or the parser rejects unknown fields.",
+    "The server accepts a request body of 4 MiB, and ignores unknown fields.",
+    "The web framework or a proxy has a lower size limit, such as 1 MB, or the JSON parser rejects unknown"
+    " fields.",
 )
 def large_body(probe: Probe) -> None:
     probe.begin()
@@ -75,7 +79,7 @@ def large_body(probe: Probe) -> None:
         probe.target.padded.transfer([credit := probe.new(CLEARING, probe.first, 1)])
     except HttpConnectorError as error:
         sent = ["a lookup and a transfer, each with an unknown field `padding` that fills the body to 4 MiB"]
-        raise Failure("the call has failed", sent, [str(error)]) from error
+        raise Failure("the call failed", sent, [str(error)]) from error
     probe.apply(credit)
 
 
@@ -84,37 +88,38 @@ CASES = [*sequential.CASES, *_HTTP_CASES, *concurrent.CASES, *outages.CASES, clu
 
 
 def require_test_ledger(target: Target) -> None:
-    """Raise `CommandError` unless the ledger answers, and no node has used it for other customers.
+    """Raise `CommandError` unless the ledger responds and no node has used it for other customers.
 
-    The kit's transfers would stop such a node, which has not ordered them.
+    If a node were using this ledger, it would find the kit's transfers, which it did not order, and stop.
     """
     try:
         page = target.connectors[0].transfers(0, PAGE)
     except HttpConnectorError as error:
-        raise CommandError(
-            f"no case was run, because transfers(after=0, limit={PAGE}) has failed: {error}"
-        ) from error
+        raise CommandError(f"no case was run, because transfers(after=0, limit={PAGE}) failed: {error}") from error
     known = {*target.accounts.names, *OWN_ACCOUNTS}
     for transfer in (each.transfer for each in page):
         if _NODES_REFERENCE.match(transfer.reference) and not {transfer.debit, transfer.credit} <= known:
             raise CommandError(
-                "no case was run, because a node has used this ledger for other accounts than the test accounts:"
-                " use a ledger that is only for the kit"
+                "no case was run, because a node has used this ledger for accounts other than the test accounts:"
+                " use a separate ledger for conformance tests"
             )
 
 
 def run_cases(target: Target, only: Collection[str] = ()) -> Iterator[Result]:
-    """Yield the result of every case that applies to the target. With ``only``, the others are not run."""
+    """Yield the result of every case that applies to the target.
+
+    If ``only`` is not empty, the cases that it does not list are reported as not run.
+    """
     timeouts = 0
     for each in CASES:
         if each in _HTTP_CASES and not target.strangers:
             continue  # a connector in Python has no server
         if only and each.name not in only:
-            yield Result(each, CannotRun("it was not selected"))
+            yield Result(each, CannotRun("this case was not selected"))
         elif each.name in target.not_applicable:
-            yield Result(each, NotApplicable("the settings list it under `not_applicable`"))
+            yield Result(each, NotApplicable("the settings list this case under `not_applicable`"))
         elif timeouts == _TIMEOUTS_MAX:
-            yield Result(each, CannotRun(f"{timeouts} cases have already waited in vain for the ledger"))
+            yield Result(each, CannotRun(f"{timeouts} earlier cases timed out while waiting for the ledger"))
         else:
             yield (result := _run_case(each, Probe(target)))
             timeouts += isinstance(result.failure, TimedOut)

@@ -1,4 +1,4 @@
-"""The cases that make one call at a time. There, no call may fail unless the contract says that it must."""
+"""The cases that make one call at a time. In these cases, a call may fail only if the contract requires it."""
 
 import secrets
 from collections import Counter
@@ -19,15 +19,17 @@ _NAME_MAX = 64
 
 @case(
     "rules 5 and 6",
-    "The test accounts and the four own accounts are found, also among 1,000 names, and others are left out.",
-    "An own account has not been created or linked, or an unknown name is an error, or gets an empty account.",
+    "A lookup returns the test accounts and the node's four own accounts, even among 1,000 names, and omits"
+    " unknown names.",
+    "One of the node's own accounts has not been created or linked. Or an unknown name causes an error, or is"
+    " returned as an empty account.",
 )
 def accounts(probe: Probe) -> None:
     known = list(probe.read_balances())
     found = probe.accounts([*(_unknown() for _ in range(PAGE - len(known))), *known])
     if sorted(found) != sorted(known):
         got = [f"{len(found)} accounts: {sorted(found)[:10]}"]
-        raise Failure(f"expected exactly {known}", [f"{PAGE} names, with those last"], got)
+        raise Failure(f"expected exactly {known}", [f"{PAGE} names, ending with the expected accounts"], got)
     for name, account in found.items():
         if (account.currency, account.status) != (probe.target.currency, "active"):
             problem = f"expected an active account in {probe.target.currency}"
@@ -38,8 +40,10 @@ def accounts(probe: Probe) -> None:
 
 @case(
     "rule 1",
-    "A transfer lowers `debit` and raises `credit` at once, between any accounts that the node uses together.",
-    "The sides or the sign of a balance are reversed, as for an asset account, or balances come from a cache.",
+    "A transfer immediately lowers the balance of `debit` and raises the balance of `credit`, for every pair of"
+    " accounts that the node uses.",
+    "Debit and credit are swapped, or the sign of a balance is reversed, as for an asset account. Or balances"
+    " are read from a cache.",
 )
 def transfer(probe: Probe) -> None:
     probe.begin()
@@ -52,9 +56,11 @@ def transfer(probe: Probe) -> None:
 
 
 @case(
-    "the call `accounts`",
-    "Each account of a lookup has its own balance, whatever the order of the names and the gaps between them.",
-    "The ledger's results are paired with the names by position, although it sorts them or leaves some out.",
+    "the `accounts` call",
+    "A lookup returns the correct balance for each account, regardless of the order of the names and of any"
+    " unknown names among them.",
+    "The connector matches the ledger's results to the requested names by position, but the ledger sorts the"
+    " results or omits some.",
 )
 def lookup_order(probe: Probe) -> None:
     probe.begin(11)
@@ -68,9 +74,10 @@ def lookup_order(probe: Probe) -> None:
 
 @case(
     "rules 6 and 7",
-    "A large transfer between any two of the accounts is applied and listed, and only an overdraft is refused.",
-    "The list is read from the history of some accounts only, the own accounts have limits, or funds are checked"
-    " only for a transfer to suspense.",
+    "A large transfer between any two accounts is applied and listed, and is refused only if it would overdraw"
+    " an account.",
+    "The list of transfers is built from the history of only some accounts, the node's own accounts have limits,"
+    " or funds are checked only for transfers to the suspense account.",
 )
 def all_pairs(probe: Probe) -> None:
     probe.begin()
@@ -89,9 +96,10 @@ def all_pairs(probe: Probe) -> None:
 
 @case(
     "rule 6",
-    "Suspense and clearing start at 0, so each has the sum of its listed transfers.",
-    "One was given an opening balance, or something else posts to it. If an earlier run has found a mistake, this"
-    " may be its trace: start again with an empty test ledger.",
+    "The suspense and clearing accounts start at 0, so each balance equals the sum of the account's listed"
+    " transfers.",
+    "One of these accounts has an opening balance, or another system posts to it. A bug found by an earlier run"
+    " may also have left the difference behind, so try again with an empty test ledger.",
 )
 def totals(probe: Probe) -> None:
     sums_minor, balances, position = Counter[str](), probe.read_balances(), 0
@@ -103,13 +111,16 @@ def totals(probe: Probe) -> None:
     for name in (SUSPENSE, CLEARING):
         if balances[name] != sums_minor[name]:
             got = [f"{name} has {balances[name]}, but its transfers add up to {sums_minor[name]}"]
-            raise Failure("the list does not explain a balance", ["transfers(), from 0 to the end"], got)
+            raise Failure(
+                "a balance does not equal the sum of the listed transfers", ["transfers(), from 0 to the end"], got
+            )
 
 
 @case(
     "rule 4",
-    "A customer can spend the whole balance, and not one minor unit more.",
-    "The ledger allows overdrafts, the comparison is off by one, or a refusal is raised as an error.",
+    "A customer can spend their entire balance, but not one minor unit more.",
+    "The ledger allows overdrafts, the comparison is off by one, or the connector raises an error instead of"
+    " returning a refusal.",
 )
 def funds(probe: Probe) -> None:
     probe.begin(500)
@@ -120,8 +131,9 @@ def funds(probe: Probe) -> None:
 
 @case(
     "rule 6",
-    "Clearing, settlement and unapplied may be negative, and suspense may not.",
-    "All names with @ are exempt from the check of funds, or only clearing is.",
+    "The clearing, settlement and unapplied accounts may have a negative balance, but the suspense account may"
+    " not.",
+    "The funds check is skipped for every account whose name starts with @, or only for the clearing account.",
 )
 def own_accounts(probe: Probe) -> None:
     probe.begin()
@@ -136,7 +148,7 @@ def own_accounts(probe: Probe) -> None:
 @case(
     "rule 1",
     "Every amount up to 10**15 minor units is booked and listed exactly.",
-    "Amounts pass through a floating-point number or a 32-bit integer, or a decimal column has too few digits.",
+    "Amounts are converted to floating-point numbers or 32-bit integers, or a decimal column has too few digits.",
 )
 def amounts(probe: Probe) -> None:
     probe.begin()
@@ -151,8 +163,8 @@ def amounts(probe: Probe) -> None:
 
 @case(
     "rule 2",
-    "A transfer that is repeated gets its first answer, and moves nothing.",
-    "The funds are checked before the id is looked up, or a duplicate is an error.",
+    "A repeated transfer receives the same answer as the first time, and moves no money.",
+    "The connector checks the funds before it looks up the transfer ID, or treats a duplicate as an error.",
 )
 def repeat(probe: Probe) -> None:
     probe.begin(300)
@@ -164,9 +176,9 @@ def repeat(probe: Probe) -> None:
 
 @case(
     "rule 2",
-    "Every digit of an id counts, and nothing but the id makes a transfer a repeat.",
-    "The id is shortened, or stored as a number or as a UUID with version bits, or duplicates are recognized by"
-    " their reference or their content.",
+    "Every digit of a transfer ID is significant, and only the ID determines whether a transfer is a repeat.",
+    "The ID is truncated, or stored as a number or as a UUID whose version bits are overwritten. Or duplicates"
+    " are detected by their reference or content.",
 )
 def distinct_ids(probe: Probe) -> None:
     probe.begin()
@@ -180,9 +192,9 @@ def distinct_ids(probe: Probe) -> None:
 
 @case(
     "rule 2",
-    "A refusal is final: after a deposit, the same id is still refused, for the same reason.",
-    "Only applied transfers are stored, or the refusal is rolled back, or some refusals return before the insert,"
-    " or the reason is not stored.",
+    "A refusal is final: even after a deposit, the same transfer ID is refused again for the same reason.",
+    "Only applied transfers are stored, the refusal is rolled back, some refusals are returned before they are"
+    " stored, or the reason for a refusal is not stored.",
 )
 def refusal_is_final(probe: Probe) -> None:
     probe.begin()
@@ -196,14 +208,15 @@ def refusal_is_final(probe: Probe) -> None:
         probe.send([refused := replace(valid, **changes)])  # type: ignore[arg-type]
         probe.attempt([valid])
         probe.send([short, refused])
-    probe.check_balances(["refused transfers, and then valid ones under the same ids"])
+    probe.check_balances(["refused transfers, and then valid transfers with the same IDs"])
 
 
 @case(
     "rule 3",
-    "An id that comes again with any field changed is an error, and changes nothing.",
-    "The stored answer is returned without comparing all five fields, or the mismatch is answered as a refusal, or"
-    " the error leaves a transaction open or half done, or the new content overwrites the stored content.",
+    "Reusing a transfer ID with any field changed causes an error, and changes nothing in the ledger.",
+    "The connector returns the stored answer without comparing all five fields, or reports the mismatch as a"
+    " refusal. Or the error leaves a database transaction open or half done, or the new content overwrites the"
+    " stored content.",
 )
 def other_content(probe: Probe) -> None:
     probe.begin(1000)
@@ -237,10 +250,10 @@ def other_content(probe: Probe) -> None:
 
 
 @case(
-    "the errors",
-    "A malformed transfer fails the call, and no answer is stored for its id.",
-    "The amount is not checked to be positive, or the accounts to differ, or the ledger's rejection is answered"
-    " as a refusal.",
+    "the rules on errors",
+    "A malformed transfer makes the call fail, and no answer is stored for its ID.",
+    "The connector does not check that the amount is positive or that the two accounts differ, or it reports the"
+    " ledger's validation error as a refusal.",
 )
 def malformed(probe: Probe) -> None:
     probe.begin(100)
@@ -254,8 +267,8 @@ def malformed(probe: Probe) -> None:
 
 @case(
     "rule 1",
-    "The transfers of one list take effect in order, and each sees the ones before it.",
-    "Balances are read once for the whole list, or the list is sorted, netted or run in parallel.",
+    "The transfers in a list are applied in order, and each transfer sees the effect of the earlier ones.",
+    "Balances are read only once for the whole list, or the transfers are sorted, netted or run in parallel.",
 )
 def list_order(probe: Probe) -> None:
     probe.begin(100)
@@ -269,8 +282,9 @@ def list_order(probe: Probe) -> None:
 
 @case(
     "rule 1",
-    "A refusal changes nothing, and does not affect the rest of its list.",
-    "The first refusal ends the list or rolls it back, or the debit is booked before the credit has been checked.",
+    "A refused transfer changes nothing, and does not affect the other transfers in its list.",
+    "The first refusal aborts or rolls back the whole list, or the debit is booked before the credit has been"
+    " checked.",
 )
 def mixed_list(probe: Probe) -> None:
     probe.begin(100)
@@ -285,8 +299,9 @@ def mixed_list(probe: Probe) -> None:
 
 @case(
     "rules 2 and 3",
-    "An id that is twice in one list is answered twice, and takes effect once.",
-    "The ids are looked up once before the loop, and the loop does not add to them.",
+    "A transfer that appears twice in one list is answered twice, but applied only once.",
+    "The connector looks up all IDs once before it processes the list, and does not track the IDs that it adds"
+    " while processing.",
 )
 def twice_in_a_list(probe: Probe) -> None:
     probe.begin()
@@ -300,9 +315,10 @@ def twice_in_a_list(probe: Probe) -> None:
 
 @case(
     "the limits of a call",
-    "A list of 1,000 transfers with the longest references is answered in time, and so is its repetition.",
-    "The server limits a body to 100 kB or reads only its first chunk, a statement has too many parameters, or"
-    " each transfer has a commit of its own.",
+    "A list of 1,000 transfers with references of the maximum length is answered in time, even when it is"
+    " repeated.",
+    "The server limits request bodies to 100 kB or reads only the first chunk, an SQL statement has too many"
+    " parameters, or each transfer is committed separately.",
 )
 def long_list(probe: Probe) -> None:
     probe.begin()
@@ -314,9 +330,9 @@ def long_list(probe: Probe) -> None:
 
 @case(
     "rules 1 and 2",
-    "A long list keeps its order, its refusals and its repeats, from the first transfer to the last.",
-    "The list is split into parts, which run in parallel, or whose refusals are numbered from the start of the"
-    " part.",
+    "Ordering, refusals and repeats are handled correctly throughout a long list of transfers.",
+    "The list is split into chunks that run in parallel, or the index of a refusal is counted from the start of"
+    " its chunk instead of the start of the list.",
 )
 def long_mixed_list(probe: Probe) -> None:
     probe.begin(50)
@@ -335,9 +351,10 @@ def long_mixed_list(probe: Probe) -> None:
 
 
 @case(
-    "the refusals",
-    "A transfer in another currency is refused as `currency_mismatch`.",
-    "The currency is not compared with that of the accounts, or one that the ledger does not know is an error.",
+    "the rules on refusals",
+    "A transfer in a different currency from its accounts is refused with `currency_mismatch`.",
+    "The transfer's currency is not compared with the accounts' currency, or a currency that the ledger does not"
+    " know causes an error.",
 )
 def currency(probe: Probe) -> None:
     probe.begin(100)
@@ -348,9 +365,10 @@ def currency(probe: Probe) -> None:
 
 
 @case(
-    "the refusals",
-    "An account in another currency is shown with that currency, and refuses every transfer with an own account.",
-    "The currency is compared with a setting, or with that of only one of the two accounts.",
+    "the rules on refusals",
+    "An account in another currency is returned with that currency, and every transfer between it and the node's"
+    " own accounts is refused.",
+    "The transfer's currency is compared with a configured currency, or with only one of the two accounts.",
 )
 def foreign_account(probe: Probe) -> None:
     name = probe.test_account("foreign")
@@ -366,8 +384,9 @@ def foreign_account(probe: Probe) -> None:
 
 @case(
     "rule 4",
-    "With a hold or an overdraft, exactly `available_minor` can be debited.",
-    "The lookup or the check of funds uses the balance, and ignores the ledger's own holds or overdrafts.",
+    "If an account has a hold or an overdraft, at most `available_minor` can be debited, and that full amount is"
+    " accepted.",
+    "The lookup or the funds check uses the balance, and ignores the ledger's own holds or overdrafts.",
 )
 def held_funds(probe: Probe) -> None:
     name = probe.test_account("held")
@@ -375,7 +394,7 @@ def held_funds(probe: Probe) -> None:
     probe.apply(probe.new(CLEARING, name, 100))
     account = probe.accounts([name]).get(name)
     if account is None or account.available_minor in (account.balance_minor, 0) or account.available_minor < 0:
-        problem = "expected a positive available amount that is not the balance"
+        problem = "expected a positive available amount that differs from the balance"
         raise Failure(problem, [f"a credit of 100, and then accounts([{name!r}])"], [str(account or "no account")])
     probe.expect((probe.new(name, SUSPENSE, account.available_minor + 1), "insufficient_funds"))
     probe.apply(
@@ -386,8 +405,9 @@ def held_funds(probe: Probe) -> None:
 
 @case(
     "rule 5",
-    "A transfer from or to an unknown name is refused as `account_not_found`, and creates no account.",
-    "Accounts are created on first use, or an update that finds no row counts as done.",
+    "A transfer from or to an unknown account is refused with `account_not_found`, and does not create the"
+    " account.",
+    "Accounts are created on first use, or an update that matches no row is treated as successful.",
 )
 def unknown_account(probe: Probe) -> None:
     probe.begin(100)
@@ -397,9 +417,9 @@ def unknown_account(probe: Probe) -> None:
 
 @case(
     "rule 5",
-    "Names are compared exactly.",
-    "The lookup uses LIKE, a pattern or a collation that ignores case, puts the name into its SQL or a URL, drops"
-    " the @, or looks in a JavaScript object instead of a Map.",
+    "Account names are compared exactly, character for character.",
+    "The lookup uses LIKE, a pattern or a case-insensitive collation. Or it inserts the name into SQL or a URL"
+    " without escaping it, drops the @, or uses a JavaScript object instead of a Map.",
 )
 def similar_names(probe: Probe) -> None:
     probe.begin(100)
@@ -423,8 +443,9 @@ def similar_names(probe: Probe) -> None:
 
 @case(
     "rule 5",
-    "An account that the institution has not linked does not exist for the connector.",
-    "Accounts are found by the ledger's own name or number, so a new user could spend the account of that name.",
+    "An account that the institution has not linked to a user is invisible through the connector.",
+    "Accounts are looked up by the ledger's internal name or number, so a new user who chooses that name could"
+    " spend the account's money.",
 )
 def unlinked_account(probe: Probe) -> None:
     name = probe.test_account("unlinked")
@@ -433,9 +454,9 @@ def unlinked_account(probe: Probe) -> None:
 
 
 @case(
-    "the refusals",
-    "A closed account is shown as closed, and refuses credits and debits.",
-    "Only the status of the debited account is checked, or closed accounts are left out of the lookup.",
+    "the rules on refusals",
+    "A closed account is reported as closed, and both credits and debits to it are refused.",
+    "Only the status of the debited account is checked, or the lookup omits closed accounts.",
 )
 def closed_account(probe: Probe) -> None:
     name = probe.test_account("closed")
@@ -447,8 +468,10 @@ def closed_account(probe: Probe) -> None:
 
 @case(
     "rules 2 and 5",
-    "A newly linked account works at once, under exactly its name, and its earlier refusals remain final.",
-    "Links are cached, `account_not_found` is not stored, or a name is shortened or loses its punctuation.",
+    "A newly linked account works immediately and only under its exact name. Transfers that were refused before"
+    " it was linked stay refused.",
+    "Links are cached, `account_not_found` refusals are not stored, or names are truncated or lose their"
+    " punctuation.",
 )
 def new_account(probe: Probe) -> None:
     probe.require("open")
@@ -472,9 +495,10 @@ def new_account(probe: Probe) -> None:
 
 @case(
     "rules 2 and 7",
-    "Closing an account takes effect at once, and changes neither an earlier answer nor the list.",
-    "The status is checked before the id is looked up, or is cached, or `account_closed` is not stored. Or the"
-    " list omits closed accounts, or shows the closure.",
+    "Closing an account takes effect immediately, and does not change earlier answers or the list of transfers.",
+    "The account's status is cached, or is checked before the transfer ID is looked up, or `account_closed`"
+    " refusals are not stored. Or the list omits the transfers of closed accounts, or includes the closure"
+    " itself.",
 )
 def closing_account(probe: Probe) -> None:
     probe.require("open", "close")
@@ -496,9 +520,9 @@ def closing_account(probe: Probe) -> None:
 
 
 @case(
-    "rule 2 and the refusals",
-    "An account is frozen and unfrozen at once, and neither changes an earlier answer.",
-    "The status is cached or not checked, or it is checked before the id is looked up.",
+    "rule 2 and the rules on refusals",
+    "Freezing or unfreezing an account takes effect immediately, and does not change earlier answers.",
+    "The account's status is cached, is not checked, or is checked before the transfer ID is looked up.",
 )
 def frozen_account(probe: Probe) -> None:
     probe.require("freeze", "unfreeze")
@@ -523,9 +547,10 @@ def frozen_account(probe: Probe) -> None:
 
 @case(
     "rules 4 and 7",
-    "A cash withdrawal shows in the balance and in the check of funds at once, and is not listed.",
-    "The connector keeps balances of its own, lists the ledger's whole journal, or removes the other business"
-    " from a page after the limit has been applied.",
+    "A cash withdrawal immediately affects the balance and the funds check, but does not appear in the list of"
+    " transfers.",
+    "The connector keeps its own copy of the balances, lists the ledger's entire journal, or filters out the"
+    " ledger's other postings after it has applied the page limit.",
 )
 def other_business(probe: Probe) -> None:
     withdraw = probe.command("withdraw")
@@ -539,13 +564,15 @@ def other_business(probe: Probe) -> None:
     probe.apply(probe.new(CLEARING, probe.second, 1))
     _expect_first_page(probe, start, "a withdrawal")
     if withdraw(ACCOUNT=probe.first, AMOUNT_MINOR=71):
-        raise CannotRun("`commands.withdraw` has exited with 0 for more than the balance")
+        raise CannotRun("`commands.withdraw` exited with code 0, although the amount exceeded the balance")
 
 
 @case(
     "rule 7",
-    "An applied transfer is listed once, from the moment of its answer, and a refused one is not listed.",
-    "The list includes refusals, has a row for each side or each repeat, or comes from a replica or a queue.",
+    "An applied transfer is listed exactly once, as soon as it has been answered. A refused transfer is not"
+    " listed.",
+    "The list includes refused transfers, has a row for each side of a transfer or for each repeat, or is read"
+    " from a replica or a queue that lags behind.",
 )
 def listing(probe: Probe) -> None:
     probe.begin()
@@ -563,8 +590,9 @@ def listing(probe: Probe) -> None:
 
 @case(
     "rule 7",
-    "A reference of 1 to 255 characters comes back unchanged, and is not interpreted.",
-    "The column is too short, or the text is trimmed, escaped, split at a separator, changed in case, or parsed.",
+    "A reference of 1 to 255 characters is returned unchanged, and its content has no effect on the transfer.",
+    "The column is too short, or the reference is trimmed, escaped, split at a separator, converted to another"
+    " case, or parsed.",
 )
 def references(probe: Probe) -> None:
     probe.begin()
@@ -594,9 +622,10 @@ def references(probe: Probe) -> None:
 
 @case(
     "rule 7",
-    "A page begins above `after`, and is short only at the end of the list.",
-    "`after` is used as an offset or compared with >=, refusals are removed after the limit has been applied, the"
-    " limit is capped below 1,000, or positions are sorted as text.",
+    "A page starts with the first position greater than `after`, and is shorter than the limit only at the end"
+    " of the list.",
+    "`after` is used as an offset or compared with >=, refusals are filtered out after the limit has been"
+    " applied, the limit is capped below 1,000, or positions are sorted as text.",
 )
 def paging(probe: Probe) -> None:
     probe.begin()
@@ -625,9 +654,9 @@ def paging(probe: Probe) -> None:
 
 @case(
     "rule 1",
-    "An amount or a balance beyond 2**53 is exact, or else the transfer is refused as `declined`.",
-    "A JavaScript number or a floating-point column rounds it, or an overflow is an error, which the node would"
-    " repeat for ever.",
+    "An amount or a balance above 2**53 is either handled exactly or refused with `declined`.",
+    "A JavaScript number or a floating-point column rounds the value. Or an overflow causes an error instead of"
+    " a refusal, so the node would retry the transfer forever.",
 )
 def huge_amounts(probe: Probe) -> None:
     probe.begin()
@@ -657,14 +686,14 @@ def _open(probe: Probe, name: str) -> None:
 def _expect_available(probe: Probe) -> None:
     for name, account in probe.accounts([probe.first, probe.second]).items():
         if account.available_minor != account.balance_minor:
-            raise Failure("expected all of the balance to be available", [f"accounts([{name!r}])"], [str(account)])
+            raise Failure("expected the entire balance to be available", [f"accounts([{name!r}])"], [str(account)])
 
 
 def _expect_first_page(probe: Probe, start: int, unlisted: str) -> None:
     """Require that a page of one transfer is full, although something that is not listed precedes the transfer."""
     if (page := probe.page(start, 1)) != probe.check_list(start)[:1]:
         sent = [f"{unlisted}, a transfer, and then transfers(after={start}, limit=1)"]
-        raise Failure("expected that transfer", sent, [str(page or "an empty page")])
+        raise Failure("expected the page to contain that transfer", sent, [str(page or "an empty page")])
 
 
 def _reverse(probe: Probe, transfers: list[Transfer]) -> None:

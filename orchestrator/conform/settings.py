@@ -1,4 +1,4 @@
-"""The schema of conform.yaml, which says where the connector is, and what the institution has prepared."""
+"""The schema of conform.yaml, which specifies the connector, the test accounts and the shell commands."""
 
 from pathlib import Path
 from typing import Annotated, Literal, Self
@@ -23,26 +23,38 @@ from orchestrator.pki.connector import create_test_certificates
 
 FILE_NAME = "conform.yaml"
 HINTS = {
-    "accounts.closed": "the user of a linked account that is closed",
-    "accounts.unlinked": "the ledger's own name or number of an account that has money, and is not linked",
-    "accounts.foreign": "the user of a linked account in another currency. If your ledger has only one currency,"
-    " add foreign-account to `not_applicable`",
-    "accounts.held": "the user of a linked account with a hold or an overdraft. If your ledger has neither, add"
-    " held-funds to `not_applicable`",
-    "commands.withdraw": "a shell command that pays $AMOUNT_MINOR out of $ACCOUNT in cash, if the balance covers"
-    " it",
+    "accounts.closed": "the user name of a linked account that is closed",
+    "accounts.unlinked": (
+        "the ledger's internal name or number for an account that contains money and is not linked to any user"
+    ),
+    "accounts.foreign": (
+        "the user name of a linked account in another currency. If your ledger has only one currency, add"
+        " foreign-account to `not_applicable`"
+    ),
+    "accounts.held": (
+        "the user name of a linked account that has a hold or an overdraft. If your ledger supports neither, add"
+        " held-funds to `not_applicable`"
+    ),
+    "commands.withdraw": (
+        "a shell command that withdraws $AMOUNT_MINOR from $ACCOUNT as cash, and fails if the balance is too low"
+    ),
     "commands.freeze": "a shell command that freezes $ACCOUNT",
     "commands.unfreeze": "a shell command that unfreezes $ACCOUNT",
     "commands.open": "a shell command that creates an empty account, and links it to the new user $ACCOUNT",
-    "commands.close": "a shell command that closes $ACCOUNT, which is empty",
+    "commands.close": "a shell command that closes the empty account $ACCOUNT",
     "commands.restart": "a shell command that kills the ledger and the connector's server, and starts them again",
-    "commands.pause": "a shell command that stops only the ledger, as `kill -STOP` does. If the ledger and the"
-    " connector are one process, add paused-ledger to `not_applicable`",
-    "commands.resume": "a shell command that lets the paused ledger continue, as `kill -CONT` does",
-    "commands.disconnect": "a shell command that kills only the ledger and starts it again, or ends its"
-    " connections. If the ledger and the connector are one process, add lost-connection to `not_applicable`",
+    "commands.pause": (
+        "a shell command that suspends the ledger but not the connector, as `kill -STOP` does. If the ledger and"
+        " the connector run in one process, add paused-ledger to `not_applicable`"
+    ),
+    "commands.resume": "a shell command that resumes the paused ledger, as `kill -CONT` does",
+    "commands.disconnect": (
+        "a shell command that kills and restarts the ledger but not the connector, or that closes the ledger's"
+        " connections. If the ledger and the connector run in one process, add lost-connection to"
+        " `not_applicable`"
+    ),
 }
-"""What to write for each optional setting, which the report shows if a case needs that setting."""
+"""A description of each optional setting. The report shows it if a case requires a setting that is missing."""
 _User = Annotated[str, AfterValidator(normalize_user)]
 _MESSAGES = {"missing": "is required", "extra_forbidden": "is not a known key", "model_type": "must be a block"}
 
@@ -52,7 +64,7 @@ class _Section(BaseModel):
 
 
 class Accounts(_Section):
-    """The test accounts. ``unlinked`` is what the ledger itself calls an account that belongs to no user."""
+    """The test accounts. ``unlinked`` is the ledger's internal name for an account that belongs to no user."""
 
     first: _User
     second: _User
@@ -63,7 +75,7 @@ class Accounts(_Section):
 
     @property
     def names(self) -> list[str]:
-        """Those that are given."""
+        """The names of all test accounts that are configured."""
         return [
             name for name in (self.first, self.second, self.closed, self.unlinked, self.foreign, self.held) if name
         ]
@@ -71,12 +83,12 @@ class Accounts(_Section):
     @model_validator(mode="after")
     def _require_distinct(self) -> Self:
         if len(set(self.names)) < len(self.names):
-            raise ValueError("must all differ")
+            raise ValueError("must all be different accounts")
         return self
 
 
 class Commands(_Section):
-    """Shell commands for what happens to a ledger besides the connector's calls."""
+    """The shell commands that act on the ledger directly, without going through the connector."""
 
     withdraw: str = ""
     freeze: str = ""
@@ -90,22 +102,25 @@ class Commands(_Section):
 
 
 class Settings(_Section):
-    """The whole file."""
+    """The contents of conform.yaml."""
 
     ledger: LedgerConfig
     currency: Annotated[str, AfterValidator(normalize_currency)]
     accounts: Accounts
     commands: Annotated[Commands, BeforeValidator(lambda value: value or {})] = Commands()
     pause_s: Annotated[float, Field(gt=0, le=120)] = 35
-    """The longest pause of the ledger. The default outlasts the common timeouts of 5 to 30 seconds."""
+    """The longest time for which the ledger is paused, in seconds. The default exceeds the common timeouts."""
     not_applicable: tuple[Literal["foreign-account", "held-funds", "paused-ledger", "lost-connection"], ...] = ()
-    """The cases about something that this ledger does not have."""
+    """The cases to skip, because they test a feature that this ledger does not have."""
 
 
 def load_settings(path: Path) -> Settings:
-    """Raise `ConfigError` with every issue in the file, or `CommandError` if it is missing."""
+    """Read and validate conform.yaml.
+
+    Raises `ConfigError` with all problems found in the file, or `CommandError` if the file does not exist.
+    """
     if not path.is_file():
-        raise CommandError(f"{path} does not exist: `cluster conform --init {path.parent}` writes one")
+        raise CommandError(f"{path} does not exist: create it with `cluster conform --init {path.parent}`")
     document = YamlDocument(path.read_text(errors="replace"))
     if not document.issues:
         try:
@@ -118,10 +133,10 @@ def load_settings(path: Path) -> Settings:
 
 
 def create_folder(folder: Path) -> None:
-    """Write settings to start from, and test certificates. Raises `CommandError` rather than replace a file."""
+    """Write an example conform.yaml and test certificates. Raises `CommandError` if any of the files exists."""
     for name in (FILE_NAME, "ca.crt", "server.crt", "server.key", "node.crt", "node.key"):
         if (folder / name).exists():
-            raise CommandError(f"{folder / name} exists: remove it, or choose another folder")
+            raise CommandError(f"{folder / name} exists: remove it, or choose another directory")
     folder.mkdir(parents=True, exist_ok=True)
     create_test_certificates(folder)
     (folder / FILE_NAME).write_text(Path(__file__).with_name(FILE_NAME).read_text())

@@ -1,7 +1,8 @@
-"""The ledger under test: its connectors, and the commands that do the institution's other business.
+"""The ledger under test: its connectors, and the shell commands that act on the ledger directly.
 
-The kit calls every connector over HTTP, where each call has a deadline. A Python connector runs in two processes,
-as it does in two replicas of a node, so a lock or an answer that it keeps in memory is found out.
+The kit calls every connector over HTTP, so that each call has a deadline. A Python connector runs in two
+processes, as it would in two replicas of a node. This exposes a connector that keeps locks or answers only in
+memory.
 """
 
 import json
@@ -41,11 +42,12 @@ class Endpoint(NamedTuple):
 
 @dataclass(frozen=True)
 class Target:
-    """Calls alternate between the ``connectors``.
+    """The connectors, accounts and commands that the cases use.
 
-    Each of the ``commands`` takes environment variables as keyword arguments, and returns whether it succeeded.
-    ``strangers`` are clients that the institution's server must reject, by description. ``padded`` sends the
-    largest bodies that the server must accept.
+    Calls alternate between the ``connectors``. Each of the ``commands`` accepts environment variables as keyword
+    arguments, and returns whether it succeeded. ``strangers`` maps a description to a client that the
+    institution's server must reject. ``padded`` is a client that sends the largest request bodies that the server
+    must accept.
     """
 
     connectors: Sequence[Connector]
@@ -70,7 +72,10 @@ class _PaddedConnector(HttpConnector):
 
 @contextmanager
 def open_target(settings: Settings, folder: Path) -> Iterator[Target]:
-    """Yield the target of the settings in ``folder``. Raises `CommandError` and `OSError`."""
+    """Yield the target that ``settings`` describe, with paths relative to ``folder``.
+
+    Raises `CommandError` or `OSError`.
+    """
     ledger, workers, strangers = settings.ledger, list[_Worker](), dict[str, Connector]()
     with ExitStack() as stack:
         (folder / LOG_NAME).write_bytes(b"")
@@ -131,7 +136,8 @@ def _run(line: str, folder: Path, log: IO[bytes], **variables: object) -> bool:
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             raise CommandError(
-                f"a command did not exit within {_TIMEOUT_S:g} s: see {LOG_NAME}, and start servers with `&`"
+                f"a command did not exit within {_TIMEOUT_S:g} s: see {LOG_NAME}; if the command starts a server,"
+                " run the server in the background with `&`"
             ) from None
 
 

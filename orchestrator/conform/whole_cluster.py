@@ -1,4 +1,4 @@
-"""The last case: a temporary cluster pays through the connector, while its processes and the ledger are killed."""
+"""The last case: a temporary cluster pays through the connector while its nodes and ledger are killed."""
 
 import json
 import threading
@@ -31,9 +31,11 @@ _SENT = [
 
 
 class LaterTransfers(HttpConnector):
-    """A ledger as a new node must find it: without the transfers up to ``after``, and with empty own accounts.
+    """A view of the ledger that looks unused, as a new node requires.
 
-    The alternative, a reconciliation with ``correct``, would reverse every earlier transfer in the ledger.
+    The view hides the transfers up to position ``after``, and offsets the balances of the node's own accounts so
+    that they start at 0. The alternative, a reconciliation with ``correct``, would reverse every earlier transfer
+    in the ledger.
     """
 
     def __init__(self, endpoint: Sequence[str], after: int, balances_minor: Mapping[str, int]) -> None:
@@ -42,7 +44,7 @@ class LaterTransfers(HttpConnector):
         self._after, self._offsets_minor = after, Counter(balances_minor)
 
     def accounts(self, names: Sequence[str]) -> list[Account]:
-        """Return the accounts, less what the own ones had at the start."""
+        """Return the accounts, subtracting the initial balances from the node's own accounts."""
         return [
             replace(each, balance_minor=each.balance_minor - self._offsets_minor[each.name])
             for each in super().accounts(names)
@@ -55,8 +57,10 @@ class LaterTransfers(HttpConnector):
 
 @case(
     "all rules",
-    "A real cluster pays through the connector during kills, and afterwards every balance is exact.",
-    "Correct what the other cases have found first. Otherwise the node's message above says what it has seen.",
+    "A real cluster makes payments through the connector while processes are killed, and every balance is"
+    " correct afterwards.",
+    "Fix the failures of the other cases first. If there are none, the node's message above describes the"
+    " problem.",
 )
 def cluster(probe: Probe) -> None:
     probe.require("restart")
@@ -111,7 +115,7 @@ def _pay_and_reconcile(probe: Probe, running: TempCluster) -> None:
             lambda found: found is not None,
         )
     if found != []:
-        raise Failure("the reconciliation has failed", _SENT, found or ["the node cannot read the ledger"])
+        raise Failure("the reconciliation failed", _SENT, found or ["the node cannot read the ledger"])
     probe.errors.clear()
 
 
@@ -134,7 +138,11 @@ def _await(running: TempCluster, condition: Callable[[BankStatus], bool], proble
                 return
             last_error = bank.own_ledger.error
         time.sleep(0.1)
-    raise Failure(problem, _SENT, [last_error or "no error: the ledger refuses the transfers, or is too slow"])
+    raise Failure(
+        problem,
+        _SENT,
+        [last_error or "no error was reported: the ledger is refusing the transfers, or is too slow"],
+    )
 
 
 class _Load:
@@ -183,6 +191,6 @@ class _Load:
                 break
             except ClientError as error:
                 if time.monotonic() > deadline_s:
-                    raise Failure("a transaction gets no outcome", _SENT, [str(error)]) from error
+                    raise Failure("a transaction did not reach an outcome", _SENT, [str(error)]) from error
                 time.sleep(0.05)
         return ""

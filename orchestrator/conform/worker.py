@@ -1,6 +1,7 @@
-"""Runs a Python connector for the kit, in a process that can be killed, and that cannot make the kit hang.
+"""Runs a Python connector in a separate process, which the kit can kill and which cannot block the kit.
 
-It reads one line of JSON from standard input, answers with a line, and serves until that input ends.
+The process reads its settings as one line of JSON from standard input, and replies with one line. It then serves
+the connector until its standard input is closed.
 """
 
 import json
@@ -14,7 +15,7 @@ from interbank.connector_server import ConnectorServer
 
 
 def main() -> None:
-    """Answer with an empty line once the connector is served, or else with the error."""
+    """Start the connector's server. Print an empty line if it has started, or the error if it has not."""
     order = json.loads(sys.stdin.readline())
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     with os.fdopen(os.dup(1), "w") as answer:

@@ -76,7 +76,7 @@ def test_a_case_fails_on_the_ledger_that_was_made_for_it(name, faulty, monkeypat
         monkeypatch.setattr("orchestrator.conform.probe._RETURN_TIMEOUT_S", 0.3)
     [result] = run(faulty().target(), name)
     assert result.outcome == "failed"
-    assert ("the call has failed" in result.failure.problem) == faulty.raises, result.failure.got
+    assert ("the call failed" in result.failure.problem) == faulty.raises, result.failure.got
 
 
 @pytest.mark.parametrize(("limit", "outcome"), [(BODY_MAX, "passed"), (BODY_MAX - 1, "FAILED")])
@@ -193,7 +193,7 @@ def test_a_connector_that_hangs_ends_the_run(folder):
     assert [each.failure.problem for each in results if each.outcome == "failed"] == [
         "the call did not return"
     ] * 3
-    assert "waited in vain" in results[-1].failure.problem
+    assert "timed out while waiting" in results[-1].failure.problem
 
 
 def test_a_ledger_that_a_node_uses_is_left_alone(folder):
