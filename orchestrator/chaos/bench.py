@@ -1,12 +1,12 @@
 """`cluster bench`: measure throughput, latency and cost under a load, then audit all records.
 
-1. Each load gets a temporary cluster with the same programs, durability and TLS as any other.
+1. Each load runs on a temporary cluster with the same programs, durability and TLS as any other cluster.
 2. The load generator pays on real connections. After a warm-up, the counters of every process are read at both
    ends of the measured window: CPU time, memory, fsyncs and bytes written.
-3. The payments in flight complete, and all records are audited. A load that fails its audit has failed.
+3. The payments in flight complete, and all records are audited. If the audit fails, the load fails.
 
-The callers share the machine with the nodes, so their cost is reported as well. Only the results of one run can be
-compared with each other.
+The callers share the machine with the nodes, so their cost is reported as well. Results are comparable only within
+the same run.
 """
 
 import json
@@ -60,7 +60,11 @@ _HEADER = (
 
 @dataclass(frozen=True, slots=True)
 class BenchLoad:
-    """One load: ``callers`` concurrent callers, as ``payers`` users, pay ``payees`` users at ``banks`` banks."""
+    """One benchmark load.
+
+    ``callers`` concurrent callers log in as ``payers`` different users, and pay ``payees`` users at ``banks``
+    banks.
+    """
 
     name: str
     style: CallStyle
@@ -72,9 +76,9 @@ class BenchLoad:
     history: int = 0
     """The number of payments on record before the load starts."""
     replicas: int = 0
-    """As in `ClusterSpec`."""
+    """The number of replicas of each node, on PostgreSQL. 0 means a single process on SQLite."""
     arrivals_per_s: float = 0
-    """As in `GeneratorConfig`."""
+    """The total rate of an open-loop load, in payments per second. 0 selects a closed loop."""
 
     @property
     def title(self) -> str:
@@ -102,7 +106,11 @@ class BenchLoad:
         )
 
     def generator_config(self, cluster: ClusterHandle, user: str = "") -> GeneratorConfig:
-        """Configure the generator for a cluster of `cluster_spec`, or for ``user`` in any running cluster."""
+        """Return the load generator's settings.
+
+        The cluster must be created from `cluster_spec`, unless ``user`` is given. That user can pay in any running
+        cluster.
+        """
         spec, config = self.cluster_spec, cluster.config
         return GeneratorConfig(
             address=config.addresses[GATEWAY],
@@ -175,14 +183,14 @@ def _preload(cluster: TempCluster, load: BenchLoad) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ProcessCost:
-    """The resources that one process has used; ``role`` is gateway, bank, postgres, ledger or generator."""
+    """The resources that one process has used. ``role`` is gateway, bank, postgres, ledger or generator."""
 
     name: str
     role: str
     cpu_s: float
     rss_bytes: int
     fsyncs: int
-    """Database commits, each of which is one fsync of the write-ahead log."""
+    """The number of database commits, each of which is one fsync of the write-ahead log."""
     written_bytes: int
 
 
@@ -194,11 +202,11 @@ class BenchResult:
     window: Window
     costs: list[ProcessCost]
     not_committed: dict[str, int]
-    """The payments with any other outcome, by outcome, including those outside the window."""
+    """The number of payments with each outcome other than committed, even outside the measured window."""
     findings: list[str]
 
     def cpu_us_per_payment(self, role: str) -> float:
-        """Return the CPU time of all processes with this role for each payment, in microseconds."""
+        """Return the CPU time per payment, in microseconds, summed over all processes with this role."""
         return sum(cost.cpu_s for cost in self.costs if cost.role == role) * 1e6 / (self.window.payments or 1)
 
     def latency_ms(self, percent: float) -> float:
@@ -209,10 +217,11 @@ class BenchResult:
 def measure(
     cluster: ClusterHandle, load: BenchLoad, for_s: float, progress: Callable[[str], None], user: str = ""
 ) -> BenchResult:
-    """Put a load on a serving cluster, then audit it. Raises `CommandError` and `interbank.ClientError`.
+    """Measure a running cluster under a load, and then audit it.
 
-    With ``user``, that user pays between their own accounts. Otherwise the cluster must come from
-    `bench_cluster`, and is stopped for the audit, which is faster on the files.
+    If ``user`` is given, that user pays between their own accounts. Otherwise the cluster must come from
+    `bench_cluster`. In that case it is stopped before the audit, because auditing the files is faster. Raises
+    `CommandError` or `interbank.ClientError`.
     """
     config = load.generator_config(cluster, user)
     recorded = checker.count_committed(cluster)
@@ -292,7 +301,7 @@ class _CostMeter:
 
 
 def describe_machine(folder: Path) -> dict[str, Any]:
-    """Return the machine's size, and the file system and fsync latency of the disk that holds ``folder``."""
+    """Return the machine's CPU count and memory, and the file system and fsync latency of ``folder``."""
     mounts = [
         each for each in psutil.disk_partitions(all=True) if folder.resolve().is_relative_to(each.mountpoint)
     ]

@@ -1,12 +1,13 @@
 """`cluster demo`: a bank crashes between its vote and the decision, and the payment still completes.
 
-The demo needs no failpoint. It pauses the payee's bank, so that the decision has to wait. The payer's bank votes
-yes and is killed with SIGKILL. Then the payee's bank resumes and votes. Every step is verified.
+The demo does not need failpoints. It pauses the payee's bank, so that the gateway cannot decide yet. The payer's
+bank votes yes and is killed with SIGKILL. Then the payee's bank resumes and votes. Every step is verified.
 
-If the gateway has replicas, its leader is killed at that moment instead, and a follower takes over.
+If the gateway has replicas, the demo kills the gateway's leader instead of the bank, and a follower takes over.
 
-If a bank has ``ledger: example``, it is the payer's, and its ledger is killed instead. The ledger is paused once
-it has applied the debit, so the transfer that ends the payment is certain to be without an answer at the kill.
+If a bank has ``ledger: example``, the demo uses it as the payer's bank and kills its ledger instead. The ledger is
+paused after it has applied the debit, which guarantees that the transfer that completes the payment is still
+unanswered when the ledger is killed.
 """
 
 import time
@@ -46,7 +47,7 @@ _STEP_TIMEOUT_S = 15.0
 
 
 class DemoConfig(NamedTuple):
-    """Who pays whom, from which bank to which."""
+    """The payer and the payee of the demo payment, and their banks."""
 
     payer: str
     payer_bank: str
@@ -55,9 +56,9 @@ class DemoConfig(NamedTuple):
 
 
 def choose_accounts(config: ClusterConfig) -> DemoConfig:
-    """Choose the first two local banks, and the first customers who qualify. Raises `CommandError`.
+    """Choose two local banks, a payer with enough money, and a payee. Raises `CommandError`.
 
-    A bank with an example ledger comes first, and those with any other ledger of their own last.
+    Banks with an example ledger are preferred. Banks with any other kind of own ledger are chosen last.
     """
     banks = [name for name in config.banks if name not in config.remote_banks]
     banks.sort(key=lambda name: (name not in config.example_ledgers, config.banks[name].ledger is not None))
@@ -80,7 +81,7 @@ def choose_accounts(config: ClusterConfig) -> DemoConfig:
 
 
 class Demo:
-    """One run of the demo on a serving cluster. ``log`` receives each step as it happens."""
+    """One run of the demo on a running cluster. ``log`` is called with a line for each step as it happens."""
 
     def __init__(self, cluster: ClusterHandle, accounts: DemoConfig, log: Callable[[str], None]) -> None:
         self._cluster = cluster
@@ -109,12 +110,12 @@ class Demo:
             posted_minor = before.posted_minor - (_AMOUNT_MINOR if outcome == COMMITTED else 0)
             self._await(
                 lambda: self._has_posted(client, posted_minor),
-                f"{payer_bank} has debited {amount} once, and holds nothing"
+                f"{payer_bank} has debited {amount} exactly once, and no money is on hold"
                 if is_replicated
-                else f"{payer_bank} is back, and has applied the decision",
+                else f"{payer_bank} has restarted and applied the decision",
             )
         total = self._format(self._check_positions()[self._currency])
-        self._step(f"all ledgers add up: customers own {total}, exactly what was paid in")
+        self._step(f"all ledgers add up: customers own {total}, exactly the amount that was paid in")
         if not is_replicated:
             self._log(draw_diagram(self._accounts, outcome))
 
@@ -142,8 +143,10 @@ class Demo:
         _, payer_bank, _, payee_bank = self._accounts
         with self._undecided_payment(client.send) as response:
             self._cluster.control("kill", payer_bank)
-            self._step(f"{payer_bank} is killed with -9: it holds the money, but does not know the decision")
-            self._step(f"{payee_bank} resumes, and votes")
+            self._step(
+                f"{payer_bank} is killed with -9: the money is on hold, but the bank does not know the decision"
+            )
+            self._step(f"{payee_bank} resumes and votes")
         result = response.result()
         self._step(f"the gateway has decided: {result.outcome} {result.reason}".rstrip())
         return result.outcome
@@ -151,24 +154,27 @@ class Demo:
     def _pay_through_ledger_crash(self, client: Client, before_minor: int) -> None:
         payer, payer_bank, _, payee_bank = self._accounts
         ledger, amount = self._cluster.folder.example_ledger(payer_bank).name, self._format(_AMOUNT_MINOR)
-        self._await(self._is_outbox_empty, f"that money is in a plain table, in the PostgreSQL server {ledger}")
+        self._await(
+            self._is_outbox_empty, f"that money is stored in an ordinary table on the PostgreSQL server {ledger}"
+        )
         with ExitStack() as until_killed:
             with self._undecided_payment(client.send) as response:
                 until_killed.enter_context(self._paused(ledger))
-                self._step(f"{ledger} has moved {amount} from {payer} to {SUSPENSE}, and now hangs")
-                self._step(f"{payee_bank} resumes, and votes")
+                self._step(f"{ledger} has moved {amount} from {payer} to {SUSPENSE}, and is now paused")
+                self._step(f"{payee_bank} resumes and votes")
             result = response.result()
             self._step(f"the gateway has decided: {result.outcome} {result.reason}".rstrip())
             is_paid = result.outcome == COMMITTED
             self._await(
                 lambda: self._ledger_status().outbox > 0,
-                f"{payer_bank} has the transfer from {SUSPENSE} to {CLEARING if is_paid else payer} in its outbox,"
-                " without an answer",
+                f"{payer_bank} has queued the transfer from {SUSPENSE} to {CLEARING if is_paid else payer} in its"
+                " outbox, but the ledger has not answered",
             )
             self._cluster.control("kill", ledger)
             self._step(f"{ledger} is killed with -9: it has booked only half of the payment")
         self._await(
-            self._is_outbox_empty, f"{ledger} is back, and {payer_bank} has repeated the transfer with the same id"
+            self._is_outbox_empty,
+            f"{ledger} has restarted, and {payer_bank} has retried the transfer with the same ID",
         )
         posted_minor = before_minor - _AMOUNT_MINOR * is_paid
         self._await(
@@ -196,7 +202,9 @@ class Demo:
         with connect_bank(self._cluster.config, name) as bank:
             report = poll(reconcile, _STEP_TIMEOUT_S)
         if report is None or report.difference_count or report.findings or report.stopped:
-            raise CommandError(f"the ledger of {name} does not reconcile: `cluster reconcile {name}` shows why")
+            raise CommandError(
+                f"the ledger of {name} does not reconcile: run `cluster reconcile {name}` for details"
+            )
         own = (f"{each} has {self._format(report.own_balances_minor[each])}" for each in (SUSPENSE, CLEARING))
         self._step(f"the ledger's {report.transfers:,} transfers match the journal of {name}: {', '.join(own)}")
 
@@ -213,22 +221,22 @@ class Demo:
             return False
 
         leader, epoch = self._cluster.leader(GATEWAY), self._cluster.leader_status(GATEWAY).gateway.epoch
-        self._step(f"{leader} leads, in epoch {epoch}")
+        self._step(f"{leader} is the leader, in epoch {epoch}")
         with self._undecided_payment(pay) as response:
             self._cluster.control("kill", leader)
             if response.done():
                 raise CommandError(f"the payment was decided before {leader} could be killed: run the demo again")
-            self._step(f"{leader} is killed with -9: the money is held, and nothing is decided")
+            self._step(f"{leader} is killed with -9: the money is on hold, and no decision has been made")
             self._step(f"{self._accounts.payee_bank} resumes")
         self._await(has_new_leader, f"the lease of {leader} has expired")
         status = self._cluster.leader_status(GATEWAY)
         self._step(f"{self._cluster.leader(GATEWAY)} has taken over, in epoch {status.gateway.epoch}")
         if (result := response.result()).outcome != COMMITTED:
             raise CommandError(f"the payment was {result.outcome}: {result.reason}")
-        self._step("the client has repeated the payment with the same id: committed")
+        self._step("the client has retried the payment with the same ID: committed")
         if not pay(self._request).replayed:
-            raise CommandError("a further repeat of the payment was not recognized")
-        self._step("a further repeat gets the recorded outcome")
+            raise CommandError("another retry of the payment was not recognized as a duplicate")
+        self._step("another retry returns the recorded outcome")
         return result.outcome
 
     @contextmanager
@@ -238,7 +246,7 @@ class Demo:
         key, paused_process = self._request.payment_id, self._cluster.leader(payee_bank)
         transaction_id = transaction_id_from_key(key, payer)
         with connect_bank(self._cluster.config, payer_bank) as bank, self._paused(paused_process):
-            self._step(f"{paused_process} is paused: its vote has to wait")
+            self._step(f"{paused_process} is paused, so it cannot vote yet")
             pool = ThreadPoolExecutor(1)
             response = pool.submit(pay, self._request)
             pool.shutdown(wait=False)
@@ -264,7 +272,7 @@ class Demo:
 
     def _await(self, condition: Callable[[], bool], description: str) -> None:
         if not poll(condition, _STEP_TIMEOUT_S):
-            raise CommandError(f"{description}: not within {_STEP_TIMEOUT_S:g} s")
+            raise CommandError(f"this step did not happen within {_STEP_TIMEOUT_S:g} s: {description}")
         self._step(description)
 
     def _step(self, description: str) -> None:

@@ -1,11 +1,12 @@
-"""The registry of failpoints, and the injection of a crash at one of them.
+"""The registry of failpoints, and the code that injects a crash at a failpoint.
 
-A failpoint lies between two steps that have an effect on disk or on another process. A crash there must lose no
-money and leave no client with a false response. A name has the form ``process.operation.position``. The registry
-follows the order of a payment and of a process's life, so that gaps are easy to see.
+A failpoint is a named place in the code between two steps that affect the disk or another process. A crash at a
+failpoint must not lose money or leave a client with an incorrect response. Names have the form
+``process.operation.position``. The registry is ordered by the stages of a payment and of a process's lifecycle, so
+that gaps are easy to see.
 
-`nodes.common.failpoints` implements failpoints in the processes, and `tests.crashes.scenarios` drives a
-process to each. A test verifies that the registry lists exactly the ``failpoint("...")`` calls of the source.
+`nodes.common.failpoints` implements failpoints inside the processes, and `tests.crashes.scenarios` drives a
+process to each failpoint. A test verifies that the registry matches the ``failpoint("...")`` calls in the source.
 """
 
 import difflib
@@ -32,9 +33,9 @@ _RAISE_EXIT_TIMEOUT_S = 3.0
 
 
 class Scenario(StrEnum):
-    """What drives a process to a failpoint."""
+    """The activity that causes a process to reach a failpoint."""
 
-    LOAD = "payments run"
+    LOAD = "payments are being made"
     STREAM = "many payments are sent on one stream"
     RESTART = "the node is killed and restarted"
     STOP = "the node is shut down cleanly and restarted"
@@ -42,18 +43,18 @@ class Scenario(StrEnum):
     GATEWAY_KILLED = "the gateway is killed, so its streams break and are opened again"
     BANK_PAUSED = "another bank is paused for longer than the payment timeout"
     LOGIN = "a user logs in and out"
-    CONFLICT = "a bank asks about a transaction that no gateway can have started"
-    MOVE = "a bank registers another address"
-    HEURISTIC = "an operator resolves a payment that a bank holds from a future epoch"
-    LATE = "an abort arrives before its prepare and again after it, then a commit for an unknown payment"
+    CONFLICT = "a bank asks about a transaction that the gateway cannot have started"
+    MOVE = "a bank registers a different address"
+    HEURISTIC = "an operator resolves a payment from a future epoch that is in doubt at a bank"
+    LATE = "a bank receives an abort both before and after the prepare, and then a commit for an unknown payment"
     ROTATION = "a node's certificate is rotated"
     FIRST_START = "a cluster starts for the first time"
-    SHELL = "a shell pays"
-    SHELL_LOCKED = "a shell pays while another sends from the same outbox"
-    SHELL_SESSION = "a shell's session ends while a payment waits"
+    SHELL = "a user makes a payment in the shell"
+    SHELL_LOCKED = "a shell makes a payment while another shell is sending from the same outbox"
+    SHELL_SESSION = "a shell's session ends while a payment is waiting in the outbox"
     SHELL_EXPIRED = "a payment has waited in the outbox for more than a day"
     SHELL_OVERDUE = "a payment was sent a day ago, and its response never arrived"
-    SHELL_CANCEL = "a queued payment is canceled"
+    SHELL_CANCEL = "a queued payment is cancelled"
     UP = "a stopped cluster is started"
     DOWN = "the cluster is stopped"
     WIPE = "the cluster is stopped and wiped"
@@ -71,7 +72,7 @@ _DISK_ERRORS = {Phase.NONE: (), Phase.WRITING: ("full", "io-error"), Phase.COMMI
 
 
 class Failpoint(NamedTuple):
-    """One failpoint; ``description`` is the state of the process there."""
+    """One failpoint. ``description`` describes the state of the process when it reaches the failpoint."""
 
     name: str
     description: str
@@ -80,7 +81,7 @@ class Failpoint(NamedTuple):
 
     @property
     def actions(self) -> tuple[str, ...]:
-        """The actions that are possible here. A node can crash twice in a row only while it starts."""
+        """The actions that can be injected here. ``kill-twice`` is available only while a node is starting."""
         is_startup = self.name.startswith(("gateway.start.", "bank.start."))
         return ("kill", "raise", "sleep", *(["kill-twice"] if is_startup else []), *_DISK_ERRORS[self.phase])
 
@@ -95,139 +96,139 @@ _S = Scenario
 
 FAILPOINTS = (
     # -- the gateway: start and stop --------------------------------------------------
-    Failpoint("gateway.start.before-parent-watch", "the flags are parsed, but the process does not watch its supervisor yet", _S.RESTART),
-    Failpoint("gateway.start.before-new-epoch", "the database is open, but the epoch is still that of the last run", _S.RESTART),
-    Failpoint("gateway.start.after-new-epoch", "the new epoch is durable, but nothing is served yet", _S.RESTART),
-    Failpoint("gateway.start.after-log-catch-up", "the logs have begun to catch up, but nothing is served yet", _S.RESTART),
-    Failpoint("gateway.start.listening", "it listens, but is not connected to any bank yet", _S.RESTART),
-    Failpoint("gateway.start.banks-connected", "it is connected to the banks, but does not report readiness yet", _S.RESTART),
-    Failpoint("gateway.stop.requested", "shutdown is requested while payments are in flight", _S.STOP),
-    Failpoint("gateway.stop.calls-drained", "all calls from clients have ended, but the streams to the banks are open", _S.STOP),
-    Failpoint("gateway.stop.streams-closed", "the streams to the banks are closed, but the database is open", _S.STOP),
+    Failpoint("gateway.start.before-parent-watch", "the gateway has parsed its options, but is not yet watching for its supervisor to exit", _S.RESTART),
+    Failpoint("gateway.start.before-new-epoch", "the gateway has opened its database, but has not yet incremented the epoch", _S.RESTART),
+    Failpoint("gateway.start.after-new-epoch", "the new epoch is durable, but the gateway is not serving yet", _S.RESTART),
+    Failpoint("gateway.start.after-log-catch-up", "the gateway has started to bring its logs up to date, but is not serving yet", _S.RESTART),
+    Failpoint("gateway.start.listening", "the gateway is listening, but is not connected to any bank yet", _S.RESTART),
+    Failpoint("gateway.start.banks-connected", "the gateway is connected to the banks, but does not report that it is ready yet", _S.RESTART),
+    Failpoint("gateway.stop.requested", "the gateway has been asked to shut down while payments are in flight", _S.STOP),
+    Failpoint("gateway.stop.calls-drained", "all client calls have finished, but the streams to the banks are still open", _S.STOP),
+    Failpoint("gateway.stop.streams-closed", "the streams to the banks are closed, but the database is still open", _S.STOP),
     Failpoint("gateway.stop.database-closed", "the database is closed, but the process has not exited", _S.STOP),
     # -- the gateway: sessions --------------------------------------------------------
-    Failpoint("gateway.session.before-write", "a session starts or ends, but nothing is written yet", _S.LOGIN, Phase.WRITING),
-    Failpoint("gateway.login.before-response", "a session is durable, but its user does not have the token", _S.LOGIN),
-    Failpoint("gateway.logout.before-response", "the end of a session is durable, but not acknowledged", _S.LOGIN),
+    Failpoint("gateway.session.before-write", "a session is about to start or end, but the change has not been written", _S.LOGIN, Phase.WRITING),
+    Failpoint("gateway.login.before-response", "a new session is durable, but the token has not been sent to the user", _S.LOGIN),
+    Failpoint("gateway.logout.before-response", "a logout is durable, but has not been acknowledged to the client", _S.LOGIN),
     # -- the gateway: a payment -------------------------------------------------------
-    Failpoint("gateway.pay.admitted", "a payment request is valid and authorized, but the payment has not started"),
-    Failpoint("gateway.pay-many.read", "a message with many payments has been read, but none has started", _S.STREAM),
-    Failpoint("gateway.audit-log.before-write", "payments were requested, but the audit log lacks them"),
-    Failpoint("gateway.batch.collected", "the events of a batch are collected, but none is processed"),
-    Failpoint("gateway.prepare.before-send", "payments have started, but no bank has received them"),
+    Failpoint("gateway.pay.admitted", "a payment order has passed validation and access control, but the payment has not started"),
+    Failpoint("gateway.pay-many.read", "a message with many payments has been read, but none of the payments has started", _S.STREAM),
+    Failpoint("gateway.audit-log.before-write", "payments have been requested, but the requests are not in the audit log yet"),
+    Failpoint("gateway.batch.collected", "the gateway has collected the events for a batch, but has not processed any"),
+    Failpoint("gateway.prepare.before-send", "payments have started, but their prepares have not been sent to any bank"),
     Failpoint("gateway.prepare.sent-to-one", "the prepares have been sent to one bank, but not to the others"),
-    Failpoint("gateway.vote.received", "the votes of one bank have arrived, but are not counted"),
-    Failpoint("gateway.decision.before-write", "all votes are yes, but the decision is not written", phase=Phase.WRITING),
-    Failpoint("gateway.decline.before-write", "a vote is no, but the decision is not written", phase=Phase.WRITING),
-    Failpoint("gateway.decision.before-commit", "the decision is written, but not committed", phase=Phase.WRITING),
-    Failpoint("gateway.decision.after-commit", "a batch without declines is durable, but the store has not returned", phase=Phase.COMMITTED),
-    Failpoint("gateway.decline.after-commit", "a batch with declines is durable, but the store has not returned", phase=Phase.COMMITTED),
-    Failpoint("gateway.decision.before-dispatch", "the decision is durable, but sent to neither clients nor banks"),
-    Failpoint("gateway.decision.before-send", "the clients have their outcomes, but no message to the banks is queued"),
+    Failpoint("gateway.vote.received", "one bank's votes have arrived, but have not been counted"),
+    Failpoint("gateway.decision.before-write", "all banks have voted yes, but the decision has not been written", phase=Phase.WRITING),
+    Failpoint("gateway.decline.before-write", "a bank has voted no, but the decision has not been written", phase=Phase.WRITING),
+    Failpoint("gateway.decision.before-commit", "the decision has been written, but the database transaction has not been committed", phase=Phase.WRITING),
+    Failpoint("gateway.decision.after-commit", "a batch without declines is durable, but the call to the database has not returned", phase=Phase.COMMITTED),
+    Failpoint("gateway.decline.after-commit", "a batch with declines is durable, but the call to the database has not returned", phase=Phase.COMMITTED),
+    Failpoint("gateway.decision.before-dispatch", "the decision is durable, but has not been sent to the clients or the banks"),
+    Failpoint("gateway.decision.before-send", "the clients have been given their outcomes, but the decisions have not been queued for the banks"),
     Failpoint("gateway.decision.sent-to-one", "the decision has been sent to one bank, but not to the others"),
-    Failpoint("gateway.decision.confirmed", "one bank has confirmed that it posted, but that is not recorded"),
-    Failpoint("gateway.commit-log.before-write", "the decisions are durable, but the commit log lacks them"),
-    Failpoint("gateway.commit-log.after-write", "the commit log has the decisions, but nobody has been told"),
-    Failpoint("gateway.transaction-log.before-write", "the clients have their outcomes, but transactions.json lacks the payments"),
-    Failpoint("gateway.transaction-log.after-write", "transactions.json has the payments, but the batch has not ended"),
-    Failpoint("gateway.pay.before-response", "the outcome is known, but the response does not exist yet"),
-    Failpoint("gateway.pay-many.before-response", "outcomes are known, but their message is not sent", _S.STREAM),
-    Failpoint("gateway.timeout.expired", "a payment's deadline has passed, but nothing is decided", _S.BANK_PAUSED),
+    Failpoint("gateway.decision.confirmed", "one bank has confirmed that it posted the payment, but the gateway has not recorded the confirmation"),
+    Failpoint("gateway.commit-log.before-write", "the decisions are durable, but have not been written to the commit log"),
+    Failpoint("gateway.commit-log.after-write", "the decisions are in the commit log, but have not been sent to any client or bank"),
+    Failpoint("gateway.transaction-log.before-write", "the clients have been given their outcomes, but the payments have not been written to transactions.json"),
+    Failpoint("gateway.transaction-log.after-write", "the payments have been written to transactions.json, but the batch has not finished"),
+    Failpoint("gateway.pay.before-response", "the outcome is known, but the response has not been built yet"),
+    Failpoint("gateway.pay-many.before-response", "the outcomes are known, but the response message has not been sent on the stream", _S.STREAM),
+    Failpoint("gateway.timeout.expired", "a payment's deadline has passed, but the payment has not been declined yet", _S.BANK_PAUSED),
     # -- the gateway: banks -----------------------------------------------------------
     Failpoint("gateway.register.before-write", "a bank's new address has arrived, but is not saved", _S.MOVE, Phase.WRITING),
     Failpoint("gateway.register.before-connect", "a bank's address is durable, but the gateway has not connected to it", _S.BANK_KILLED),
-    Failpoint("gateway.bank-stream.opened", "a bank has reported its in-doubt transactions, but the report is not processed", _S.BANK_KILLED),
-    Failpoint("gateway.bank-stream.renewed", "a new stream to a bank is open, while the old one still carries earlier messages", _S.ROTATION),
-    Failpoint("gateway.bank-stream.lost", "the stream to a bank has ended, but its payments are not rejected yet", _S.BANK_KILLED),
-    Failpoint("gateway.inquiry.received", "a bank has asked about its in-doubt transactions", _S.BANK_PAUSED),
+    Failpoint("gateway.bank-stream.opened", "a bank has reported its in-doubt transactions, but the gateway has not processed the report", _S.BANK_KILLED),
+    Failpoint("gateway.bank-stream.renewed", "a new stream to a bank is open, while the old stream is still carrying earlier messages", _S.ROTATION),
+    Failpoint("gateway.bank-stream.lost", "the stream to a bank has closed, but the bank's pending payments have not been rejected yet", _S.BANK_KILLED),
+    Failpoint("gateway.inquiry.received", "the gateway has received a bank's inquiry about in-doubt transactions, but has not answered it", _S.BANK_PAUSED),
     Failpoint("gateway.inquiry.before-response", "the response to a bank's inquiry is known, but not sent", _S.BANK_PAUSED),
     Failpoint("gateway.conflict.before-commit", "a conflict between two records is written, but not committed", _S.CONFLICT, Phase.WRITING),
     Failpoint("gateway.heuristic.before-commit", "a heuristic decision is written, but not committed", _S.HEURISTIC, Phase.WRITING),
-    Failpoint("gateway.heuristic.after-commit", "a heuristic decision is durable, but sent to nobody", _S.HEURISTIC, Phase.COMMITTED),
+    Failpoint("gateway.heuristic.after-commit", "a heuristic decision is durable, but has not been sent to any bank", _S.HEURISTIC, Phase.COMMITTED),
     # -- a bank: start and stop -------------------------------------------------------
-    Failpoint("bank.start.before-parent-watch", "the flags are parsed, but the process does not watch its supervisor yet", _S.RESTART),
-    Failpoint("bank.start.ledger-open", "the ledger is open, but the bank does not listen yet", _S.RESTART),
-    Failpoint("bank.start.listening", "it listens, but has not registered with the gateway", _S.RESTART),
-    Failpoint("bank.stop.requested", "shutdown is requested while payments are in flight", _S.STOP),
-    Failpoint("bank.stop.calls-drained", "the gateway's stream is closed, but the database is open", _S.STOP),
+    Failpoint("bank.start.before-parent-watch", "the bank has parsed its options, but is not yet watching for its supervisor to exit", _S.RESTART),
+    Failpoint("bank.start.ledger-open", "the ledger is open, but the bank is not listening yet", _S.RESTART),
+    Failpoint("bank.start.listening", "the bank is listening, but has not registered with the gateway", _S.RESTART),
+    Failpoint("bank.stop.requested", "the bank has been asked to shut down while payments are in flight", _S.STOP),
+    Failpoint("bank.stop.calls-drained", "the stream from the gateway is closed, but the database is still open", _S.STOP),
     Failpoint("bank.stop.database-closed", "the database is closed, but the process has not exited", _S.STOP),
     # -- a bank: a payment ------------------------------------------------------------
-    Failpoint("bank.prepare.received", "prepares have arrived, but none is processed"),
-    Failpoint("bank.decision.received", "decisions have arrived, but none is processed"),
-    Failpoint("bank.batch.collected", "the events of a batch are collected, but none is processed"),
+    Failpoint("bank.prepare.received", "prepares have arrived, but the bank has not processed any"),
+    Failpoint("bank.decision.received", "decisions have arrived, but the bank has not processed any"),
+    Failpoint("bank.batch.collected", "the bank has collected the events for a batch, but has not processed any"),
     Failpoint("bank.batch.before-write", "the results of a batch are known, but nothing is written", phase=Phase.WRITING),
-    Failpoint("bank.hold.before-commit", "a hold is written, but not committed", phase=Phase.WRITING),
-    Failpoint("bank.entry.before-commit", "a payment is posted, but not committed", phase=Phase.WRITING),
-    Failpoint("bank.batch.after-commit", "a batch is durable, but the store has not returned", phase=Phase.COMMITTED),
+    Failpoint("bank.hold.before-commit", "a hold has been written, but the database transaction has not been committed", phase=Phase.WRITING),
+    Failpoint("bank.entry.before-commit", "a payment has been posted, but the database transaction has not been committed", phase=Phase.WRITING),
+    Failpoint("bank.batch.after-commit", "a batch is durable, but the call to the database has not returned", phase=Phase.COMMITTED),
     Failpoint("bank.vote.before-send", "votes are durable, but not sent to the gateway"),
     Failpoint("bank.vote.after-send", "votes have been sent, but may never arrive"),
     Failpoint("bank.entry.before-confirm", "journal entries are durable, but not confirmed to the gateway"),
     Failpoint("bank.entry.after-confirm", "journal entries have been confirmed, but the message may never arrive"),
-    Failpoint("bank.decision.without-hold", "a decision has arrived for a payment that the bank does not hold", _S.LATE),
+    Failpoint("bank.decision.without-hold", "a decision has arrived for a payment that has no hold at the bank", _S.LATE),
     Failpoint("bank.message.duplicate", "a message has arrived about a payment that is already in the journal", _S.LATE),
-    Failpoint("bank.conflict.before-report", "a message conflicts with the bank's records, but that is not reported", _S.LATE),
+    Failpoint("bank.conflict.before-report", "a message conflicts with the bank's records, but the conflict has not been reported", _S.LATE),
     # -- a bank: the gateway ----------------------------------------------------------
-    Failpoint("bank.gateway-stream.opened", "the gateway has opened a stream, but lacks the bank's in-doubt transactions", _S.RESTART),
-    Failpoint("bank.gateway-stream.lost", "the gateway's stream has ended, but the bank has not reacted", _S.GATEWAY_KILLED),
-    Failpoint("bank.register.before-send", "it is about to register with the gateway", _S.GATEWAY_KILLED),
-    Failpoint("bank.register.after-response", "the gateway has registered it, but the bank has not recorded that", _S.RESTART),
-    Failpoint("bank.inquiry.before-send", "it is about to ask about its in-doubt transactions", _S.BANK_PAUSED),
-    Failpoint("bank.inquiry.after-response", "it has the decisions on its in-doubt transactions, but has posted none", _S.BANK_PAUSED),
+    Failpoint("bank.gateway-stream.opened", "the gateway has opened a stream, but the bank has not reported its in-doubt transactions yet", _S.RESTART),
+    Failpoint("bank.gateway-stream.lost", "the stream from the gateway has closed, but the bank has not reacted yet", _S.GATEWAY_KILLED),
+    Failpoint("bank.register.before-send", "the bank is about to register with the gateway", _S.GATEWAY_KILLED),
+    Failpoint("bank.register.after-response", "the gateway has accepted the bank's registration, but the bank has not recorded the response", _S.RESTART),
+    Failpoint("bank.inquiry.before-send", "the bank is about to ask the gateway about its in-doubt transactions", _S.BANK_PAUSED),
+    Failpoint("bank.inquiry.after-response", "the bank has received the decisions for its in-doubt transactions, but has not posted any", _S.BANK_PAUSED),
     # -- any database: inside a commit ------------------------------------------------
     Failpoint("store.commit.before-fsync", "a commit is in the write-ahead log, but the log is not synced", phase=Phase.WRITING),
     Failpoint("store.commit.after-fsync", "a commit is durable, but SQLite has not returned", phase=Phase.COMMITTED),
-    Failpoint("store.checkpoint.half-written", "some pages of the write-ahead log are copied into the database", _S.STOP),
-    Failpoint("store.checkpoint.before-fsync", "all pages of the write-ahead log are copied into the database, which is not synced", _S.STOP),
+    Failpoint("store.checkpoint.half-written", "a checkpoint has copied only some pages of the write-ahead log into the database", _S.STOP),
+    Failpoint("store.checkpoint.before-fsync", "a checkpoint has copied all pages of the write-ahead log, but the database file is not synced", _S.STOP),
     Failpoint("store.checkpoint.after-fsync", "the checkpoint is durable, but the write-ahead log has not been restarted", _S.STOP),
     # -- the gateway or a bank --------------------------------------------------------
-    Failpoint("node.certificate.before-swap", "a new certificate is loaded and valid, but not in use", _S.ROTATION),
+    Failpoint("node.certificate.before-swap", "a new certificate has been loaded and validated, but is not in use yet", _S.ROTATION),
     Failpoint("node.schema.before-commit", "the tables are created, but not committed", _S.FIRST_START, Phase.WRITING),
     # -- a client ---------------------------------------------------------------------
-    Failpoint("client.payment.before-save", "a payment has its idempotency key, but is not saved", _S.SHELL),
-    Failpoint("client.outbox.before-save", "the outbox is open, but the payment is not in it", _S.SHELL, Phase.WRITING),
+    Failpoint("client.payment.before-save", "a payment has been assigned its idempotency key, but has not been saved", _S.SHELL),
+    Failpoint("client.outbox.before-save", "the outbox is open, but the payment has not been written to it", _S.SHELL, Phase.WRITING),
     Failpoint("client.outbox.after-save", "the payment is in the outbox, but the call has not returned", _S.SHELL, Phase.COMMITTED),
-    Failpoint("client.payment.after-save", "the payment is saved, but that is not shown to the user", _S.SHELL),
-    Failpoint("client.sender.waiting-for-lock", "another shell is sending, and this one waits for the outbox lock", _S.SHELL_LOCKED),
-    Failpoint("client.sender.locked", "it holds the outbox lock, but has read no payment", _S.SHELL),
+    Failpoint("client.payment.after-save", "the payment is saved, but the shell has not told the user", _S.SHELL),
+    Failpoint("client.sender.waiting-for-lock", "the shell is waiting for the outbox lock while another shell is sending", _S.SHELL_LOCKED),
+    Failpoint("client.sender.locked", "the shell holds the outbox lock, but has not read any payment yet", _S.SHELL),
     Failpoint("client.sender.before-mark-sent", "a payment is about to be sent, but still marked as never sent", _S.SHELL),
     Failpoint("client.outbox.before-update", "the outbox is open, but a payment's new state is not written", _S.SHELL, Phase.WRITING),
     Failpoint("client.outbox.after-update", "a payment's new state is written, but the call has not returned", _S.SHELL, Phase.COMMITTED),
     Failpoint("client.sender.after-mark-sent", "a payment is marked as sent, but has not been sent", _S.SHELL),
     Failpoint("client.pay.after-send", "a payment has been sent, but its response may never arrive", _S.SHELL),
     Failpoint("client.sender.before-record-outcome", "the outcome has arrived, but is not in the outbox", _S.SHELL),
-    Failpoint("client.sender.after-record-outcome", "the outcome is in the outbox, but not shown to the user", _S.SHELL),
-    Failpoint("client.session.renewed", "an expired session has been renewed while payments wait", _S.SHELL_SESSION),
+    Failpoint("client.sender.after-record-outcome", "the outcome is in the outbox, but has not been shown to the user", _S.SHELL),
+    Failpoint("client.session.renewed", "an expired session has been renewed while payments are waiting in the outbox", _S.SHELL_SESSION),
     Failpoint("client.sender.expired", "a payment has waited for too long, but is not marked as expired", _S.SHELL_EXPIRED),
     Failpoint("client.sender.overdue", "a payment that was sent over a day ago is about to be retried, to learn its outcome", _S.SHELL_OVERDUE),
-    Failpoint("client.outbox.after-cancel", "a payment is canceled, but that is not shown to the user", _S.SHELL_CANCEL, Phase.COMMITTED),
+    Failpoint("client.outbox.after-cancel", "a payment has been cancelled, but the shell has not told the user", _S.SHELL_CANCEL, Phase.COMMITTED),
     # -- the supervisor ---------------------------------------------------------------
-    Failpoint("supervisor.start.lock-taken", "it has locked the cluster's folder, but read nothing", _S.UP),
-    Failpoint("supervisor.start.before-listen", "it has locked the cluster's folder, but does not accept commands", _S.UP),
-    Failpoint("supervisor.start.listening", "it accepts commands, but has started no node", _S.UP),
-    Failpoint("supervisor.event.before-write", "something has happened to a node, but is not in the event log", _S.RESTART),
+    Failpoint("supervisor.start.lock-taken", "the supervisor has locked the cluster's directory, but has not read anything yet", _S.UP),
+    Failpoint("supervisor.start.before-listen", "the supervisor has locked the cluster's directory, but does not accept commands yet", _S.UP),
+    Failpoint("supervisor.start.listening", "the supervisor accepts commands, but has not started any node", _S.UP),
+    Failpoint("supervisor.event.before-write", "a node event has occurred, but has not been written to the event log", _S.RESTART),
     Failpoint("supervisor.spawn.before-exec", "a node is about to be started", _S.RESTART),
-    Failpoint("supervisor.spawn.before-watch", "a node has been started, but nothing would notice its exit", _S.RESTART),
+    Failpoint("supervisor.spawn.before-watch", "a node has been started, but the supervisor is not yet watching for its exit", _S.RESTART),
     Failpoint("supervisor.spawn.started", "a node has been started, and the event is logged", _S.RESTART),
-    Failpoint("supervisor.health-check.spawned", "the health checker has been started, but checks no node yet", _S.UP),
+    Failpoint("supervisor.health-check.spawned", "the health checker has been started, but has not checked any node yet", _S.UP),
     Failpoint("supervisor.reap.before-wait", "a node has exited, but its process is not reaped", _S.RESTART),
-    Failpoint("supervisor.reap.after-wait", "a node's process is reaped, but its restart is not decided", _S.RESTART),
-    Failpoint("supervisor.backoff.waiting", "a node is about to wait for its next start", _S.RESTART),
+    Failpoint("supervisor.reap.after-wait", "a node's process has been reaped, but the supervisor has not decided whether to restart it", _S.RESTART),
+    Failpoint("supervisor.backoff.waiting", "the supervisor is about to wait for the back-off delay before it restarts a node", _S.RESTART),
     Failpoint("supervisor.stop.term-sent", "a node has been sent SIGTERM, but may not exit", _S.STOP),
-    Failpoint("supervisor.down.requested", "shutdown is requested, but all nodes are running", _S.DOWN),
+    Failpoint("supervisor.down.requested", "the supervisor has been asked to shut down, but all nodes are still running", _S.DOWN),
     Failpoint("supervisor.down.gateway-stopped", "the gateway has stopped, but the banks are running", _S.DOWN),
-    Failpoint("supervisor.down.nodes-stopped", "all nodes have stopped, but it still accepts commands", _S.DOWN),
-    Failpoint("supervisor.down.socket-closed", "its socket is gone, but it still holds the lock on the folder", _S.DOWN),
+    Failpoint("supervisor.down.nodes-stopped", "all nodes have stopped, but the supervisor still accepts commands", _S.DOWN),
+    Failpoint("supervisor.down.socket-closed", "the control socket has been removed, but the supervisor still holds the lock on the directory", _S.DOWN),
     # -- the commands -----------------------------------------------------------------
-    Failpoint("up.start.before-prepare", "no other `up` can start the cluster, but no file has been created", _S.UP),
+    Failpoint("up.start.before-prepare", "`cluster up` holds the lock that excludes other starts, but has not created any file", _S.UP),
     Failpoint("up.file.before-fsync", "a file's new version is written to a temporary file, but not synced", _S.FIRST_START),
-    Failpoint("up.file.before-rename", "a file's new version is complete in a temporary file", _S.FIRST_START),
-    Failpoint("up.file.after-rename", "the new file has replaced the old one, but the folder is not synced", _S.FIRST_START),
+    Failpoint("up.file.before-rename", "a file's new version is complete in a temporary file, which has not been renamed yet", _S.FIRST_START),
+    Failpoint("up.file.after-rename", "the new file has replaced the old file, but the directory is not synced", _S.FIRST_START),
     Failpoint("up.certificates.after-ca-key", "the certificate authority has a key, but no certificate", _S.FIRST_START),
     Failpoint("up.certificates.after-leaf-key", "a node has a key, but no certificate", _S.FIRST_START),
     Failpoint("up.start.after-prepare", "everything that the nodes need exists, but no supervisor has been started", _S.UP),
     Failpoint("up.supervisor.before-plan", "a supervisor has been started, but does not know which nodes to run", _S.UP),
-    Failpoint("up.supervisor.after-plan", "a supervisor has its plan, but does not respond yet", _S.UP),
-    Failpoint("down.stopped", "everything has stopped, but that is not shown to the user", _S.DOWN),
+    Failpoint("up.supervisor.after-plan", "a supervisor has received the list of nodes to run, but does not respond yet", _S.UP),
+    Failpoint("down.stopped", "all processes have stopped, but `cluster down` has not told the user", _S.DOWN),
     Failpoint("down.half-wiped", "the certificates are deleted, but the databases and logs are not", _S.WIPE),
 )  # fmt: skip
 
@@ -238,7 +239,9 @@ def get_failpoint(name: str) -> Failpoint:
     if name not in by_name:
         similar = difflib.get_close_matches(name, by_name, cutoff=0.5)
         hint = f"; did you mean {' or '.join(similar)}" if similar else ""
-        raise CommandError(f"there is no failpoint {name[:60]!r}{hint}; `cluster chaos points` lists all")
+        raise CommandError(
+            f"there is no failpoint {name[:60]!r}{hint}; run `cluster chaos points` to list all failpoints"
+        )
     return by_name[name]
 
 
@@ -246,7 +249,9 @@ def match_failpoints(patterns: Sequence[str]) -> list[Failpoint]:
     """Return the failpoints whose names match any of the globs. Raises `CommandError` if there are none."""
     matches = [point for point in FAILPOINTS if any(fnmatchcase(point.name, each) for each in patterns)]
     if not matches:
-        raise CommandError(f"no failpoint matches {' or '.join(patterns)}; `cluster chaos points` lists all")
+        raise CommandError(
+            f"no failpoint matches {' or '.join(patterns)}; run `cluster chaos points` to list all failpoints"
+        )
     return matches
 
 
@@ -275,13 +280,19 @@ def validate_crash(config: ClusterConfig, crash: Crash) -> None:
     require_test_profile(config, "failpoints")
     name, processes, actions = crash.point.name, crash.point.processes(config), crash.point.actions
     if nodes := [member.node for member in config.members if member.node != crash.process == member.name]:
-        raise CommandError(f"name {nodes[0]}, not a replica: a failpoint fires in the first that reaches it")
+        raise CommandError(
+            f"specify {nodes[0]} instead of a replica: a failpoint fires in the first replica that reaches it"
+        )
     if crash.process in config.nodes and config.nodes[crash.process].database:
         actions = tuple(each for each in actions if each not in _DISK_ERRORS[crash.point.phase])  # SQLite's errors
     if crash.process not in processes:
-        raise CommandError(f"{crash.process} never reaches {name}; these do: {', '.join(processes)}")
+        raise CommandError(
+            f"{crash.process} never reaches {name}; the processes that reach it are: {', '.join(processes)}"
+        )
     if crash.action not in actions:
-        raise CommandError(f"{crash.action} is not possible at {name}; possible: {', '.join(actions)}")
+        raise CommandError(
+            f"{crash.action} is not possible at {name}; the possible actions are: {', '.join(actions)}"
+        )
     with suppress(SupervisorNotRunning):
         if not fetch_supervisor(config.folder.control_socket)["is_test"]:
             raise CommandError(
@@ -292,9 +303,10 @@ def validate_crash(config: ClusterConfig, crash: Crash) -> None:
 
 @contextmanager
 def armed(cluster: ClusterHandle, crash: Crash, expires_s: float) -> Iterator[Callable[[], float | None]]:
-    """Arm the failpoint while the context lasts, for at most ``expires_s``.
+    """Arm the failpoint until the block exits, for at most ``expires_s`` seconds.
 
-    Provides a function that returns when the failpoint fired, in seconds since 1970, or None if it has not.
+    Yields a function that returns the time at which the failpoint fired, in seconds since 1970, or None if it has
+    not fired.
     """
     path = cluster.folder.failpoint_file(crash.process)
     arm_failpoint(
@@ -316,12 +328,13 @@ def inject_crash(cluster: ClusterHandle, crash: Crash, timeout_s: float) -> Cras
         crashed_at_s = poll(fired_at_s, timeout_s)
     if crashed_at_s is None:
         message = (
-            f"{process} did not reach {point.name} within {timeout_s:g} s; that happens when {point.scenario}"
+            f"{process} did not reach {point.name} within {timeout_s:g} s; this failpoint is reached when"
+            f" {point.scenario}"
         )
         return CrashResult(False, False, message)
     reached = f"{process} reached {point.name} ({point.description}): {crash.action}"
     if not is_node:
-        hint = "; `cluster up` starts it and its nodes again" if process == "supervisor" else ""
+        hint = "; run `cluster up` to start the supervisor and its nodes again" if process == "supervisor" else ""
         return CrashResult(True, True, reached + hint)
 
     timeout_s = max(_RECOVERY_TIMEOUT_S, timeout_s)
@@ -330,11 +343,11 @@ def inject_crash(cluster: ClusterHandle, crash: Crash, timeout_s: float) -> Cras
         time.sleep(crash.sleep_s)
     elif not poll(lambda: _count_starts(cluster, process) > starts, exit_timeout_s):
         if crash.action == "raise":
-            return CrashResult(True, True, f"{reached} ended a call, and the process continues")
+            return CrashResult(True, True, f"{reached} made one call fail, and the process is still running")
         return CrashResult(True, False, f"{reached}; it was not restarted within {timeout_s:g} s")
     if not all_ready(nodes := poll(lambda: _processes(cluster, process), timeout_s, until=all_ready)):
         reason = next(node["reason"] for node in nodes if not node["is_ready"])
-        return CrashResult(True, False, f"{reached}; it does not serve within {timeout_s:g} s: {reason}")
+        return CrashResult(True, False, f"{reached}; it did not resume serving within {timeout_s:g} s: {reason}")
     after_s = time.time() - crashed_at_s
     return CrashResult(True, True, f"{reached}; it serves again after {after_s:.2f} s", after_s)
 

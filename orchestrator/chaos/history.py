@@ -1,20 +1,22 @@
 """The transactions of a synthetic history: one busy merchant, many customers, and two years of sales.
 
-All idempotency keys are text, as a shop writes them, so the payment ids are random. Of 100 payments:
+All idempotency keys are text, as a shop writes them, so the payment IDs are random. Every 100 payments
+consist of:
 
     50   a customer pays the merchant directly
     29   a customer approves a payment request of the merchant
-     3   the same as an authorization, which the merchant captures a day later
+     3   a customer approves a payment request as an authorization, which the merchant captures a day later
      1   the merchant charges a mandate
     15   a customer pays another customer
      2   a customer's payment to the merchant is declined
 
 In addition, 3 payment requests expire unpaid, and the merchant refunds 2 recent payments and 1 of any age.
 
-A new history begins with *needles*: transactions that are the only match of one search filter in the merchant's
-history. Their payer is the last customer, who takes part in nothing else.
+A new history begins with *needles*, for testing searches. Each needle is the only transaction in the merchant's
+history that matches a particular search filter. The needles' payer is the last customer, who takes part in no
+other transaction.
 
-This module reads no clock and does no IO. `orchestrator.chaos.preload` writes the transactions to the databases.
+This module reads no clock and performs no I/O. `orchestrator.chaos.preload` stores the transactions.
 """
 
 import random
@@ -34,21 +36,21 @@ from nodes.core.payment_requests import REQUEST_DEFAULT_S, SECRET_BYTES, approva
 
 DAY_US = 86_400_000_000
 DURATION_US = 730 * DAY_US
-"""The time that a new history spans."""
+"""The time span of a new history, in microseconds."""
 NEEDLES_US = 3 * DAY_US
-"""The time at the start of a new history in which only the needles are decided."""
+"""The period at the start of a new history that contains only the needles, in microseconds."""
 
 NEEDLE_KEY = "needle-payment"
 NEEDLE_END_TO_END_ID = "NEEDLE-0001"
 NEEDLE_AMOUNT_MINOR = 7_777_777
-"""The idempotency key, the reference and the amount of the only payment that the last customer makes directly."""
+"""The idempotency key, the reference and the amount of the last customer's only direct payment."""
 NEEDLE_REQUEST_KEY = "needle-request"
 NEEDLE_VOID_KEY = "needle-void"
-"""The merchant's keys for a request, and for the void of its authorization, which is the history's only void."""
+"""The merchant's idempotency keys for a payment request, and for the only void in the history."""
 NEEDLE_CHARGE_KEY = "needle-charge"
 """The merchant's key for the only charge of the last customer's mandate."""
 NEEDLE_DECLINE_KEY = "needle-decline"
-"""The merchant's key for a refund, which is the only transaction of the merchant that is declined."""
+"""The merchant's idempotency key for a refund, which is the merchant's only declined transaction."""
 
 OLD_PAYMENTS_MAX = 10_000
 """The size of the sample of earlier payments from which late refunds are drawn."""
@@ -64,7 +66,7 @@ _OCCASIONS = ("", "rent", "dinner on Friday", "thanks!", "electricity", "happy b
 _DECLINES = (Reason.INSUFFICIENT_FUNDS, Reason.INSUFFICIENT_FUNDS, Reason.BANK_UNAVAILABLE)
 
 Account = tuple[str, str]
-"""(user, bank)."""
+"""An account, as a (user, bank) pair."""
 
 
 class Batch(NamedTuple):
@@ -115,7 +117,7 @@ class History:
         yield Batch(at_us + 3, [(excess, Reason.BANK_UNAVAILABLE)])
 
     def batches(self, payments: int, start_us: int, end_us: int) -> Iterator[Batch]:
-        """Yield ``payments`` payments and what accompanies them, in order of time and evenly spread."""
+        """Yield ``payments`` payments and their related transactions, spread evenly and ordered by time."""
         done = 0
         while done < payments:
             size = min(self._random.randint(1, _BURST_MAX), payments - done)

@@ -1,23 +1,24 @@
-"""The nemesis: draws a schedule of faults from a seed, and injects each at its time.
+"""The nemesis: generates a schedule of faults from a seed, and injects each fault at its scheduled time.
 
     ================  =====================================================================
-    kill              SIGKILL to a node
-    kill-all          SIGKILL to all nodes at once
-    restart           a node is shut down cleanly and restarted
-    pause             a node is stopped with SIGSTOP for a time
-    cut, partition    one direction of a link, or both, carry nothing for a time
-    delay, drop       one direction is slow, or loses packets, for a time
-    reset             connections are reset in the middle of a message, for a time
-    disk-full         a node's next write to its files fails, as on a full disk (Linux)
-    kill-client       SIGKILL to a client that pays from its outbox
-    kill-supervisor   SIGKILL to the supervisor, which ends all nodes; then `up`
+    kill              Sends SIGKILL to a node.
+    kill-all          Sends SIGKILL to all nodes at once.
+    restart           Shuts a node down cleanly and restarts it.
+    pause             Suspends a node temporarily with SIGSTOP.
+    cut, partition    Blocks one direction (cut) or both directions of a network link.
+    delay, drop       Adds latency or packet loss to one direction of a link.
+    reset             Resets connections in the middle of a message.
+    disk-full         Makes a node's next file write fail, as on a full disk (Linux only).
+    kill-client       Sends SIGKILL to a client that pays from its outbox.
+    kill-supervisor   Sends SIGKILL to the supervisor, which stops all nodes, then runs `up`.
     ================  =====================================================================
 
-With replicas, the name of a node means its leader at that time. A target may also be one replica, or the database.
+If the cluster has replicas, the name of a node refers to its current leader. The target can also be a specific
+replica, or the database server.
 
-A schedule is plain data, so a report can store it for a replay. A fault with a duration is leased over the
-control connection, so it heals even if this process is killed. A step that is impossible at its time, for example
-while the supervisor is down, is recorded with its error and does not count.
+A schedule is plain data, so a report can store it to be replayed later. A fault with a duration is tied to the
+control connection, so it ends even if this process is killed. If a fault cannot be injected at its scheduled time,
+for example because the supervisor is down, it is recorded with its error and is not counted.
 """
 
 import json
@@ -66,7 +67,11 @@ _EXIT_TIMEOUT_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class FaultStep:
-    """Inject a fault into ``target`` (a node, ``A->B``, or empty) at ``at_s``, for ``lasts_s`` if it lasts."""
+    """One fault in a schedule, which is injected at ``at_s`` and lasts for ``lasts_s`` seconds.
+
+    ``target`` is a node, a network link written as ``A->B``, or empty. ``lasts_s`` is 0 for an instantaneous
+    fault.
+    """
 
     at_s: float
     kind: str
@@ -79,13 +84,13 @@ class FaultStep:
 
     @property
     def label(self) -> str:
-        """The target as a report names it."""
+        """The name of the target in a report."""
         return self.target or ("clients" if self.kind == "kill-client" else "all nodes")
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """The faults of a run. With ``awaits_recovery``, each step first waits until all nodes serve."""
+    """The faults of a run. If ``awaits_recovery`` is true, each step first waits until all nodes are serving."""
 
     seed: int
     for_s: float
@@ -93,7 +98,7 @@ class Schedule:
     steps: tuple[FaultStep, ...]
     awaits_recovery: bool = False
     is_replicated: bool = False
-    """Whether it is for a cluster with two replicas of each node, on a supervised PostgreSQL server."""
+    """Whether the schedule is for a cluster with two replicas of each node and a supervised PostgreSQL server."""
 
     @classmethod
     def draw(
@@ -106,7 +111,10 @@ class Schedule:
         *,
         is_replicated: bool = False,
     ) -> Self:
-        """Draw a step about every ``every_s``. Each of the ``kinds`` occurs once before any is repeated."""
+        """Generate a random schedule with a fault about every ``every_s`` seconds.
+
+        Each of the ``kinds`` occurs once before any kind is repeated.
+        """
         random = Random(f"{seed}/{for_s}/{','.join(banks)}/{','.join(kinds)}/{every_s}")
         steps: list[FaultStep] = []
         deck: list[str] = []
@@ -136,7 +144,7 @@ class Schedule:
             awaits_recovery = bool(fields.get("awaits_recovery"))
             return cls(int(fields["seed"]), float(fields["for_s"]), banks, steps, awaits_recovery, is_replicated)
         except (ValueError, TypeError, KeyError, AttributeError) as error:
-            raise CommandError(f"this is not a schedule of faults: {error}") from error
+            raise CommandError(f"this is not a valid fault schedule: {error}") from error
 
 
 def validate_kind(kind: str) -> None:
@@ -144,7 +152,7 @@ def validate_kind(kind: str) -> None:
     if kind not in KINDS:
         raise CommandError(f"there is no kind of fault {kind!r}; known kinds: {', '.join(KINDS)}")
     if kind in UNSUPPORTED_KINDS:
-        raise CommandError(f"the fault {kind} needs Linux: leave it out, or run this in a Linux container")
+        raise CommandError(f"the fault {kind} needs Linux: omit it, or run this command in a Linux container")
 
 
 def _targets(kind: str, banks: Sequence[str], *, is_replicated: bool) -> list[str]:
@@ -154,7 +162,7 @@ def _targets(kind: str, banks: Sequence[str], *, is_replicated: bool) -> list[st
     nodes = [GATEWAY, *banks]
     if is_replicated and kind in NODE_KINDS:
         if kind == "disk-full":
-            raise CommandError("the fault disk-full needs nodes on SQLite: leave it out")
+            raise CommandError("the fault disk-full needs nodes on SQLite: omit it")
         # Repetitions are weights: the leaders and the database matter most.
         return [*nodes * 3, *[POSTGRES] * 4, *(f"{node}-{number}" for node in nodes for number in (1, 2))]
     return nodes if kind in NODE_KINDS else [""]
@@ -170,18 +178,24 @@ def _validate_step(step: FaultStep, banks: Sequence[str], *, is_replicated: bool
 
 @dataclass(slots=True)
 class FaultEvent:
-    """A step as it was executed, on the clock of the history. ``error`` says why it could not be injected."""
+    """The record of an executed step, with times on the history's clock.
+
+    If the fault could not be injected, ``error`` contains the reason.
+    """
 
     step: FaultStep
     started_s: float
     ended_s: float
     error: str = ""
     killed_s: float | None = None
-    """When the killed nodes were certainly dead, so that no later payment was served by an old process."""
+    """The time by which the killed nodes had certainly exited, so that they served no later payment."""
 
 
 class Nemesis:
-    """Executes a schedule, each step in its own thread. ``kill_client`` kills the client that a number selects."""
+    """Executes a schedule, each step in its own thread.
+
+    ``kill_client`` is called with a number that selects the client process to kill.
+    """
 
     def __init__(
         self, cluster: ClusterHandle, now_s: Callable[[], float], kill_client: Callable[[int], None]

@@ -1,11 +1,11 @@
-"""Writes a synthetic history (`orchestrator.chaos.history`) into a stopped cluster, or extends its history.
+"""Writes a synthetic history (see `orchestrator.chaos.history`) into a stopped cluster, or extends its history.
 
-`cluster bench` and ``make bench-growth`` use it to measure the cost of a long history. The transactions go through
-the banks' rules, as in a rebuild, and through the nodes' stores and logs. The files therefore pass an audit, and
-have the small chain entries, the peer checkpoints and the settlement windows of a real cluster. Only the database
-transactions are much larger, for speed.
+`cluster bench` and ``make bench-growth`` use this program to measure the cost of a long history. The transactions
+are processed by the banks' rules, as in a recovery, and are written through the nodes' stores and logs. The files
+therefore pass an audit, and contain the small chain entries, peer checkpoints and settlement windows of a real
+cluster. The only difference is that the database transactions are much larger, for speed.
 
-The first customer in users.json is the merchant. Each customer uses one of their accounts.
+The first customer in users.json acts as the merchant. Each customer uses only one of their accounts.
 """
 
 import asyncio

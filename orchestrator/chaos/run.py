@@ -2,7 +2,7 @@
 
 1. The workload orders every kind of transaction, and records a history. Two more clients pay from outboxes.
 2. The nemesis injects the faults at their scheduled times.
-3. After all faults have healed, new payments must commit at every bank, and pending ones must get their outcomes.
+3. After all faults have ended, new payments must commit at every bank, and pending payments must be decided.
 4. The cluster is stopped, and the checker compares the history with the databases.
 
 A run without a committed payment or without an injected fault fails, because it proves nothing.
@@ -77,7 +77,10 @@ _MAX_INTERVALS = 300
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """The payments that committed in the interval that ends at ``at_s``; without any, the latencies are None."""
+    """Statistics for the payments that committed in the interval that ends at ``at_s``.
+
+    The latencies are None if no payment committed.
+    """
 
     at_s: float
     payments_per_s: float
@@ -87,13 +90,16 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryTime:
-    """The time from a kill until a new payment through its victim committed; None if none did."""
+    """The time from a kill until a new payment involving the killed node committed.
+
+    ``took_s`` is None if no such payment committed.
+    """
 
     victim: str
     at_s: float
     took_s: float | None
     is_isolated: bool
-    """Whether no other fault was active meanwhile."""
+    """Whether the kill was the only active fault during the recovery."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,24 +111,24 @@ class RunStats:
     committed: int
     declined: int
     declines: dict[str, int]
-    """The declined payments by reason."""
+    """The number of declined payments for each reason."""
     replayed: int
-    """Responses that repeated an outcome."""
+    """The number of responses that repeated an earlier outcome."""
     unknown: int
-    """Attempts that got no outcome."""
+    """The number of attempts that did not return an outcome."""
     settled: int
-    """Payments whose outcome was unknown at some time and acknowledged later."""
+    """The number of payments whose outcome was unknown at first and was acknowledged later."""
     p50_ms: float
     p99_ms: float
     faults: dict[str, int]
-    """The injected faults by kind."""
+    """The number of injected faults of each kind."""
     skipped_faults: int
     recoveries: list[RecoveryTime]
     intervals: list[Interval]
 
     @property
     def recovery_s(self) -> list[float]:
-        """The isolated recovery times in ascending order."""
+        """The recovery times of the kills that overlapped with no other fault, in ascending order."""
         return sorted(each.took_s for each in self.recoveries if each.took_s is not None and each.is_isolated)
 
 
@@ -227,7 +233,7 @@ class RunResult:
         }
 
     def write_report(self, folder: Path) -> None:
-        """Write the page, JUnit XML, the verdicts, the faults, the history and what a replay needs."""
+        """Write the HTML report, JUnit XML, verdicts, faults, history and replay files into ``folder``."""
         folder.mkdir(parents=True, exist_ok=True)
         replay = shlex.join(["cluster", "chaos", "run", str(folder / "schedule.json")])
         bands = [(event.started_s, event.ended_s) for event in self.events if not event.error]
@@ -267,14 +273,16 @@ def validate_existing(cluster: ClusterHandle, user: str) -> None:
     cluster.require_payer(user)
     cluster.connect(user).close()  # a wrong password would look like payments that never complete
     if findings := checker.all_findings(checker.check_audit(audit_running(cluster.config))):
-        raise CommandError(f"the records disagree before the run, see `cluster audit`: {'; '.join(findings[:3])}")
+        raise CommandError(
+            f"the records disagree even before the run (see `cluster audit`): {'; '.join(findings[:3])}"
+        )
 
 
 def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], None], user: str = "") -> RunResult:
-    """Start the cluster, run the schedule under load, stop the cluster and check it. Raises `CommandError`.
+    """Start the cluster, inject the scheduled faults under load, and then stop and check the cluster.
 
-    Without ``user``, the cluster must be a new one from `cluster_spec`. With it, the cluster must have passed
-    `validate_existing`, and only that user pays, between their own accounts.
+    If ``user`` is empty, the cluster must be newly created from `cluster_spec`. Otherwise, the cluster must have
+    passed `validate_existing`, and all payments are made between that user's own accounts. Raises `CommandError`.
     """
     since = LogFilter(since=parse_since("0s"))
     with ExitStack() as cleanup:
@@ -291,7 +299,7 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
             clients.start()
         events = Nemesis(cluster, history.now_s, outboxes.kill).run(schedule, log)
         duration_s = history.now_s()
-        log(f"{duration_s:5.1f} s  healed; waiting for the outcome of every payment")
+        log(f"{duration_s:5.1f} s  all faults have ended; waiting for the outcome of every payment")
         errors = []
         try:
             cluster.restore_service()
@@ -306,7 +314,7 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
         # A follower writes its file a moment after the leader.
         poll(lambda: len({path.exists() and path.stat().st_size for path in logs}) < 2, _IN_DOUBT_TIMEOUT_S)
 
-    log("stopped; checking the databases")
+    log("the cluster has stopped; checking the databases")
     folder, attempts = cluster.folder, [*history.attempts, *outboxes.attempts()]
     databases = cluster.config.database(GATEWAY), bank_databases(cluster.config, {})
     with postgres.running(cluster.config):
@@ -325,7 +333,11 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
 def make_workers(
     cluster: ClusterHandle, history: History, seed: int, banks: Sequence[str], user: str = ""
 ) -> list[Worker]:
-    """Return the workers. With ``user``, only those that need no accounts of their own, all as that user."""
+    """Return the workers for a run.
+
+    If ``user`` is given, only the workers that need no dedicated accounts are returned, and they all act as that
+    user.
+    """
     hot_user, duplicate_user, connect = user or HOT_USER, user or _DUPLICATE_USER, cluster.connect
 
     def request(payer: str, payee: str, amount_minor: int) -> PaymentOrder:

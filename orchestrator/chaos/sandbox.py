@@ -1,8 +1,8 @@
-"""Sandboxes: disposable clusters for tests that are written in any language.
+"""Sandboxes: disposable clusters for tests written in any language.
 
-A sandbox outlives the command that starts it. Running this module as a program is the sandbox's keeper, a detached
-process that holds the supervisor's lifeline. The keeper removes the sandbox when its time is up or its owner has
-exited, so a test that is killed leaves nothing behind.
+A sandbox keeps running after the command that started it has exited. When this module is run as a program, it acts
+as the sandbox's *keeper*: a detached process that holds the supervisor's lifeline pipe open. The keeper removes
+the sandbox when its lifetime expires or its owner process exits, so a test that is killed leaves nothing behind.
 """
 
 import json
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from interbank import Client, TransactionResult
 
 _MARKER = ".disposable-sandbox"
-"""The commands delete a folder only if this file in it contains the folder's own path, which no copy does."""
+"""A directory is deleted only if this marker file contains the directory's own path, which protects copies."""
 _MERCHANT = "shop"
 _SCOPES = "read", "requests", "refunds", "charge", "webhooks"
 _PATIENCE_S = 120
@@ -40,9 +40,10 @@ _Result = TypeVar("_Result")
 
 
 def start_sandbox(origins: Sequence[str], lifetime_s: float, owner_pid: int | None) -> dict[str, object]:
-    """Start a sandbox, and return what a test needs to use it. Raises `CommandError` and `ClientError`.
+    """Start a sandbox, and return the addresses and credentials that a test needs to use it.
 
-    ``origins`` are added to those to which the merchant's customers may return.
+    ``origins`` are added to the origins to which the merchant's customers may be redirected after checkout. Raises
+    `CommandError` or `ClientError`.
     """
     root = Path(tempfile.mkdtemp(prefix="cluster-sandbox-")).resolve()
     folder = ClusterFolder(root)
@@ -70,7 +71,7 @@ def approve_link(folder: ClusterFolder, link: str, account: str) -> "Transaction
 
 
 def remove_sandbox(folder: ClusterFolder) -> None:
-    """Stop a sandbox and delete its folder. Raises `CommandError` for any other cluster."""
+    """Stop a sandbox and delete its directory. Raises `CommandError` if the cluster is not a sandbox."""
     _require_sandbox(folder)
     _remove(folder)
 
@@ -93,8 +94,8 @@ def _require_sandbox(folder: ClusterFolder) -> None:
     marker = folder.root / _MARKER
     if not (marker.is_file() and marker.read_bytes() == bytes(folder.root)):
         raise CommandError(
-            f"the cluster in {folder.root} is not a sandbox: pass the cluster_file that `cluster sandbox up`"
-            " printed with --file, or set CLUSTER_FILE to it"
+            f"the cluster in {folder.root} is not a sandbox: set --file or CLUSTER_FILE to the cluster_file path"
+            " that `cluster sandbox up` printed"
         )
 
 

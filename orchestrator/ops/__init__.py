@@ -1,1 +1,4 @@
-"""The state of a cluster and the records of its nodes, from running nodes or from the files of stopped ones."""
+"""Operations on a cluster: status, diagnosis, audits, backups and administration.
+
+These modules read their data from the running nodes, or from the databases and logs of stopped nodes.
+"""

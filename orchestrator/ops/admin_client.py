@@ -36,7 +36,7 @@ from orchestrator.config.paths import ClusterFolder, require_certificates
 Result = TypeVar("Result")
 
 NO_RESPONSE = "it does not respond"
-"""The reason given for a node that is down or timed out."""
+"""The reason that is reported for a node that is down or has timed out."""
 _RECONCILE_TIMEOUT_S = 3600.0
 """The bank reads every transfer that it has ever made, and gives up on a ledger that stops answering."""
 _MANDATES_PAGE = 200
@@ -47,7 +47,8 @@ _FAILOVER_PAUSES_S = 0.5, 1.0, 1.5
 class AdminClient(Connection):
     """A blocking connection to the gateway or, if ``bank`` is given, to that bank.
 
-    Any replica serves it. Every method raises `interbank.ClientError`. Responses of banks are validated.
+    Any replica of the node can serve the calls. Every method can raise `interbank.ClientError`. Responses from
+    banks are validated.
     """
 
     def __init__(self, address: str, tls: Tls, bank: str | None = None) -> None:
@@ -94,7 +95,7 @@ class AdminClient(Connection):
     # -- the gateway ------------------------------------------------------------
 
     def find_records(self, request: audit_pb2.FindRecordsRequest) -> audit_pb2.FindRecordsResponse:
-        """Return the first page of the decisions that concern some payment ids."""
+        """Return the first page of the decisions that relate to the payment IDs in the request."""
         return self._call(lambda: self._audit.FindRecords, request, timeout=deadlines.slow_call_s)
 
     def take_snapshot(self, *, retain_state: bool = False) -> operator_pb2.CreateSnapshotResponse:
@@ -119,13 +120,13 @@ class AdminClient(Connection):
         return self._call(lambda: self._admin.ApplyUsers, request, timeout=deadlines.slow_call_s)
 
     def apply_banks(self, request: admin_pb2.ApplyBanksRequest) -> admin_pb2.ApplyBanksResponse:
-        """Replace the admitted banks, which completes an apply."""
+        """Replace the list of admitted banks. This is the last step of an apply."""
         return self._call(lambda: self._admin.ApplyBanks, request, timeout=deadlines.slow_call_s)
 
     def check_provider(
         self, request: admin_pb2.CheckProviderRequest, duration_s: float
     ) -> admin_pb2.CheckProviderResponse:
-        """Have the gateway test a login provider, which may take ``duration_s``."""
+        """Ask the gateway to test a login provider. The test may take up to ``duration_s`` seconds."""
         return self._call(lambda: self._admin.CheckProvider, request, timeout=deadlines.call_s + duration_s)
 
     def add_user(self, request: admin_pb2.AddUserRequest) -> admin_pb2.User:
@@ -133,11 +134,11 @@ class AdminClient(Connection):
         return self._call(lambda: self._admin.AddUser, request).user
 
     def change_user(self, request: admin_pb2.ChangeUserRequest) -> admin_pb2.ChangeUserResponse:
-        """Set the fields of a user that the request has. It is safe to repeat the same request."""
+        """Change the fields of a user that are set in the request. It is safe to repeat the same request."""
         return self._call(lambda: self._admin.ChangeUser, request, timeout=deadlines.slow_call_s)
 
     def secure_user(self, request: admin_pb2.SecureUserRequest) -> admin_pb2.SecureUserResponse:
-        """Revoke everything that a thief may have left behind. After an error, repeat it."""
+        """Revoke all access that an attacker may have set up in a user's account. Retry after an error."""
         return self._call(lambda: self._admin.SecureUser, request, timeout=deadlines.slow_call_s)
 
     def list_mandates(self, user: str) -> Iterator[Mandate]:
@@ -156,7 +157,7 @@ class AdminClient(Connection):
         return Mandate.from_proto(self._call(lambda: self._admin.RevokeUserMandate, request).mandate)
 
     def list_users(self, **fields: Any) -> admin_pb2.ListUsersResponse:
-        """Return a page of users. ``fields`` are those of `ListUsersRequest`."""
+        """Return a page of users. ``fields`` are the fields of `ListUsersRequest`."""
         return self._call(lambda: self._admin.ListUsers, admin_pb2.ListUsersRequest(**fields))
 
     def list_api_keys(self, user: str) -> list[ApiKey]:
@@ -176,11 +177,11 @@ class AdminClient(Connection):
     def void_authorization(
         self, request: account_pb2.VoidAuthorizationRequest
     ) -> account_pb2.VoidAuthorizationResponse:
-        """Release anybody's authorization. It is safe to repeat the same request."""
+        """Void any user's authorization, which releases the reserved money. It is safe to repeat the request."""
         return self._call(lambda: self._accounts.VoidAuthorization, request)
 
     def list_accounts(self, **filters: Any) -> account_pb2.ListAccountsResponse:
-        """Return all pages of accounts as one. ``filters`` are fields of `ListAccountsRequest`."""
+        """Return the accounts from all pages in one response. ``filters`` are fields of `ListAccountsRequest`."""
         request, result = account_pb2.ListAccountsRequest(**filters), account_pb2.ListAccountsResponse()
         while True:
             page = self._call(lambda: self._accounts.ListAccounts, request, timeout=deadlines.slow_call_s)
@@ -190,7 +191,7 @@ class AdminClient(Connection):
                 return result
 
     def show_payment(self, payment_id: str) -> operator_pb2.TracePaymentResponse:
-        """Return the gateway's and the banks' records of a payment id."""
+        """Return the gateway's and the banks' records for a payment ID or a transaction ID."""
         request = operator_pb2.TracePaymentRequest(payment_id=payment_id)
         return self._call(lambda: self._operator.TracePayment, request)
 
@@ -212,18 +213,18 @@ class AdminClient(Connection):
             request.before = windows[-1].number
 
     def get_window(self, number: int = 0) -> settlement_pb2.Window:
-        """Return a settlement window with its report, by default the open one."""
+        """Return a settlement window with its report. The default is the window that is currently open."""
         return self._call(
             lambda: self._settlement.GetWindow, settlement_pb2.GetWindowRequest(number=number)
         ).window
 
     def close_window(self, number: int, actor: str) -> settlement_pb2.CloseWindowResponse:
-        """Close a settlement window, unless it is closed."""
+        """Close a settlement window. Closing a window that is already closed has no effect."""
         request = settlement_pb2.CloseWindowRequest(number=number, actor=actor)
         return self._call(lambda: self._settlement.CloseWindow, request)
 
     def settle_window(self, number: int, reference: str, actor: str) -> settlement_pb2.SettleWindowResponse:
-        """Cancel the debts of the oldest closed window. Repeat the call while the response has ``remaining``."""
+        """Mark the debts of the oldest closed window as settled. Call again until ``remaining`` is empty."""
         request = settlement_pb2.SettleWindowRequest(number=number, reference=reference, actor=actor)
         return self._call(lambda: self._settlement.SettleWindow, request, timeout=deadlines.slow_call_s)
 
@@ -249,12 +250,15 @@ class AdminClient(Connection):
         return list(response.holds)
 
     def retry_in_doubt(self) -> tuple[int, int]:
-        """Make the bank ask the gateway about its in-doubt transactions now; return (asked, answered)."""
+        """Make the bank ask the gateway about its in-doubt transactions now.
+
+        Returns the number of transactions that the bank asked about, and the number of decisions that it received.
+        """
         response = self._call(lambda: self._bank.SendInquiry, bank_pb2.SendInquiryRequest())
         return response.requested, response.decided
 
     def transactions(self, payment_id: str) -> list[bank_pb2.BankTransaction]:
-        """Return the bank's transactions under a payment id, of any payer."""
+        """Return the bank's transactions with this payment ID, for all initiators."""
         request = bank_pb2.GetTransactionsRequest(payment_id=parse_payment_id(payment_id))
         response = self._call(lambda: self._bank.GetTransactions, request)
         with self._validating():
@@ -262,7 +266,7 @@ class AdminClient(Connection):
         return list(response.transactions)
 
     def reconcile(self, **fields: Any) -> bank_pb2.ReconcileResponse:
-        """Compare a bank's own ledger with its node's records. ``fields`` are those of `ReconcileRequest`."""
+        """Compare a bank's own ledger with its node's records. ``fields`` are fields of `ReconcileRequest`."""
         request = bank_pb2.ReconcileRequest(**fields)
         response = self._call(lambda: self._bank.Reconcile, request, timeout=_RECONCILE_TIMEOUT_S)
         with self._validating():
@@ -292,7 +296,7 @@ def connect_bank(config: ClusterConfig, name: str) -> AdminClient:
 
 
 def connect_member(config: ClusterConfig, member: Member) -> AdminClient:
-    """Return a client of one process, for its own status. Raises like `connect_gateway`."""
+    """Return a client of one specific process, for reading its status. Raises as `connect_gateway` does."""
     bank = member.node if member.node in config.banks else None
     return AdminClient(member.address, load_operator_tls(config.folder), bank)
 
@@ -300,9 +304,10 @@ def connect_member(config: ClusterConfig, member: Member) -> AdminClient:
 def query_banks(
     config: ClusterConfig, query: Callable[[AdminClient], Result], names: Collection[str] = ()
 ) -> tuple[dict[str, Result], dict[str, str]]:
-    """Run ``query`` at the named banks, by default at all. Return the results and the errors, both by bank.
+    """Run ``query`` against the banks in ``names``, or against all banks if ``names`` is empty.
 
-    The banks are queried concurrently, because a bank that hangs takes seconds to time out.
+    Returns the results and the errors, both keyed by bank. The banks are queried concurrently, because a bank that
+    hangs takes several seconds to time out.
     """
 
     def run(name: str) -> Result:

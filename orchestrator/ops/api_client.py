@@ -1,4 +1,4 @@
-"""Requests to the HTTP API, at whichever of its replicas responds."""
+"""Sends the operator's requests to the HTTP API, trying its replicas in turn."""
 
 import ssl
 from collections.abc import AsyncIterator
@@ -29,10 +29,11 @@ async def request_api(
     is_repeatable: bool = True,
     **options: Any,
 ) -> AsyncIterator[httpx.Response]:
-    """Provide the first response that is not a server error, with its body unread. Raises `Unavailable`.
+    """Yield the first response that is not a server error, with its body still unread.
 
-    A request that ``is_repeatable`` may reach several replicas. Any other goes only to the first replica that
-    accepts a connection, and its outcome is unknown if that replica fails. ``options`` are those of httpx.
+    If ``is_repeatable`` is true, the request may be sent to several replicas. Otherwise it is sent only to the
+    first replica that accepts a connection, and its outcome is unknown if that replica fails. ``options`` are
+    passed to httpx. Raises `Unavailable` if there is no such response.
     """
     addresses = [member.address for member in config.web_members if member.node == API]
     addresses += [config.api.balancer] if config.api and config.api.balancer else []
@@ -64,6 +65,6 @@ async def request_api(
                 try:
                     yield response
                 except httpx.HTTPError as error:
-                    raise Unavailable(f"the response of the HTTP API at {address} broke off") from error
+                    raise Unavailable(f"the response from the HTTP API at {address} was interrupted") from error
                 return
-    raise Unavailable(f"the HTTP API is unavailable ({'; '.join(failures) or 'it is switched off'})")
+    raise Unavailable(f"the HTTP API is unavailable ({'; '.join(failures) or 'it is not enabled'})")

@@ -1,7 +1,8 @@
-"""`cluster apply`: sends what users.json and cluster.yaml declare to the gateway's registry.
+"""`cluster apply`: sends the users and banks declared in users.json and cluster.yaml to the gateway's registry.
 
-The users go page by page, first as a dry run, so that a conflict changes nothing. An apply that is interrupted is
-completed by the next. If the file is the one that was applied last, it is not even parsed.
+The users are sent in pages. All pages are first sent as a dry run, so that nothing changes if there is a conflict.
+If an apply is interrupted, the next apply completes it. If users.json has not changed since the last apply, it is
+not parsed at all.
 """
 
 import stat
@@ -35,7 +36,7 @@ _POLL_INTERVAL_S = 0.05
 
 
 class Applied(NamedTuple):
-    """The name and the description of each change, and what was left undone and why."""
+    """The result of an apply: each change as (name, description), and notes about anything left undone."""
 
     changes: list[tuple[str, str]]
     notes: list[str]
@@ -50,7 +51,9 @@ def apply_declarations(
     `interbank.ClientError`.
     """
     has_users = config.users.exists() or not (config.deployment and config.deployment.is_operator_copy)
-    notes = [] if has_users else [f"there is no {config.users.name} here, so the users were left alone"]
+    notes = (
+        [] if has_users else [f"there is no {config.users.name} in this directory, so the users were not changed"]
+    )
     banks = pb.ApplyBanksRequest(currency=config.currency, actor=actor, start_id=start_id, dry_run=True)
     if config.second_approver is not None:
         banks.second_approver = config.second_approver
@@ -61,7 +64,7 @@ def apply_declarations(
             if oidc := config.banks[name].oidc:
                 banks.providers.append(declare_provider(config, name, oidc))
         else:
-            notes.append(f"{name} is admitted once the supervisor runs it: see `cluster up`")
+            notes.append(f"{name} will be admitted once the supervisor has started it: run `cluster up`")
     if config.staff_oidc:
         banks.providers.append(declare_provider(config, STAFF, config.staff_oidc))
     changes: list[pb.AppliedChange] = []
@@ -69,15 +72,18 @@ def apply_declarations(
         response = gateway.apply_banks(banks)
         if config.second_approver and not response.second_approver:
             raise CommandError(
-                "the gateway's release has no second approver: upgrade the gateway, and apply again"
+                "the gateway runs a release that does not support a second approver: upgrade the gateway, and"
+                " apply again"
             )
         if not response.has_provider_options and any(map(uses_options, banks.providers)):
             raise CommandError(
-                "the gateway's release would ignore some settings of a login provider: upgrade the gateway, and"
-                " apply again"
+                "the gateway runs a release that would ignore some settings of a login provider: upgrade the"
+                " gateway, and apply again"
             )
         if config.second_approver is None and response.second_approver:
-            notes.append("a second approver stays required until cluster.yaml says `second_approver: false`")
+            notes.append(
+                "a second approver is still required until you set `second_approver: false` in cluster.yaml"
+            )
         if has_users:
             changes += _apply_users(
                 config, gateway, pb.ApplyUsersRequest(actor=actor), response.users_digest, dry_run
@@ -92,7 +98,10 @@ def apply_declarations(
 
 
 def wait_for_gateway(config: ClusterConfig, timeout_s: float) -> None:
-    """Return once the gateway accepts an apply, or the time is up. A new channel each time has no backoff."""
+    """Wait until the gateway can accept an apply, for at most ``timeout_s`` seconds.
+
+    Each attempt opens a new channel, which avoids gRPC's reconnection backoff.
+    """
     deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s:
         for member in config.members_of("gateway"):
@@ -125,7 +134,7 @@ def _apply_users(
 ) -> list[pb.AppliedChange]:
     text = read_users_file(config.users)
     if config.users.stat().st_mode & stat.S_IWOTH:
-        raise CommandError(f"{config.users} can be changed by everybody: chmod o-w {config.users}")
+        raise CommandError(f"{config.users} is writable by all users: run `chmod o-w {config.users}`")
     request.digest = sha256(f"{config.currency} {sorted(config.banks)} {text}".encode()).hexdigest()
     if request.digest == applied_digest:
         return []

@@ -1,4 +1,4 @@
-"""Audits a cluster, either its running nodes or the databases of stopped ones, and formats the report."""
+"""Audits a running cluster or the databases of a stopped cluster, and formats the report."""
 
 import os
 import shutil
@@ -47,7 +47,7 @@ _OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Out
 
 
 class CheckpointMismatch(CommandError):
-    """The cluster's history does not continue an audit checkpoint. The message is the reason."""
+    """The cluster's history does not match an audit checkpoint. The message explains the difference."""
 
 
 def audit_running(
@@ -55,8 +55,8 @@ def audit_running(
 ) -> AuditReport:
     """Audit a running cluster, its banks' own ledgers, and the outcomes in a client's ``outbox``.
 
-    A reconnect during a snapshot can cause a spurious finding, so only findings that recur in three snapshots
-    are reported. Raises `interbank.ClientError` while a node is unavailable, with notes on the likely cause.
+    A reconnect during a snapshot can cause a spurious finding, so a finding is reported only if it occurs in three
+    snapshots. Raises `interbank.ClientError` if a node is unavailable, with notes about the likely cause.
     """
     try:
         report = _audit_snapshot(config, outbox, since)
@@ -71,7 +71,7 @@ def audit_running(
         for change in check_drift(config, nodes):
             error.add_note(change)
         if is_down(nodes):
-            error.add_note("the cluster is down: `cluster audit --files` audits its databases")
+            error.add_note("the cluster is down: run `cluster audit --files` to audit its databases")
         raise
     outside = [each for name in report.own_ledgers for each in audit_own_ledger(config, name)]
     return report._replace(findings=[*report.findings, *outside])
@@ -107,10 +107,10 @@ def read_running(
 def read_stopped(
     gateway: Location, banks: Mapping[str, Location], since: AuditCheckpoint | None = None
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
-    """Yield the records of the databases of stopped nodes, without modifying them.
+    """Yield the records from the databases of stopped nodes, without modifying the databases.
 
-    Raises `nodes.storage.interface.DatabaseError` for one that is missing, in use or unreadable. ``since`` is as
-    for `read_running`.
+    If ``since`` is given, only the records after that checkpoint are read. Raises
+    `nodes.storage.interface.DatabaseError` if a database is missing, in use or unreadable.
     """
     with ExitStack() as stack:
         with _matching(since, banks) as after:
@@ -130,8 +130,8 @@ def _matching(since: AuditCheckpoint | None, banks: Collection[str]) -> Iterator
         yield since.heads if since else {}
     except NotInChain as error:
         raise CheckpointMismatch(
-            f"{error}. That is expected after a restore, after the recovery of a bank, and in another cluster."
-            " Otherwise, somebody has rewritten the history of that node"
+            f"{error}. This is expected after a restore or the recovery of a bank, or if this is a different"
+            " cluster. Otherwise, somebody has rewritten the history of that node"
         ) from error
 
 
@@ -142,20 +142,21 @@ def _require_same_banks(since: AuditCheckpoint | None, banks: Collection[str]) -
 
 
 def audit_with_checkpoint(path: Path, run: Callable[[AuditCheckpoint | None], AuditReport]) -> AuditReport:
-    """Continue from the checkpoint in the file ``path``, if it exists, and replace it after a clean audit.
+    """Run an audit from the checkpoint file at ``path``, and update the file if the audit passes.
 
-    ``run`` is `audit_running` or `audit_stopped`, with its other arguments. Raises `CommandError`.
+    If the file does not exist, the audit covers all records. ``run`` is `audit_running` or `audit_stopped` with
+    its other arguments already bound. Raises `CommandError`.
     """
-    advice = "move the file away and repeat this command, which then runs a full audit"
+    advice = "move the checkpoint file away and repeat this command to run a full audit"
     if not os.access(path.parent, os.W_OK):
         raise CommandError(
-            f"cannot write the checkpoint into {path.parent}: choose an existing folder of your own"
+            f"cannot write the checkpoint into {path.parent}: choose an existing directory that you can write to"
         )
     since = read_checked(path, AuditCheckpoint, CHECKPOINT_KIND, advice)[0] if path.exists() else None
     try:
         report = run(since)
     except CheckpointMismatch as error:
-        raise CommandError(f"{path} does not match this cluster: {error}. To go on, {advice}") from error
+        raise CommandError(f"{path} does not match this cluster: {error}. To continue, {advice}") from error
     if report.checkpoint and not report.findings:
         write_checked(path, report.checkpoint, CHECKPOINT_KIND)
     return report
@@ -169,12 +170,12 @@ def _subject(finding: Finding) -> tuple[object, ...]:
 def audit_stopped(
     config: ClusterConfig, bank_files: Mapping[str, Path], outbox: Path, since: AuditCheckpoint | None = None
 ) -> AuditReport:
-    """Audit a stopped cluster, and keep it from starting meanwhile. See `bank_databases` for ``bank_files``."""
+    """Audit a stopped cluster, and prevent it from starting meanwhile. See `bank_databases` for ``bank_files``."""
     folder = config.folder
     if folder.increment(GATEWAY).exists():
         raise CommandError(
-            f"{folder.root} is an incremental backup, which has no databases: restore it in a new folder,"
-            " and audit that"
+            f"{folder.root} is an incremental backup, which contains no databases: restore it into a new"
+            " directory, and run the audit there"
         )
     if (folder.root / MANIFEST).exists() and folder.database(GATEWAY).exists():
         # A backup has a file for every node, although its cluster.yaml may name the live cluster's servers.
@@ -188,14 +189,15 @@ def audit_stopped(
 
 
 def refuse_stale_files(config: ClusterConfig, *, needs_logs: bool = False) -> None:
-    """Raise `CommandError` if deployed nodes have files of their own. Those here are from before the export."""
+    """Raise `CommandError` if the nodes are deployed and the local files are therefore out of date."""
     needs_files = needs_logs or any(node.database in ("", SUPERVISED) for node in config.stores.values())
     if config.deployment and needs_files:
         raise CommandError(
-            f"the nodes are deployed, so the files in {config.folder.root} are out of date: stop the nodes, copy"
-            " any databases of theirs into state/ and each commit log into commit-log/REPLICA, delete"
-            f" state/{config.folder.deployment_marker.name}, and repeat this command; then move all databases"
-            " back, because a recovery changes the others too, and export again"
+            f"the nodes are deployed, so the files in {config.folder.root} are out of date: (1) stop the nodes;"
+            " (2) copy their database files, if any, into state/ and each commit log into commit-log/REPLICA;"
+            f" (3) delete state/{config.folder.deployment_marker.name}; (4) repeat this command; (5) move all"
+            " databases back, because recovering one node also changes the other databases; (6) export the"
+            " deployment again"
         )
 
 
@@ -211,17 +213,18 @@ def audit_files(
 
 
 def bank_databases(config: ClusterConfig, bank_files: Mapping[str, Path]) -> dict[str, Location]:
-    """Return each bank's database: its entry in ``bank_files``, or else the one that cluster.yaml gives it.
+    """Return the location of each bank's database, taken from ``bank_files`` or otherwise from cluster.yaml.
 
-    Raises `CommandError` for an unknown bank, and for a remote bank on SQLite that has no entry.
+    Raises `CommandError` if ``bank_files`` contains an unknown bank, or omits a remote bank that uses SQLite.
     """
     require_known_banks(config, bank_files)
     for name, address in config.remote_banks.items():
         if name not in bank_files and not config.banks[name].database:
             raise CommandError(
                 f"the database of {name} is on another host, at {address}: stop the bank, copy its"
-                f" state/{name}.db (and -wal, if it exists), and pass --bank {name} FILE; if it has never run,"
-                " remove it from cluster.yaml for now; without --files, `cluster audit` queries the running banks"
+                f" state/{name}.db (and the -wal file, if it exists) to this host, and pass --bank {name} FILE."
+                " If the bank has never run, remove it from cluster.yaml for now. To audit the running banks"
+                " instead, run `cluster audit` without --files"
             )
     return {name: bank_files.get(name) or config.database(name) for name in config.banks}
 
@@ -238,7 +241,10 @@ def require_known_banks(config: ClusterConfig, names: Iterable[str]) -> None:
 
 @contextmanager
 def open_outbox(path: Path) -> Iterator[Outbox]:
-    """Yield an outbox to read or, if its folder is read-only, a temporary copy: SQLite must write next to it."""
+    """Yield an outbox for reading.
+
+    SQLite must create files next to the database, so a temporary copy is used if the directory is read-only.
+    """
     if os.access(path.parent, os.W_OK) or not os.access(path, os.R_OK):
         yield Outbox(path)
         return
@@ -256,7 +262,7 @@ def read_receipts(outbox: Path) -> list[ClientReceipt]:
 
 
 def make_receipt(user: str, request: PaymentOrder, outcome: Outcome | None) -> ClientReceipt:
-    """Return the receipt of a user's payment. An ``outcome`` of None means that it was never started."""
+    """Return the receipt for a user's payment. An ``outcome`` of None means that the payment never started."""
     return ClientReceipt(
         key=(parse_payment_id(request.payment_id), user),
         payer_account=request.payer_account,
@@ -292,9 +298,12 @@ def describe_report(report: AuditReport, *, is_offline: bool = False) -> list[st
     )
     for name in report.own_ledgers:
         scope = (
-            f"it was not read, so run `cluster reconcile {name}` when the bank is up"
+            f"this audit did not read it, so run `cluster reconcile {name}` when the bank is up"
             if is_offline
-            else "only the node's transfers are compared with it, not its balances or its other business"
+            else (
+                "the audit checks only the transfers that the node ordered, not the ledger's balances or its"
+                " other business"
+            )
         )
         lines.append(f"{name} has its own ledger: {scope}")
     counts = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"

@@ -1,9 +1,12 @@
-"""Takes a backup: a cluster folder with a consistent copy of the databases, configuration and keys.
+"""Takes a backup: a cluster directory with a consistent copy of the databases, configuration and keys.
 
-It reads the records as an audit does, from running nodes at one snapshot or from the databases of stopped ones. A
-full backup writes them into new SQLite files, whatever the nodes use. An incremental backup writes only the
-records since the previous backup (`nodes.storage.increment`), which it never changes. Every backup is audited and
-gets its manifest (`orchestrator.ops.manifest`) before it gets its name.
+A backup reads the records in the same way as an audit, either from a snapshot of the running nodes or from the
+databases of stopped nodes. A full backup writes the records into new SQLite files, even if the nodes use
+PostgreSQL. An incremental backup writes only the records added since the previous backup (see
+`nodes.storage.increment`), and never modifies the previous backup.
+
+Every backup is written under a temporary name. It is renamed only after it has passed an audit and its manifest
+(see `orchestrator.ops.manifest`) has been written.
 """
 
 import asyncio
@@ -63,17 +66,19 @@ _RECORD_BYTES = 200
 
 
 def take_backup(config: ClusterConfig, target: Path, previous: Backup | None = None) -> AuditReport:
-    """Create the folder ``target`` atomically, and return the audit report of its contents.
+    """Create a backup in the directory ``target`` atomically, and return the audit report of its contents.
 
-    The backup is incremental if it continues a ``previous`` one. Raises `CommandError`,
-    `nodes.storage.interface.DatabaseError`, and `interbank.ClientError` while a node is unavailable.
+    If ``previous`` is given, the new backup is an incremental backup based on it. Raises `CommandError`,
+    `nodes.storage.interface.DatabaseError`, or `interbank.ClientError` if a node is unavailable.
     """
     _require_unused(target)
     since = previous.read_checkpoint() if previous else None
     with suppress(OSError):
         target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (target.parent.is_dir() and os.access(target.parent, os.W_OK)):
-        raise CommandError(f"cannot write a backup into {target.parent}: choose a folder that this user may write")
+        raise CommandError(
+            f"cannot write a backup into {target.parent}: choose a directory that this user can write to"
+        )
     # The name is random, so that neither a concurrent backup nor another user's symlink can interfere.
     with (
         sigterm_as_ctrl_c(),
@@ -87,8 +92,8 @@ def take_backup(config: ClusterConfig, target: Path, previous: Backup | None = N
                 report = _copy_cluster(config, staging, since, target.parent) or audit_copy(staging, config)
             except CheckpointMismatch as error:
                 raise CommandError(
-                    f"no backup was made, because this cluster does not continue {previous and previous.path}:"
-                    f" {error}. To go on, take a full backup, without --since"
+                    "no backup was made, because the history of this cluster does not match the previous backup"
+                    f" {previous and previous.path}: {error}. To continue, take a full backup by omitting --since"
                 ) from error
             if not (report.findings and _is_running(config)):
                 break
@@ -101,7 +106,7 @@ def take_backup(config: ClusterConfig, target: Path, previous: Backup | None = N
 
 
 def announce_backup(config: ClusterConfig) -> None:
-    """Tell a running gateway of a completed backup, for the alert on its age."""
+    """Notify a running gateway that a backup has completed, so that monitoring can track the backup's age."""
     if _is_running(config):
         # The backup is good even if the gateway is of an earlier version, or has just gone down.
         with suppress(ClientError), connect_gateway(config) as gateway:
@@ -114,10 +119,11 @@ def _is_running(config: ClusterConfig) -> bool:
 
 def _require_unused(target: Path) -> None:
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
-        raise CommandError(f"{target} already exists and is not empty: choose another folder")
+        raise CommandError(f"{target} already exists and is not empty: choose another directory")
     if target.is_mount():  # A rename cannot replace a mount point.
         raise CommandError(
-            f"a disk is mounted at {target}: choose a new folder on it, such as {target / 'backup'}"
+            f"a backup cannot replace the mount point {target}: choose a new directory inside it, such as"
+            f" {target / 'backup'}"
         )
 
 
@@ -135,7 +141,7 @@ def _require_disk_space(parent: Path, size_bytes: int) -> None:
     if free < DISK_FULL + size_bytes:
         raise CommandError(
             f"there is not enough space for a backup in {parent}, which has {free / 1024**2:,.0f} MiB free:"
-            " delete old backups, or choose a folder on another disk"
+            " delete old backups, or choose a directory on another disk"
         )
 
 
@@ -152,7 +158,7 @@ def _copy_cluster(
             # The outbox is copied first, so that the snapshot contains every outcome in it.
             with open_outbox(folder.outbox) as outbox:
                 outbox.copy_to(staging.outbox)
-        # So are the webhooks, so that it contains the event of every cursor.
+        # The webhooks are also copied first, so that the snapshot contains the event at every delivery cursor.
         _copy_webhooks(config, database_at(staging.database(API)))
         if _is_running(config):
             source = read_running(config, since, include_passwords=True)
@@ -166,7 +172,7 @@ def _copy_cluster(
         with source as (gateway, banks):
             if (running := sorted(bank.name for bank in banks)) != sorted(config.banks):
                 raise CommandError(
-                    f"cluster.yaml has the banks {', '.join(sorted(config.banks))}, but the running ones are"
+                    f"cluster.yaml lists the banks {', '.join(sorted(config.banks))}, but the running banks are"
                     f" {', '.join(running)}: run `cluster up` first"
                 )
             if since:
@@ -183,7 +189,7 @@ def _copy_cluster(
 
 def _copy_webhooks(config: ClusterConfig, target: Database) -> None:
     if not config.deployment:
-        # The file outlasts `api:`.
+        # The API's database file may still exist after `api:` has been removed from cluster.yaml.
         source = database_at(config.database(API) if config.api else config.folder.database(API))
         if source.exists():
             asyncio.run(copy_webhooks(source, target))
@@ -200,9 +206,9 @@ async def _fetch_webhooks(config: ClusterConfig) -> AsyncIterator[DumpPage]:
     tls, decoder = load_operator_tls(config.folder), msgspec.json.Decoder(DumpPage | str | None)
     async with request_api(config, tls, "GET", "/operator/webhooks", _PAGE_TIMEOUT_S) as response:
         if response.status_code == HTTPStatus.NOT_FOUND:
-            raise Unavailable("the API is of an earlier release, so upgrade it first")
+            raise Unavailable("the HTTP API runs an earlier release and must be upgraded first")
         if not response.is_success:
-            raise Unavailable(f"the API has refused the operator's certificate (HTTP {response.status_code})")
+            raise Unavailable(f"the HTTP API refused the operator's certificate (HTTP {response.status_code})")
         unparsed = b""
         async for chunk in response.aiter_bytes():  # aiter_lines would also split at U+2028 within a string
             *lines, unparsed = (unparsed + chunk).split(b"\n")
@@ -223,7 +229,7 @@ def _copy_records(
     since: AuditCheckpoint | None,
 ) -> None:
     nodes: dict[str, GatewayRecords | BankRecords] = {GATEWAY: gateway, **{bank.name: bank for bank in banks}}
-    # The copy would not show the damage of a file, but may lack records because of it.
+    # A copy of a damaged file would look intact, but it might be missing records.
     if any(records.file_errors for records in nodes.values()):
         require_clean(audit(gateway, banks, since=since), _INCONSISTENT)
     for node, records in nodes.items():
@@ -288,15 +294,18 @@ def _copy_certificates(source: Path, target: Path) -> None:
 
 
 def relative_users_path(config: ClusterConfig) -> Path | None:
-    """Return the path of the users file within the cluster's folder. None if it is outside, and not backed up."""
+    """Return the path of the users file relative to the cluster's directory.
+
+    Returns None if the file is outside that directory, in which case backups do not include it.
+    """
     users = Path(os.path.normpath(config.users))
     return users.relative_to(config.folder.root) if users.is_relative_to(config.folder.root) else None
 
 
 def copy_file(source: Path, target: Path, progress: Progress | None = None) -> str:
-    """Copy a file durably to ``target``, which must not exist, and return the SHA-256 of what was copied.
+    """Copy a file durably to ``target``, which must not exist, and return the SHA-256 of the copied data.
 
-    Only its owner can read the copy. ``progress`` counts bytes.
+    The copy is readable only by its owner. ``progress`` is advanced by the number of bytes copied.
     """
     digest = sha256()
     descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

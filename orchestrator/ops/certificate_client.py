@@ -1,4 +1,4 @@
-"""The operator's client for the CertificateService of one process, over gRPC or, for the web, over HTTP."""
+"""The operator's client for one process's CertificateService. It uses HTTP for web processes, otherwise gRPC."""
 
 import socket
 import ssl
@@ -26,13 +26,13 @@ from orchestrator.proxy.addresses import split_address
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["CertificateService"]
 _DEADLINES = Deadlines()
-"""These do not grow with the payment timeout, because a revocation waits for the process that it revokes."""
+"""These do not grow with the payment timeout, so that the process being revoked cannot delay a revocation long."""
 _DETAILS_MAX = 300
 _OLD_RELEASE = "it runs an older release: upgrade it, and export it again"
 
 
 class CallFailed(Exception):
-    """A process has not done what it was asked. The message says why, without its name."""
+    """A call to a process has failed. The message gives the reason, but not the name of the process."""
 
 
 class Unreachable(CallFailed):
@@ -40,7 +40,10 @@ class Unreachable(CallFailed):
 
 
 class CertificateClient:
-    """Calls ``member``, which must have this ``identity``, with the operator's ``tls``. Raises `CallFailed`."""
+    """A client that calls the process ``member`` with the operator's certificate ``tls``.
+
+    The process must authenticate as ``identity``. Every method can raise `CallFailed`.
+    """
 
     def __init__(self, config: ClusterConfig, member: Member, identity: Identity, tls: Tls) -> None:
         self._address = member.address
@@ -49,16 +52,19 @@ class CertificateClient:
         self._tls = tls
 
     def get_certificate(self) -> pb.GetCertificateResponse:
-        """Return what the process says that it has."""
+        """Return the certificate and the revocation lists that the process reports."""
         response: pb.GetCertificateResponse = self._call("GetCertificate", pb.GetCertificateRequest())
         return response
 
     def update_revocations(self, signed: SignedList) -> None:
-        """Put a revocation list in force."""
+        """Send a signed revocation list to the process, which starts to enforce it."""
         self._call("UpdateRevocations", pb.UpdateRevocationsRequest(revocation_list=signed.pem))
 
     def create_signing_request(self) -> bytes:
-        """Return a request that the process has signed with a certificate that is neither revoked nor expired."""
+        """Ask the process for a certificate signing request, and return the request.
+
+        The process must sign the request with a certificate that is neither revoked nor expired.
+        """
         response = self._call("CreateSigningRequest", pb.CreateSigningRequestRequest())
         try:
             verify_proof(response.proof, response.signing_request, self._identity, self._tls)
@@ -67,7 +73,7 @@ class CertificateClient:
         return bytes(response.signing_request)
 
     def install_certificate(self, certificate: x509.Certificate) -> None:
-        """Make the process present a certificate for its request."""
+        """Install a certificate that was issued for the process's signing request."""
         self._call("InstallCertificate", pb.InstallCertificateRequest(certificate=certificate_pem(certificate)))
 
     def _call(self, method: str, request: Message) -> Any:

@@ -1,8 +1,11 @@
-"""Renewal and revocation over the network, for the processes that do not read this folder.
+"""Renews and revokes certificates over the network, for processes that do not read this cluster directory.
 
-Those are all processes of a deployment, and otherwise the ones that run elsewhere. Each command begins with
-`survey`, which adds the revocations that they know to the folder's. So a folder that was restored from a backup,
-or one of several operators' folders, neither withdraws a revocation nor signs a list with a used number.
+In a deployment, that applies to every process. Otherwise it applies to the processes with ``runs: elsewhere``.
+
+Each command starts by calling `survey`, which merges the revocations that those processes know into the local
+list. As a result, a directory that is out of date never undoes a revocation or signs a list with a number that has
+already been used. A directory can be out of date if it was restored from a backup, or if several operators each
+have their own.
 """
 
 import re
@@ -52,7 +55,10 @@ _POLL_INTERVAL_S = 0.1
 
 
 class Process(NamedTuple):
-    """What a process has reported. ``certificate`` is None exactly if there is an ``error``."""
+    """The certificate and revocation lists that a process has reported.
+
+    ``certificate`` is None if and only if there is an ``error``.
+    """
 
     member: Member
     certificate: x509.Certificate | None
@@ -60,9 +66,11 @@ class Process(NamedTuple):
     error: CallFailed | None = None
 
     def is_revoked(self, leaf: LeafSpec) -> bool:
-        """Return whether it is locked out. Of one that has not answered, only the folder's copy can tell.
+        """Return whether the process's certificate is revoked.
 
-        Not if the node has its own key: after a rotation, that copy stays revoked while the node has a new one.
+        If the process did not respond, the local copy of its certificate is checked instead. That copy is ignored
+        if the node has its own key, because after a rotation it stays revoked although the node has a new
+        certificate.
         """
         if self.certificate is None:
             return not leaf.has_own_key and leaf.certificate.exists() and is_leaf_revoked(leaf)
@@ -70,7 +78,7 @@ class Process(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """The names of the processes that enforce the revocation list, and of those that could not be reached."""
+    """The names of the processes that confirmed a revocation list, and of the processes that were unreachable."""
 
     confirmed: list[str]
     unreachable: list[str]
@@ -78,12 +86,15 @@ class Delivery(NamedTuple):
     def __str__(self) -> str:
         lines = [f"confirmed by {', '.join(self.confirmed)}"] if self.confirmed else []
         if self.unreachable:
-            lines.append(f"not reached: {', '.join(self.unreachable)}; other nodes pass the list on when they can")
+            lines.append(
+                f"not reached: {', '.join(self.unreachable)}; the other nodes will forward the revocation list"
+                " when they can"
+            )
         return "\n".join(lines)
 
 
 def list_distant(config: ClusterConfig) -> list[Member]:
-    """Return the processes that do not read this folder."""
+    """Return the processes that do not read this cluster directory."""
     return config.members + config.web_members if config.deployment else config.remote_members
 
 
@@ -108,14 +119,19 @@ def ask_processes(config: ClusterConfig) -> list[Process]:
                 and certificate_identity(certificate) == identity
             ):
                 return Process(member, certificate, lists)
-        return Process(member, None, lists, CallFailed("its certificate is not from this cluster's authority"))
+        return Process(
+            member,
+            None,
+            lists,
+            CallFailed("its certificate was not issued by this cluster's certificate authority"),
+        )
 
     with ThreadPoolExecutor() as threads:
         return list(threads.map(ask, list_distant(config)))
 
 
 def survey(config: ClusterConfig) -> list[Process]:
-    """Call `ask_processes`, and add their revocations and their keys to the folder's."""
+    """Call `ask_processes`, and add the revocations and public keys that they report to the local records."""
     processes = ask_processes(config)
     learn_revocations(config.folder, _lists_of(processes))
     learn_keys(config.folder, [process.certificate for process in processes if process.certificate])
@@ -123,17 +139,21 @@ def survey(config: ClusterConfig) -> list[Process]:
 
 
 def knows_revocations(config: ClusterConfig, processes: Sequence[Process]) -> bool:
-    """Return whether the folder has every revocation after a `survey`. One that was restored may lack some."""
+    """Return whether the local list is known to contain every revocation after a `survey`.
+
+    A directory that was restored from a backup may lack some revocations until a gateway has responded.
+    """
     return not config.deployment or any(each.certificate for each in processes if each.member.node == GATEWAY)
 
 
 def deliver_revocations(
     config: ClusterConfig, processes: Sequence[Process], *, revoked: Identity | None = None
 ) -> Delivery:
-    """Sign the folder's revocations, unless that has been done, and put them in force.
+    """Sign the local revocation list if necessary, and deliver it to the processes.
 
-    Raises `CommandError` if a process that can be reached does not confirm, or none of a deployment does. Those
-    that are revoked, as ``revoked`` has just been, are told too, but cannot be expected to cooperate.
+    Raises `CommandError` if a reachable process does not confirm the list, or if no process of a deployment
+    confirms it. The list is also sent to revoked processes, including the identity ``revoked`` that has just been
+    revoked, but they are not required to confirm it.
     """
     if not processes or not load_revocations(config.folder.revoked):
         return Delivery([], [])
@@ -166,15 +186,16 @@ def deliver_revocations(
         failures = [f"the revocation list is not in force, because no node can be reached: {', '.join(errors)}"]
     if failures:
         confirmed = [str(delivery)] if delivery.confirmed else []
-        advice = "the list is saved here, and `cluster certs renew` delivers it again"
+        advice = "the list has been saved locally: run `cluster certs renew` to deliver it again"
         raise CommandError("\n".join([*failures, *confirmed, advice]))
     return delivery
 
 
 def renew_processes(config: ClusterConfig, processes: Sequence[Process]) -> Iterator[RotationStep]:
-    """Renew the certificates that are about to expire or lack a name; deliver the revocations to who lacks them.
+    """Deliver the revocation list, and renew each certificate that expires soon or lacks a required name.
 
-    Raises `CommandError` at the end, if any process is left out. A revoked one is meant to be.
+    Revoked processes are skipped deliberately. If any other process could not be updated, raises `CommandError`
+    after all processes have been tried.
     """
     failures = []
     try:
@@ -198,19 +219,25 @@ def renew_processes(config: ClusterConfig, processes: Sequence[Process]) -> Iter
 def rotate_certificates(
     config: ClusterConfig, names: Collection[str], rollout: Rollout, *, revokes_older: bool
 ) -> Iterator[RotationStep]:
-    """Replace the named certificates, or all that are not revoked, wherever they are. Raises `CommandError`."""
+    """Replace the certificates in ``names``, both locally and on other hosts.
+
+    If ``names`` is empty, all certificates that are not revoked are replaced. Raises `CommandError`.
+    """
     ca = authority.require_signing_ca(config)
     processes = survey(config)
     if not names and not knows_revocations(config, processes):
         raise CommandError(
-            "the gateway does not answer, and may know of revocations that new certificates would escape: start"
-            " it, or name the certificates to replace"
+            "the gateway does not respond, so a revoked certificate that only the gateway knows about could be"
+            " replaced with a valid one: start the gateway, or specify the certificates to replace"
         )
     leaves = _select(config, names, processes)
     by_leaf = {leaf: [each for each in processes if each.member.node == leaf.name] for leaf in leaves}
     for leaf in leaves:
         if leaf.has_own_key and (revokes_older or is_leaf_revoked(leaf)) and not by_leaf[leaf]:
-            raise CommandError(f"{leaf.name} has its own key, so only it can replace that: {_sign_hint(leaf)}")
+            raise CommandError(
+                f"{leaf.name} keeps its private key on its own host, so the key can be replaced only there:"
+                f" {_sign_hint(leaf)}"
+            )
     issued: dict[str, x509.Certificate] = {}
     failures: list[str] = []
     try:
@@ -226,12 +253,14 @@ def rotate_certificates(
                     yield describe_issue(process.member.name, issued[leaf.name])
                 except CallFailed as error:
                     advice = f"; {_files_hint(config, leaf, process.member)}" if process.is_revoked(leaf) else ""
-                    failures.append(f"{process.member.name} does not use a new certificate: {error}{advice}")
+                    failures.append(f"{process.member.name} is not using a new certificate: {error}{advice}")
         if failures:
             raise CommandError("\n".join(failures))
     except CommandError as error:
         if revokes_older:
-            error.add_note("nothing is revoked yet: run the same command again, with a longer --wait if needed")
+            error.add_note(
+                "nothing has been revoked yet: run the same command again, with a longer --wait if necessary"
+            )
         raise
     if revokes_older:
         steps = list(revoke_older(config.folder, leaves, rollout, issued))
@@ -251,7 +280,9 @@ def _select(config: ClusterConfig, names: Collection[str], processes: Sequence[P
         ]
     absent = [leaf for leaf in leaves if config.is_operator_copy and leaf.name not in ("operator", *running)]
     if names and absent:
-        raise CommandError(f"the files of {absent[0].name} are in the cluster's own folder: run this there")
+        raise CommandError(
+            f"the files of {absent[0].name} are in the cluster's main directory: run this command there"
+        )
     return [leaf for leaf in leaves if leaf not in absent]
 
 
@@ -272,15 +303,15 @@ def _renew(config: ClusterConfig, leaf: LeafSpec, process: Process, start: int) 
     if process.certificate is None:
         raise process.error or AssertionError()
     if process.is_revoked(leaf):
-        raise CallFailed(f"it {REVOKED}, so it cannot ask for one")
+        raise CallFailed(f"it {REVOKED}, so it cannot request a new certificate")
     ca = authority.require_signing_key(config.folder, f"the certificate of {process.member.name}")
     client, leaf = _connect(config, process.member, leaf.identity), _with_hosts(config, leaf, process.certificate)
     try:
         request = read_request(client.create_signing_request(), leaf)
     except ValueError as error:
-        raise CallFailed(f"its request is refused: {error}") from None
+        raise CallFailed(f"its signing request was refused: {error}") from None
     if is_key_revoked(config.folder, key := public_key_of(request)):
-        raise CallFailed("its request is refused: its key is that of a revoked certificate")
+        raise CallFailed("its signing request was refused: the key belongs to a revoked certificate")
     certificate = sign_certificate(leaf, ca, key, start)
     # The folder keeps no copy, so a revocation would miss one that is valid from the same second.
     time.sleep(max(0.0, start + 1 - time.time()))
@@ -314,7 +345,9 @@ def _wait_for_streams(config: ClusterConfig, member: Member, timeout_s: float) -
         with connect_member(config, member) as gateway:
             while gateway.status().certificate.has_stale_streams:
                 if time.monotonic() >= deadline_s:
-                    raise CallFailed(f"it still calls a bank with the old one after {timeout_s:g} s")
+                    raise CallFailed(
+                        f"it is still connected to a bank with the old certificate after {timeout_s:g} s"
+                    )
                 time.sleep(_POLL_INTERVAL_S)
     except ClientError as error:
         raise CallFailed(str(error)) from None
@@ -329,14 +362,14 @@ def _connect(config: ClusterConfig, member: Member, identity: Identity) -> Certi
 
 def _files_hint(config: ClusterConfig, leaf: LeafSpec, member: Member) -> str:
     if config.is_operator_copy:
-        return "run this in the cluster's own folder"
+        return "run this command in the cluster's main directory"
     if leaf.has_own_key:
         return _sign_hint(leaf)
     return delivery_hint(config.deployment) if config.deployment else export_hint(member.name)
 
 
 def _sign_hint(leaf: LeafSpec) -> str:
-    return f"run `cluster certs request {leaf.name}` on its host, and `cluster certs sign` here"
+    return f"run `cluster certs request {leaf.name}` on its host, and then `cluster certs sign` here"
 
 
 def _leaves_by_name(config: ClusterConfig) -> dict[str, LeafSpec]:

@@ -1,7 +1,7 @@
-"""Documents that carry their own checksum: an audit's checkpoint, and a backup's manifest.
+"""Reads and writes JSON documents that contain their own checksum: audit checkpoints and backup manifests.
 
-The checksum reveals a damaged or carelessly edited file. It is no signature: whoever can write the file can also
-compute it again.
+The checksum detects a file that is damaged or was edited by mistake. It is not a signature: anyone who can write
+the file can also recompute the checksum.
 """
 
 from hashlib import sha256
@@ -26,7 +26,7 @@ class _Envelope(Struct):
 
 
 def write_checked(path: Path, content: Struct, kind: str) -> str:
-    """Write a document of a ``kind``, such as "audit checkpoint", atomically, and return its checksum."""
+    """Write a document atomically, and return its checksum. ``kind`` is its type, such as "audit checkpoint"."""
     encoded = json.encode(content)
     digest = sha256(encoded).hexdigest()
     atomic_write(path, json.encode(_Envelope(_FORMAT, kind, digest, Raw(encoded))) + b"\n")
@@ -34,17 +34,24 @@ def write_checked(path: Path, content: Struct, kind: str) -> str:
 
 
 def read_checked(path: Path, schema: type[Content], kind: str, advice: str) -> tuple[Content, str]:
-    """Return a document and its checksum. Raises `CommandError`, which ends with ``advice``."""
+    """Return a document and its checksum.
+
+    Raises `CommandError` if the file is not a valid document of this ``kind``. If the file is unreadable, damaged
+    or modified, the message ends with ``advice``.
+    """
     try:
         envelope = json.decode(path.read_bytes(), type=_Envelope)
         if envelope.format != _FORMAT:
             raise CommandError(f"{path} was written by a newer release: use that release")
         if envelope.kind != kind:
-            raise CommandError(f"{path} is no {kind}, but another file of this program: name the right file")
+            raise CommandError(
+                f"{path} is not a valid {kind}, but a different kind of file written by this program: specify the"
+                " correct file"
+            )
         if sha256(envelope.content).hexdigest() != envelope.sha256:
             raise CommandError(f"{path} was changed after it was written: {advice}")
         return json.decode(envelope.content, type=schema), envelope.sha256
     except (DecodeError, UnicodeDecodeError) as error:
-        raise CommandError(f"{path} is damaged, or is no {kind} ({error}): {advice}") from error
+        raise CommandError(f"{path} is damaged, or is not a valid {kind} ({error}): {advice}") from error
     except OSError as error:
         raise CommandError(f"cannot read {path} ({error.strerror}): {advice}") from error

@@ -1,4 +1,4 @@
-"""A bank's client for its own customers. It needs only the bank's certificate and the gateway's address."""
+"""The client with which a bank manages its customers. It needs only the bank's certificate and the gateway."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
@@ -23,7 +23,7 @@ _RETRY_FOR_S = 15.0
 
 
 class CustomerClient(Connection):
-    """A bank's blocking connection to the gateway. Every method retries, and raises `interbank.ClientError`."""
+    """A bank's blocking connection to the gateway. Every method retries, and can raise `interbank.ClientError`."""
 
     def _open(self) -> None:
         super()._open()
@@ -33,7 +33,7 @@ class CustomerClient(Connection):
         return Retrying(**retry.policy(_RETRY_FOR_S))(lambda: self._call(get_method, request))
 
     def enrol(self, customers: Sequence[Mapping[str, str]], reason: str) -> Iterator[pb.Customer]:
-        """Enrol each ``name`` with its ``subject``, a hundred at a time, and yield the customers."""
+        """Enrol customers in batches of 100, and yield them. Each mapping contains ``name`` and ``subject``."""
         for start in range(0, len(customers), BATCH_MAX):
             request = pb.EnrolCustomersRequest(reason=reason)
             for fields in customers[start : start + BATCH_MAX]:
@@ -41,7 +41,10 @@ class CustomerClient(Connection):
             yield from self._retry(lambda: self._stub.EnrolCustomers, request).customers
 
     def relink(self, customers: Sequence[Mapping[str, str]], reason: str) -> Iterator[pb.Customer]:
-        """Like `enrol`, for existing customers. Each also has the key ``old_subject``."""
+        """Link existing customers to new OIDC subjects in batches of 100, and yield the customers.
+
+        Each mapping contains ``name``, ``old_subject`` and the new ``subject``.
+        """
         for start in range(0, len(customers), BATCH_MAX):
             request = pb.RelinkCustomersRequest(reason=reason)
             for fields in customers[start : start + BATCH_MAX]:
@@ -65,16 +68,22 @@ class CustomerClient(Connection):
 
 
 def load_bank_tls(folder: ClusterFolder, bank: str | None) -> Tls:
-    """Return the certificate that a bank presents, by default the only bank whose certificate is in ``folder``.
+    """Load the certificate of ``bank`` from ``folder``.
 
-    Raises `CommandError`, or `ConfigError` if it is unusable.
+    ``bank`` may be None if the directory contains the certificate of only one bank. Raises `CommandError` if the
+    certificate cannot be found, or `ConfigError` if it is unusable.
     """
     certificates = folder.certificate("BANK").parent
     banks = sorted(path.stem for path in certificates.glob("*.crt") if is_bank_name(path.stem))
     if not banks:
-        raise CommandError(f"{certificates} has no certificate: run this in the bank's folder, or give --folder")
+        raise CommandError(
+            f"{certificates} contains no bank certificate: run this command in the bank's directory, or pass"
+            " --folder"
+        )
     if bank not in banks and (bank or len(banks) > 1):
-        raise CommandError(f"give --bank with a bank whose certificate is in {certificates}: {', '.join(banks)}")
+        raise CommandError(
+            f"pass --bank with one of the banks that have a certificate in {certificates}: {', '.join(banks)}"
+        )
     bank = bank or banks[0]
     # A certificate that was renewed over the network is in the store of the bank's process, or of its replica.
     stores = [folder.certificate_store(bank), *sorted(folder.state.glob(f"{bank}-[0-9].certs"))]

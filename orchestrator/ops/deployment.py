@@ -1,4 +1,4 @@
-"""The status of a deployed cluster. No supervisor watches it, so each process is asked directly."""
+"""Reads the status of a deployed cluster. It has no supervisor, so each process is queried directly."""
 
 import asyncio
 from dataclasses import replace
@@ -14,9 +14,9 @@ from orchestrator.supervisor.plan import NodeSpec
 
 
 def probe_nodes(config: ClusterConfig) -> Nodes:
-    """Return the status of every process, as the supervisor would, in the state DEPLOYED.
+    """Return the status of every process in the supervisor's format, with the state DEPLOYED.
 
-    Raises if the operator's certificate is missing or unusable.
+    Raises an error if the operator's certificate is missing or unusable.
     """
     tls, members = load_operator_tls(config.folder), config.members + config.web_members
 
@@ -34,7 +34,7 @@ def web_url(config: ClusterConfig, member: Member) -> str:
 
 
 async def probe_member(config: ClusterConfig, member: Member, tls: Tls) -> Node:
-    """Return the status of one process, with the operator's certificate ``tls``."""
+    """Query one process with the operator's certificate ``tls``, and return its status."""
     role = "bank" if member.node in config.banks else member.node
     spec = NodeSpec(member.name, role, member.address, [], replica_of=member.node if member.is_replica else "")
     target = {"role": role, "node": member.node, "address": member.address, "instance": ""}
@@ -43,7 +43,9 @@ async def probe_member(config: ClusterConfig, member: Member, tls: Tls) -> Node:
     result = await check_once(target, tls)
     health = Health(reason=result["error"]) if "error" in result else Health(True, **result["health"])
     if health.is_responding and role not in WEB and _lacks_revocations(health, tls):
-        health = replace(health, warnings=[*health.warnings, "it lacks a revocation: run `cluster certs renew`"])
+        health = replace(
+            health, warnings=[*health.warnings, "its revocation list is out of date: run `cluster certs renew`"]
+        )
     return {**health.describe(spec), "state": "DEPLOYED"}
 
 

@@ -1,4 +1,4 @@
-"""The checks of `cluster doctor`: the machine, the configuration, and the nodes or their databases."""
+"""The checks that `cluster doctor` runs on the host, the configuration, and the nodes or their databases."""
 
 import asyncio
 import os
@@ -37,17 +37,17 @@ from orchestrator.supervisor.control import Nodes, SupervisorTimeout
 from orchestrator.supervisor.postmaster import find_programs
 
 DISK_FULL = 16 * 1024**2
-"""With fewer bytes free, a node may soon be unable to commit."""
+"""The free disk space, in bytes, below which a node may soon be unable to commit."""
 _DISK_LOW = 1024**3
 _EDITABLE_CLAIMS = ("preferred_username", "name", "nickname", "upn")
 _FRESH_LOGIN_EFFECTS = {
-    "assumed": "nothing shows that it asks for the credentials before a mandate is granted",
-    "never": "its users can do nothing that needs a fresh login, such as granting a mandate",
+    "assumed": "the gateway cannot verify that users enter their credentials again before they grant a mandate",
+    "never": "its users cannot do anything that requires a fresh login, such as granting a mandate",
 }
 
 
 class CheckResult(NamedTuple):
-    """The result of one check, with ``advice`` if there is something to do."""
+    """The result of one check. ``advice`` tells the operator what to do, and is empty if there is no advice."""
 
     check: str
     status: Literal["ok", "warn", "fail"]
@@ -56,17 +56,24 @@ class CheckResult(NamedTuple):
 
 
 def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
-    """Run all checks. If the configuration is invalid, those that need it are skipped."""
+    """Run all checks and yield their results.
+
+    If cluster.yaml is invalid, the checks that depend on it are skipped.
+    """
     yield from _check_disks(folder)
     try:
         config = load_config(folder.config)
     except ConfigError as error:
-        yield from (CheckResult("configuration", "fail", line, "correct it") for line in str(error).splitlines())
+        yield from (
+            CheckResult("configuration", "fail", line, "correct cluster.yaml") for line in str(error).splitlines()
+        )
         return
     yield CheckResult("configuration", "ok", f"{config.name}: a gateway and {len(config.banks)} banks")
     if config.demo:
-        advice = "before real use, remove it from cluster.yaml"
-        yield CheckResult("configuration", "warn", "`demo: true` lets the console kill nodes", advice)
+        advice = "remove this setting from cluster.yaml before you use the cluster in production"
+        yield CheckResult(
+            "configuration", "warn", "`demo: true` allows users of the console to kill nodes", advice
+        )
     checks: dict[str, Callable[[ClusterConfig], Iterator[CheckResult]]] = {
         "users": _check_users,
         "certificates": _check_certificates,
@@ -106,7 +113,7 @@ def _check_disks(folder: ClusterFolder) -> Iterator[CheckResult]:
         if not os.access(path, os.W_OK):
             yield CheckResult("disk", "fail", f"{path} is not writable", "make it writable for your user")
         elif free < _DISK_LOW:
-            advice = "free some space: a node whose disk is full does not serve"
+            advice = "free some disk space, because a node stops serving when its disk is full"
             yield CheckResult("disk", "fail" if free < DISK_FULL else "warn", detail, advice)
         else:
             yield CheckResult("disk", "ok", detail)
@@ -125,21 +132,28 @@ def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
         yield CheckResult("passwords", "fail", str(error))
         return
     if names := list(find_demo_passwords(config))[:10]:
-        advice = "before real use, replace them with `cluster user passwd NAME`"
-        yield CheckResult("passwords", "warn", f"well-known demo passwords: {', '.join(names)}", advice)
+        advice = "before you use the cluster in production, change each password with `cluster user passwd NAME`"
+        yield CheckResult(
+            "passwords", "warn", f"these users have well-known demo passwords: {', '.join(names)}", advice
+        )
 
 
 def _check_second_approver(config: ClusterConfig, nodes: Nodes) -> Iterator[CheckResult]:
-    """Check the setting that is in force, which is that of cluster.yaml only after an apply."""
+    """Check the ``second_approver`` setting in force, which follows cluster.yaml only after `cluster apply`."""
     reports = (node["counters"] for node in nodes if node["is_responding"])
     in_force = next((counters["second_approver"] for counters in reports if "second_approver" in counters), None)
     if None not in (in_force, config.second_approver) and in_force != config.second_approver:
-        detail = f"the gateway requires {'a' if in_force else 'no'} second approver, unlike cluster.yaml"
+        detail = (
+            f"the gateway requires {'a' if in_force else 'no'} second approver, which does not match cluster.yaml"
+        )
         yield CheckResult("approver", "warn", detail, "run `cluster apply`")
     elif in_force or config.second_approver:
         yield from _check_operators(config, is_up=in_force is not None)
     elif config.exposures or config.deployment:
-        detail = "other hosts can reach this cluster, and one operator's login can create any amount of money"
+        detail = (
+            "other hosts can reach this cluster, and a single operator can create any amount of money without"
+            " approval"
+        )
         yield CheckResult("approver", "warn", detail, "set `second_approver: true` in cluster.yaml")
 
 
@@ -156,10 +170,14 @@ def _check_operators(config: ClusterConfig, *, is_up: bool) -> Iterator[CheckRes
     if len(able if is_up else declared) < 2:
         where = "can log in" if is_up else f"are enabled in {config.users.name}"
         detail = f"fewer than two operators {where}, so no proposal can be accepted"
-        yield CheckResult("approver", "warn", detail, "add one with `cluster user add NAME --role operator`")
+        yield CheckResult(
+            "approver", "warn", detail, "add an operator with `cluster user add NAME --role operator`"
+        )
     elif known := [name for name in declared if name in demo_users]:
-        detail = f"any operator can accept their own proposals as {known[0]}, who has a demo password"
-        yield CheckResult("approver", "warn", detail, f"replace it with `cluster user passwd {known[0]}`")
+        detail = (
+            f"any operator can accept their own proposals by logging in as {known[0]}, who has a demo password"
+        )
+        yield CheckResult("approver", "warn", detail, f"change the password with `cluster user passwd {known[0]}`")
     else:
         yield CheckResult("approver", "ok", "a second approver is required, and there are at least two operators")
 
@@ -171,23 +189,26 @@ def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:
     try:
         certificates = list_certificates(config)
     except CertificateError as error:
-        yield CheckResult("revocations", "fail", str(error), "until this is fixed, no node starts")
+        yield CheckResult("revocations", "fail", str(error), "no node can start until this is fixed")
         return
     for row in certificates:
         detail = f"{row.name}: {row.problem or f'{row.days_left} days left'}"
-        rotate = f"`cluster certs rotate {'--ca' if row.name == 'ca' else row.name}` replaces it"
+        rotate = f"replace it with `cluster certs rotate {'--ca' if row.name == 'ca' else row.name}`"
         if row.problem or row.days_left < RENEWAL_WINDOW.days:
             yield CheckResult("certificates", "warn", detail, rotate)
         else:
             yield CheckResult("certificates", "ok", detail)
     for key in sorted(config.folder.certs.rglob("*.key")):
         if key.exists() and check_key_permissions(key, key.stat()):
-            advice = "`cluster down`, then `cluster up` corrects that; mount a secret with mode 0440"
+            advice = (
+                "run `cluster down` and then `cluster up` to correct the permissions; if the key is a mounted"
+                " secret, mount it with mode 0440"
+            )
             yield CheckResult("keys", "fail", f"{key} can be read by other users", advice)
 
 
 def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
-    """Name the users whom cluster.yaml locks out, and the staff who lack a required passkey."""
+    """Report users whose passkeys match no host name in cluster.yaml, and staff who lack a required passkey."""
     if config.deployment:  # `check_drift` does this for the others.
         yield from (_from_message("passkeys", "warn", message) for message in check_passkey_hosts(config))
     locked_out, without_passkey, hosts = [], [], config.passkey_hosts
@@ -200,12 +221,20 @@ def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
             elif not user.passkeys and config.require_staff_passkeys and user.role != ROLE_CUSTOMER:
                 without_passkey.append(user.name)
     if locked_out:
-        detail = f"these users have no passkey for a host name of the console: {_first_names(locked_out)}"
-        advice = "keep their host name in cluster.yaml, or run `cluster user passwd NAME --remove-passkeys`"
+        detail = (
+            "these users cannot log in, because none of their passkeys is for a host name of the console:"
+            f" {_first_names(locked_out)}"
+        )
+        advice = (
+            "restore the previous host name in cluster.yaml, or run `cluster user passwd NAME --remove-passkeys`"
+        )
         yield CheckResult("passkeys", "warn", detail, advice)
     if without_passkey:
         detail = f"these operators and auditors have no passkey yet: {_first_names(without_passkey)}"
-        advice = "have them log in at the console, because until then whoever has their password can add one"
+        advice = (
+            "ask them to log in to the console and add a passkey; until then, anyone who knows their password"
+            " can add one"
+        )
         yield CheckResult("passkeys", "warn", detail, advice)
 
 
@@ -218,7 +247,7 @@ def _check_proxy(config: ClusterConfig) -> Iterator[CheckResult]:
         try:
             _load_proxy(config)
         except ConfigError as error:
-            yield CheckResult("proxy", "fail", str(error), "until this is fixed, the gateway does not start")
+            yield CheckResult("proxy", "fail", str(error), "the gateway cannot start until this is fixed")
 
 
 def _check_providers(config: ClusterConfig) -> Iterator[CheckResult]:
@@ -235,15 +264,22 @@ def _check_providers(config: ClusterConfig) -> Iterator[CheckResult]:
             yield CheckResult("providers", status, f"{label} was not tested", str(error))
         if oidc.fresh_login != "verified":
             detail = f"{label} has `fresh_login: {oidc.fresh_login}`, so {_FRESH_LOGIN_EFFECTS[oidc.fresh_login]}"
-            yield CheckResult("providers", "warn", detail, "remove the setting if the provider sends auth_time")
+            yield CheckResult(
+                "providers", "warn", detail, "remove this setting if the provider sends the auth_time claim"
+            )
         claim = oidc.subject_claim
         if claim in _EDITABLE_CLAIMS or (oidc.assume_verified and claim in VERIFIABLE_CLAIMS):
-            detail = f"at {label}, whoever can edit their {claim} can log in as another user"
-            yield CheckResult("providers", "warn", detail, "prefer a permanent id as `subject_claim`")
+            detail = f"at {label}, a user who can edit their own {claim} claim can log in as another user"
+            yield CheckResult(
+                "providers", "warn", detail, "set `subject_claim` to a claim that contains a permanent user ID"
+            )
 
 
 def _check_provider(config: ClusterConfig, name: str, oidc: OidcConfig, label: str) -> Iterator[CheckResult]:
-    """Test the settings in cluster.yaml. A running gateway does that, because its route is what counts."""
+    """Test a provider's settings in cluster.yaml.
+
+    If the gateway is running, it performs the test, because logins depend on its network route to the provider.
+    """
     declared, origins = declare_provider(config, name, oidc), config.console.origins if config.console else []
     uris = [f"{origin}/login/{name}/callback" for origin in origins[:REDIRECT_URIS_MAX]]
     findings: Sequence[Finding | ProviderFinding]
@@ -253,7 +289,7 @@ def _check_provider(config: ClusterConfig, name: str, oidc: OidcConfig, label: s
             response = gateway.check_provider(request, DURATION_MAX_S)
         findings, place = response.findings, "the gateway"
         if not response.is_applied:
-            detail = f"{label} has other settings in the gateway than in cluster.yaml"
+            detail = f"the gateway's settings for {label} differ from the settings in cluster.yaml"
             yield CheckResult("providers", "warn", detail, "run `cluster apply`")
     else:
         provider = Provider(
@@ -275,7 +311,9 @@ def _check_provider(config: ClusterConfig, name: str, oidc: OidcConfig, label: s
         )
     if not any(finding.is_fatal for finding in findings):
         yield CheckResult(
-            "providers", "ok", f"{label} responds to {place}, has keys, and does not refuse the client"
+            "providers",
+            "ok",
+            f"{label} is reachable from {place}, publishes signing keys, and does not reject the client",
         )
 
 
@@ -285,7 +323,10 @@ def _first_names(names: list[str]) -> str:
 
 def _check_operator(config: ClusterConfig) -> Iterator[CheckResult]:
     left = load_operator_tls(config.folder).not_after - datetime.now(UTC)
-    detail, advice = f"operator: {left.days} days left", "renew it in the cluster's folder, and export it again"
+    detail, advice = (
+        f"operator: {left.days} days left",
+        "renew the certificate in the cluster's directory, and export the operator's directory again",
+    )
     yield (
         CheckResult("certificates", "warn", detail, advice)
         if left < RENEWAL_WINDOW
@@ -295,7 +336,7 @@ def _check_operator(config: ClusterConfig) -> Iterator[CheckResult]:
 
 def _check_ports(config: ClusterConfig) -> Iterator[CheckResult]:
     if is_held(config.folder.supervisor_lock):
-        yield CheckResult("ports", "ok", "used by this cluster, which is up")
+        yield CheckResult("ports", "ok", "in use by this cluster, which is running")
         return
     for name, address in config.listen_addresses.items():
         if error := bind_error(address):
@@ -306,7 +347,7 @@ def _check_ports(config: ClusterConfig) -> Iterator[CheckResult]:
 
 def _check_programs(config: ClusterConfig) -> Iterator[CheckResult]:
     if config.needs_postgres:
-        yield CheckResult("postgres", "ok", f"its programs are in {find_programs()}")
+        yield CheckResult("postgres", "ok", f"the PostgreSQL programs are in {find_programs()}")
 
 
 def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
@@ -338,7 +379,7 @@ def _check_deployment(config: ClusterConfig) -> Iterator[CheckResult]:
 def _check_nodes(nodes: Nodes) -> Iterator[CheckResult]:
     if exit_code(nodes):
         causes = [f"{node['name']}: {node['reason']}" for node in nodes if node["reason"]]
-        yield CheckResult("nodes", "fail", summarize(nodes), "`cluster status` has the details")
+        yield CheckResult("nodes", "fail", summarize(nodes), "run `cluster status` for details")
         yield from (CheckResult("nodes", "fail", cause) for cause in causes)
     else:
         yield CheckResult("nodes", "ok", summarize(nodes))
@@ -360,12 +401,15 @@ def _check_servers(config: ClusterConfig) -> Iterator[CheckResult]:
 
 
 def _check_databases(config: ClusterConfig) -> Iterator[CheckResult]:
-    """Report whatever would keep a stopped cluster from starting with its databases."""
+    """Report the problems with a stopped cluster's databases that would prevent it from starting."""
     for node, error in preflight.check_local_databases(config):
         if not config.nodes[node].database:
             yield _from_message("databases", "fail", error)
     for message in preflight.check_removed_banks(config):
         yield _from_message("configuration", "fail", message)
     for node in preflight.nodes_with_lost_database(config):
-        advice = f"put its newest copy back, or rebuild it with `cluster recover {node} --reason WHY`"
+        advice = (
+            f"put the newest copy of the file back, or rebuild the database with `cluster recover {node} --reason"
+            " WHY`"
+        )
         yield CheckResult("databases", "fail", f"{config.database(node)} is missing", advice)

@@ -1,4 +1,7 @@
-"""Configuration drift: differences between cluster.yaml and the running cluster, each as ``problem: remedy``."""
+"""Detects configuration drift: differences between cluster.yaml and the running cluster.
+
+Each difference is reported as a message of the form ``problem: remedy``.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -8,12 +11,12 @@ from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, fetch_supervisor
 from orchestrator.supervisor.planner import addable_banks, cluster_settings
 
-_RESTART = "`cluster down`, then `cluster up` applies cluster.yaml"
-_ADD = "`cluster up` starts it while the others keep running"
+_RESTART = "run `cluster down` and then `cluster up` to apply cluster.yaml"
+_ADD = "run `cluster up` to start it while the other nodes keep running"
 
 
 def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
-    """Yield the differences in nodes and settings. Only a supervisor knows most of them."""
+    """Yield a message for each node or setting that differs. Most checks require a running supervisor."""
     yield from check_passkey_hosts(config)
     if config.deployment:
         return
@@ -28,9 +31,12 @@ def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
             yield f"{name} is in cluster.yaml, but not in the running cluster: {remedy}"
             continue
         if (actual := node.get("listen") or node["address"]) != address:
-            yield f"{name} runs at {actual}, but cluster.yaml has {address}: {_RESTART}"
+            yield f"{name} runs at {actual}, but its address in cluster.yaml is {address}: {_RESTART}"
         if (is_remote := node["state"] == "REMOTE") == (name in config.listen_addresses):
-            yield f"{name} runs {'elsewhere' if is_remote else 'here'}, unlike in cluster.yaml: {_RESTART}"
+            yield (
+                f"{name} runs {'elsewhere' if is_remote else 'here'}, which does not match cluster.yaml:"
+                f" {_RESTART}"
+            )
     for ledger in config.example_ledgers.values():
         running.pop(ledger.name, None)  # If it is missing, the bank is too, or its settings have changed.
     for name in running:

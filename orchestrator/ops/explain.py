@@ -1,7 +1,8 @@
-"""Explains one payment: collects every record of it, merges them into a timeline, and states why it ended so.
+"""Explains a payment: collects its records, merges them into a timeline, and gives the reason for its outcome.
 
-The sources are the client's outbox, the gateway, the banks, the audit log and the supervisor's events. Only
-collecting them does IO. Times are microseconds since 1970, each by the clock of its own node.
+The records come from the client's outbox, the gateway, the banks, the audit log and the supervisor's events. Only
+the functions that collect the records perform I/O. Times are in microseconds since 1970, according to the clock of
+the node that recorded them.
 """
 
 import json
@@ -37,38 +38,42 @@ _REQUESTS = {"pay", *(kind.name.lower() for kind in Kind)}
 """The actions in the audit log that request a transaction."""
 _GATEWAY_RULES: dict[int, str] = {
     Reason.NOT_REFUNDABLE: "only a committed payment or capture can be refunded",
-    Reason.EXCEEDS_REFUNDABLE: "the refunds would have exceeded the original, or nothing was left of it",
-    Reason.NOT_AN_AUTHORIZATION: "its original is not a committed authorization",
+    Reason.EXCEEDS_REFUNDABLE: (
+        "the refunds would have exceeded the original amount, or the original had already been fully refunded"
+    ),
+    Reason.NOT_AN_AUTHORIZATION: "the transaction that it refers to is not a committed authorization",
     Reason.AUTHORIZATION_EXPIRED: "the authorization had expired",
     Reason.ALREADY_CAPTURED: "the authorization had already been captured",
     Reason.ALREADY_VOIDED: "the authorization had already been voided",
-    Reason.EXCEEDS_AUTHORIZED: "the amount exceeds the authorization",
-    Reason.USER_LIMIT_EXCEEDED: "it would have exceeded a limit of the payer",
+    Reason.EXCEEDS_AUTHORIZED: "the amount exceeds the authorized amount",
+    Reason.USER_LIMIT_EXCEEDED: "it would have exceeded one of the payer's limits",
     Reason.API_KEY_LIMIT_EXCEEDED: "it would have exceeded the daily limit of the API key that ordered it",
     Reason.BANK_LIMIT_EXCEEDED: "it would have exceeded the net debit cap of the payer's bank",
     Reason.ALREADY_SETTLED: "the debt had already been settled",
     Reason.REQUEST_ALREADY_PAID: "its payment request had already been paid",
     Reason.REQUEST_CANCELLED: "its payment request had been cancelled",
     Reason.REQUEST_EXPIRED: "its payment request had expired",
-    Reason.MANDATE_CHARGE_LIMIT_EXCEEDED: "the amount exceeds the mandate's limit for one charge",
-    Reason.PERIOD_NOT_SUPPORTED: "one of its banks must be upgraded before it can enforce the mandate's period",
+    Reason.MANDATE_CHARGE_LIMIT_EXCEEDED: "the amount exceeds the mandate's limit for a single charge",
+    Reason.PERIOD_NOT_SUPPORTED: "one of the banks must be upgraded before it can enforce the mandate's period",
     Reason.MANDATE_PERIOD_LIMIT_EXCEEDED: "it would have exceeded the mandate's limit for the period",
     Reason.MANDATE_REVOKED: "the mandate had been revoked",
     Reason.MANDATE_EXPIRED: "the mandate had expired",
-    Reason.PAYER_DISABLED: "the payer was disabled, and so could not have revoked the mandate",
+    Reason.PAYER_DISABLED: (
+        "the payer was disabled, and a mandate cannot be charged while its payer is unable to revoke it"
+    ),
 }
 """The reasons for which the gateway declines without asking a bank."""
 _ARCHIVE_MARGIN_NS = 2 * 3600 * 10**9
 """A login precedes a request by up to an hour. The second hour is for clocks that differ."""
 _NODE_EVENTS_MAX = 10_000
 CONTEXT_US = 1_000_000
-"""Node events this long before and after a payment are shown with it."""
+"""The timeline includes node events up to this many microseconds before and after a payment."""
 
 _Line = Mapping[str, Any]
 
 
 class Step(Enum):
-    """What an event is in two-phase commit, or among the faults that can interrupt it."""
+    """The type of a timeline event: a step of two-phase commit, or a fault that can interrupt the protocol."""
 
     OTHER = auto()
     BEGUN = auto()
@@ -96,11 +101,14 @@ _NODE_STEPS = {
     "fault-injected": Step.NETWORK_FAULT,
     "fault-healed": Step.NETWORK_HEALED,
 }
-"""By the start of a supervisor's event. The first match counts."""
+"""The step for each prefix of a supervisor event's text. The first matching prefix applies."""
 
 
 class TimelineEvent(NamedTuple):
-    """One line of the timeline. ``peers`` are the banks that the gateway asked, or whose vote it received."""
+    """One line of the timeline.
+
+    ``peers`` lists the banks to which the gateway sent a prepare, or the bank whose vote it received.
+    """
 
     at_us: int
     node: str
@@ -115,13 +123,13 @@ class Evidence:
 
     item: OutboxItem | None = None
     trace: PaymentTrace | None = None
-    """None if the gateway has no record, or could not be queried."""
+    """The gateway's record of the payment, or None if it has no record or could not be queried."""
     banks: Sequence[BankTrace] = ()
-    """The banks that have a record."""
+    """The records of each bank that knows the payment."""
     errors: Mapping[str, str] = field(default_factory=dict)
-    """Why nodes could not be queried, by node."""
+    """The error for each node that could not be queried, by node name."""
     in_doubt_status: str = ""
-    """The gateway's status of a transaction that banks hold and of which it has no record."""
+    """The status that the gateway reports for a transaction that is in doubt at a bank and has no record."""
     requests: Sequence[TimelineEvent] = ()
     """The first request of each session, from the audit log."""
     node_events: Sequence[TimelineEvent] = ()
@@ -133,7 +141,11 @@ class Evidence:
 
 
 def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
-    """Return the evidence for a transaction id, or for each user of a bare payment id. Raises `CommandError`."""
+    """Return the evidence for a transaction ID or a payment ID.
+
+    Several users can choose the same payment ID, so the result has one item for each initiator. Raises `NotFound`
+    if there is no record, or `CommandError` if there is none and some nodes could not be queried.
+    """
     logs, (payment_id, initiator) = config.folder.logs, split_transaction_id(name)
     traces: dict[str, PaymentTrace] = {}
     errors: dict[str, str] = {}
@@ -158,7 +170,7 @@ def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
     users = {user for user in users if initiator in ("", user)}
     if not users and errors:
         causes = "; ".join(f"{node}: {error}" for node, error in errors.items())
-        raise CommandError(f"found no record of a payment {name}, but these could not be queried: {causes}")
+        raise CommandError(f"found no record of a payment {name}, but these nodes could not be queried: {causes}")
     if not users:
         raise NotFound(f"the gateway, the banks and the outbox have no record of a payment {name}")
     node_events = read_node_events(logs)
@@ -200,9 +212,10 @@ def _records_of(payer: str, banks: Sequence[BankTrace]) -> Iterator[BankTrace]:
 
 
 def audit_log_events(logs: Path, payment_id: str, user: str, times_us: Sequence[int]) -> list[TimelineEvent]:
-    """Return a user's requests for a payment. Of the repeats in one session, only the first is returned.
+    """Return a user's requests for a payment from the audit log, keeping only the first in each session.
 
-    ``times_us`` are those of the payment's records at any node. They select the archives, as in `_search`.
+    ``times_us`` contains the times of the payment's records at all nodes. The log archives near those times are
+    searched first.
     """
 
     def is_request(line: _Line) -> bool:
@@ -227,7 +240,7 @@ def _describe_session(audit_logs: Sequence[Path], request: _Line) -> str:
     times_us, needle = [_microseconds(request["at"])], f'"session":"{request["session"]}"'
     for line in _search(audit_logs, times_us, needle, lambda line: line["action"] in ("login", "change-password")):
         return f"who logged in at {line['at']} from {line['host']}"
-    return "whose session is in no audit.log here"
+    return "whose login is not in any audit.log on this host"
 
 
 def _search(
@@ -269,9 +282,10 @@ def _microseconds(time: str) -> int:
 
 
 def make_timeline(evidence: Evidence) -> list[TimelineEvent]:
-    """Return the events of a payment, oldest first, with what happened to the nodes at the time.
+    """Return the events of a payment, oldest first, together with the node events from the same period.
 
-    The last earlier event of each node is included as well, because it shows the state that the node was in.
+    The timeline also includes the last earlier event of each node, because that event shows the node's state when
+    the payment began.
     """
     events = [*record_events(evidence), *evidence.requests]
     if not events:
@@ -289,7 +303,7 @@ def make_timeline(evidence: Evidence) -> list[TimelineEvent]:
 
 
 def record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
-    """Yield the events that the records of the client, the gateway and the banks show, not ordered by time."""
+    """Yield the events found in the records of the client, the gateway and the banks, in no particular order."""
     if item := evidence.item:
         request = item.request
         amount = format_money(request.amount_minor, request.currency)
@@ -298,7 +312,7 @@ def record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
     if trace := evidence.trace:
         payment = trace.payment
         asked = [] if _is_unasked(trace, evidence.banks) else _banks_of(payment)
-        sent = f"sent prepare to {' and '.join(asked)}" if asked else "asked no bank"
+        sent = f"sent prepare to {' and '.join(asked)}" if asked else "no bank was contacted"
         text = f"started in epoch {trace.epoch}: {sent}"
         yield TimelineEvent(payment.created_at.ToMicroseconds(), GATEWAY, text, Step.BEGUN, asked)
         for bank_name, at_us in zip(
@@ -338,7 +352,7 @@ def _is_unasked(trace: PaymentTrace, banks: Sequence[BankTrace]) -> bool:
 
 
 def describe_transaction(trace: PaymentTrace) -> list[str]:
-    """Return a line on what was requested, and one for each term and each link to another transaction."""
+    """Return lines that describe a transaction: the order, its terms, and its links to other transactions."""
     payment, kind = trace.payment, Kind(trace.kind)
     payer, payee, original = payment.payer_account, payment.payee_account, trace.reference
     amount, refunded, released = (
@@ -356,10 +370,10 @@ def describe_transaction(trace: PaymentTrace) -> list[str]:
         Kind.PAYMENT: text,
         Kind.MANDATE: f"{mandate}, without a first payment",
         Kind.REVOCATION: f"revocation of the {mandate}, by {trace.initiator}",
-        Kind.TERMINATION: f"termination of the {mandate}, which tells the banks of its revocation",
-        Kind.REQUEST: f"request of {payee} for {amount if payment.amount_minor else 'a mandate'}",
-        Kind.CANCELLATION: f"cancellation of a request of {payee}",
-        Kind.REQUEST_EXPIRY: f"expiry of a request of {payee}",
+        Kind.TERMINATION: f"termination of the {mandate}, which notifies the banks that the mandate was revoked",
+        Kind.REQUEST: f"request by {payee} for {amount if payment.amount_minor else 'a mandate'}",
+        Kind.CANCELLATION: f"cancellation of a payment request by {payee}",
+        Kind.REQUEST_EXPIRY: f"expiry of a payment request by {payee}",
     }
     lines = [headings.get(kind, f"{kind.name.lower()} of {payer if kind in STATUS_CHANGES else text}")]
     lines.append(f"id: {payment.transaction_id}")
@@ -387,7 +401,7 @@ def describe_transaction(trace: PaymentTrace) -> list[str]:
 
 
 def describe_request_state(request: PaymentRequest) -> str:
-    """Return what has become of a payment request, in one or two words, such as ``cancelled`` or ``refunded``."""
+    """Return the state of a payment request in one or two words, such as ``cancelled`` or ``refunded``."""
     view = PaymentRequestView.from_proto(request)
     if not view.payment_state:
         return "granted" if view.status == "paid" else view.status
@@ -412,11 +426,17 @@ def _banks_of(payment: payment_pb2.Payment) -> list[str]:
 
 
 def conclude(evidence: Evidence) -> str:
-    """State why the payment ended as it did, or what it is waiting for, and whose records are missing."""
+    """Return a sentence that explains the payment's outcome, or what the payment is waiting for.
+
+    The text also lists the banks whose records could not be read.
+    """
     trace = evidence.trace
     if trace and Kind(trace.payment.kind) in GATEWAY_ONLY:
         is_pending = trace.payment.outcome == payment_pb2.OUTCOME_PENDING
-        return f"The gateway {'is recording' if is_pending else 'recorded'} it alone: no bank takes part in it."
+        return (
+            f"The gateway {'is recording' if is_pending else 'recorded'} this transaction on its own: no bank"
+            " takes part in it."
+        )
     sentence = _conclude_from_trace(evidence, trace) if trace else _conclude_without_trace(evidence)
     if banks := [node for node in evidence.errors if node != GATEWAY]:
         sentence += f". The records of {' and '.join(banks)} could not be read"
@@ -445,7 +465,7 @@ def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
     vote = _PREPARED, trace.epoch  # A hold of an earlier attempt is no vote on this one.
     voted = {bank.bank for bank in evidence.banks for it in bank.transactions if (it.state, it.key.epoch) == vote}
     if missing := [bank for bank in _banks_of(payment) if bank not in voted]:
-        return f"It is in flight: the vote of {' and '.join(missing)} is missing"
+        return f"It is in flight: the gateway is waiting for the vote of {' and '.join(missing)}"
     return "It is in flight: all of its banks voted yes, and the gateway has not decided yet"
 
 
@@ -457,12 +477,12 @@ def _conclude_without_trace(evidence: Evidence) -> str:
         gateway = f"the gateway reports: {evidence.in_doubt_status or 'no record'}"
     facts = [
         f"{' and '.join(banks)} {verb}"
-        for state, verb in ((_POSTED, "posted it"), (_PREPARED, "voted yes, without a decision so far"))
+        for state, verb in ((_POSTED, "posted it"), (_PREPARED, "voted yes, but no decision has arrived yet"))
         if (banks := _banks_in_state(evidence, state))
     ]
     if item := evidence.item:
         reason = f" ({item.reason})" if item.reason else ""
-        facts.append(f"the client's outbox has it as {item.state.name.lower().replace('_', ' ')}{reason}")
+        facts.append(f"the client's outbox lists it as {item.state.name.lower().replace('_', ' ')}{reason}")
     return "; ".join(["Its outcome is not confirmed", *facts, gateway])
 
 
@@ -471,25 +491,31 @@ def _explain_decline(payment: payment_pb2.Payment) -> str:
     amount = format_money(payment.amount_minor, payment.currency)
     orderer = payment.payer_account if Kind(payment.kind) in ORDERED_BY_PAYER else "its initiator"
     explanations: dict[int, str] = {
-        Reason.BANK_UNAVAILABLE: "not all votes arrived before its deadline",
+        Reason.BANK_UNAVAILABLE: "the gateway did not receive every bank's vote before the deadline",
         Reason.INSUFFICIENT_FUNDS: f"{banks[0]} found less than {amount} available on {payment.payer_account}",
         Reason.PAYER_ACCOUNT_NOT_FOUND: f"{banks[0]} has no account {payment.payer_account}",
         Reason.PAYEE_ACCOUNT_NOT_FOUND: f"{banks[-1]} has no account {payment.payee_account}",
-        Reason.CURRENCY_MISMATCH: f"an account is not in {payment.currency}",
+        Reason.CURRENCY_MISMATCH: f"the currency of one of the accounts is not {payment.currency}",
         Reason.BALANCE_LIMIT_EXCEEDED: "a balance would have exceeded the maximum",
-        Reason.ABORTED_BY_BANK: "a bank had already recorded this attempt as aborted, or another was in doubt",
+        Reason.ABORTED_BY_BANK: (
+            "a bank had already recorded this attempt as aborted, or another attempt was still in doubt"
+        ),
         Reason.NOT_AUTHORIZED: f"a bank could not verify that {orderer} authorized it",
         Reason.ACCOUNT_EXISTS: f"{payment.payee_account} already exists",
-        Reason.OPENING_BALANCE_DIFFERS: f"{payment.payee_account} already exists, with another opening balance",
+        Reason.OPENING_BALANCE_DIFFERS: f"{payment.payee_account} already exists with a different opening balance",
         Reason.ACCOUNT_FROZEN: f"{payment.payer_account} is frozen",
         Reason.ACCOUNT_CLOSED: f"{payment.payer_account} is closed",
         Reason.PAYEE_CANNOT_RECEIVE: f"{payment.payee_account} is frozen or closed",
-        Reason.ACCOUNT_NOT_EMPTY: f"{payment.payer_account} has money, or is about to receive some",
-        Reason.DECLINED_BY_BANK: f"the own ledger of {banks[0]} refused the debit, for a reason of its own",
-        Reason.MANAGED_BY_BANK: f"{banks[0]} has its own ledger, and does this there",
+        Reason.ACCOUNT_NOT_EMPTY: f"{payment.payer_account} still contains money, or is about to receive some",
+        Reason.DECLINED_BY_BANK: (
+            f"{banks[0]} keeps its own ledger, which refused the debit for an internal reason"
+        ),
+        Reason.MANAGED_BY_BANK: (
+            f"{banks[0]} keeps its own ledger, so this operation must be performed in that ledger"
+        ),
         **_GATEWAY_RULES,
     }
-    return explanations.get(payment.reason, f"the reason has the unknown number {payment.reason}")
+    return explanations.get(payment.reason, f"the reason code {payment.reason} is unknown to this release")
 
 
 def _banks_in_state(evidence: Evidence, state: int) -> list[str]:

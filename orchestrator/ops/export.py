@@ -1,7 +1,8 @@
-"""Exports a remote bank or replica: its keys and start script, in a folder for its host.
+"""Exports the keys and the start script of a remote bank or replica into a directory for its host.
 
-The folder has the layout of a cluster's, so the bank runs with the same flags as a local one. The bank keeps its
-database and logs there, and a later export leaves them alone. An operator's folder has the same layout.
+The directory has the same layout as a cluster's directory, so a remote bank runs with the same options as a local
+bank. The bank keeps its database and logs there, and a later export does not touch them. An export for an operator
+has the same layout.
 """
 
 import json
@@ -32,8 +33,8 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
     remote = {member.name: member for member in config.remote_members}
     if name not in remote:
         raise CommandError(
-            f"{source.config} has no bank or replica {name[:40]!r} with `runs: elsewhere`;"
-            f" those are: {', '.join(remote) or 'none'}"
+            f"{source.config} has no bank or replica {name[:40]!r} with `runs: elsewhere`; the names with that"
+            f" setting are: {', '.join(remote) or 'none'}"
         )
     node = remote[name].node
     require_certificates(source)
@@ -45,7 +46,7 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
         copies[source.token_key] = export.token_key
     for path in copies:
         if not path.exists():
-            raise CommandError(f"{path} is missing: `cluster up` creates it")
+            raise CommandError(f"{path} is missing: run `cluster up` to create it")
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
     require_private(target)
     for directory in (export.certs, export.logs, export.audit_log(name).parent):
@@ -64,7 +65,7 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
 
 
 def _remove_replaced_key(export: ClusterFolder, node: str, certificate: Path) -> None:
-    """Delete the key of an earlier export. Copied to the node's host, it would overwrite the one made there."""
+    """Delete a key left by an earlier export, which would otherwise overwrite the key created on the host."""
     if load_pair(export.certificate(node), export.key(node)) and not load_pair(certificate, export.key(node)):
         export.key(node).unlink()
 
@@ -76,7 +77,8 @@ def export_operator(config: ClusterConfig, target: Path, *, with_ca_key: bool = 
     earlier = export.read_deployment()
     if has_content(target) and not (earlier and earlier.is_operator_copy):
         raise CommandError(
-            f"{target} is neither empty nor an earlier export for the operator: choose another folder"
+            f"{target} is not empty and does not contain an earlier export for the operator: choose another"
+            " directory"
         )
     paths = [source.ca_certificate, source.revoked, source.key("operator"), source.certificate("operator")]
     if with_ca_key:
@@ -94,16 +96,16 @@ def export_operator(config: ClusterConfig, target: Path, *, with_ca_key: bool = 
 
 
 def mark_deployed(folder: ClusterFolder, deployment: Deployment) -> None:
-    """Make the commands in ``folder`` ask the nodes instead of a supervisor."""
+    """Mark ``folder`` as deployed, so that commands query the nodes directly instead of a supervisor."""
     atomic_write(folder.deployment_marker, json.dumps(deployment._asdict()).encode())
 
 
 def require_private(directory: Path) -> None:
-    """Reject a folder in which others could replace the key, the trust bundle or the script."""
+    """Raise `CommandError` if other users could replace the key, trust bundle or script in ``directory``."""
     status = directory.stat()
     if status.st_uid not in (0, os.getuid()) or status.st_mode & 0o022:
         raise CommandError(
-            f"{directory} is writable by others: run `chmod 700` on it, or choose a folder of your own"
+            f"{directory} is writable by other users: run `chmod 700` on it, or choose a directory that you own"
         )
 
 
@@ -123,11 +125,12 @@ def _trust_bundle(config: ClusterConfig) -> bytes:
 
 def _start_script(config: ClusterConfig, member: Member) -> str:
     _, *arguments = node_command(config, ClusterFolder(Path()), member)
-    # Whoever runs a bank on a host of its own decides about corrections of its own ledger.
+    # The operator of a bank that runs on its own host must approve corrections to the bank's own ledger.
     arguments += [] if member.node == GATEWAY else ["--approvals=state"]
     return f"""#!/bin/sh
-# Runs {member.name} of {config.name} until SIGTERM. PYTHON must be a Python that has this project, such as
-# .venv/bin/python of a checkout in which ./cluster was run once. Arguments are passed on, such as
-# --ledger for a bank with its own ledger.
+# Runs {member.name} of the cluster {config.name} until it receives SIGTERM.
+# Set PYTHON to an interpreter in which this project is installed, such as .venv/bin/python in a checkout where
+# ./cluster has been run once. Any arguments are passed to the node, such as --ledger for a bank that
+# keeps its own ledger.
 cd "$(dirname "$0")" && umask 077 && exec "${{PYTHON:-python3}}" {shlex.join(arguments)} "$@"
 """

@@ -20,7 +20,7 @@ class InDoubtTransaction(NamedTuple):
     transaction_id: str
     payment_id: str
     payer: str
-    """Who ordered it: the payer, or else the payee, ``@operator`` or ``@gateway``."""
+    """The initiator of the transaction: the payer, the payee, ``@operator`` or ``@gateway``."""
     kind: str
     epoch: int
     at_us: int
@@ -29,7 +29,7 @@ class InDoubtTransaction(NamedTuple):
     debit_account: str
     credit_account: str
     gateway: str
-    """Its status according to the gateway, or why the gateway could not be queried."""
+    """The status that the gateway reports for the transaction, or the reason why it could not be queried."""
 
 
 def list_in_doubt(config: ClusterConfig) -> tuple[list[InDoubtTransaction], dict[str, str]]:
@@ -68,9 +68,10 @@ def _query_gateway(config: ClusterConfig, keys: Sequence[bank_pb2.TransactionKey
 def retry_in_doubt(
     config: ClusterConfig, banks: Sequence[str]
 ) -> tuple[dict[str, tuple[int, int]], dict[str, str]]:
-    """Make banks, by default all, send the gateway an inquiry now.
+    """Make ``banks`` ask the gateway about their in-doubt transactions now. If it is empty, all banks ask.
 
-    Returns how many transactions were (asked about, answered) by bank, and the errors of the other banks.
+    Returns two dictionaries, keyed by bank. The first contains how many transactions each bank asked about, and
+    how many decisions it received. The second contains the error for each bank that could not be queried.
     """
     require_known_banks(config, banks)
     return query_banks(config, AdminClient.retry_in_doubt, banks)
@@ -79,9 +80,10 @@ def retry_in_doubt(
 def resolve_in_doubt(
     config: ClusterConfig, bank: str, payment_id: str, *, commit: bool, actor: str, reason: str
 ) -> IdempotencyKey:
-    """Record a heuristic decision on the transaction that ``bank`` holds under an id, and return its key.
+    """Record a heuristic decision for a transaction that is in doubt at ``bank``, and return its key.
 
-    Raises `interbank.ClientError` if the bank holds none or several, or the gateway rejects the decision.
+    ``payment_id`` may be a payment ID or a transaction ID. Raises `interbank.ClientError` if the ID does not match
+    exactly one in-doubt transaction, or if the gateway rejects the decision.
     """
     require_known_banks(config, [bank])
     with connect_bank(config, bank) as participant, connect_gateway(config) as gateway:
@@ -91,10 +93,13 @@ def resolve_in_doubt(
         }
         found = [name for name, key in held.items() if payment_id in (name, format_payment_id(key.payment_id))]
         if not found:
-            raise NotFound(f"{bank} holds no payment {payment_id} in doubt")
+            raise NotFound(f"payment {payment_id} is not in doubt at {bank}")
         if len(found) > 1:
             candidates = ", ".join(f"{name} of {held[name].payer}" for name in found)
-            raise InvalidArgument(f"{bank} holds several payments with this id; name one of them: {candidates}")
+            raise InvalidArgument(
+                f"several payments with this ID are in doubt at {bank}; specify one of these transaction IDs:"
+                f" {candidates}"
+            )
         key = held[found[0]]
         gateway.resolve_in_doubt(
             operator_pb2.ResolveInDoubtRequest(

@@ -1,7 +1,8 @@
-"""`up --foreground --json-logs`: the logs of the nodes and the supervisor on stdout, for a container's collector.
+"""`up --foreground --json-logs`: writes the logs of the nodes and the supervisor to standard output.
 
-A thread follows the log files, so no node ever waits for the reader. A slow reader falls behind, and misses only
-what has been rotated away twice. Once the reader is gone, the logs remain in the files.
+The output is meant for a container's log collector. A thread follows the log files, so a node never has to wait
+for the reader. A slow reader falls behind, and misses lines only if a log is rotated twice before they are read.
+If the reader exits, the logs are still written to their files.
 """
 
 import json
@@ -22,7 +23,11 @@ _DRAIN_TIMEOUT_S = 2.0
 
 @contextmanager
 def stream_json_logs(logs: Path, descriptor: int) -> Iterator[EventListener]:
-    """Copy new log lines to ``descriptor``, a JSON object each. Pass the supervisor's events to the listener."""
+    """Copy new log lines to ``descriptor``, one JSON object per line, until the block exits.
+
+    Yields a listener. Pass the supervisor's events to it, so that the logs of newly started nodes are followed
+    too.
+    """
     followers = {_SUPERVISOR: LogFollower(logs, [_SUPERVISOR])}
     stopping = threading.Event()
 

@@ -1,8 +1,9 @@
-"""Reading, following and printing the logs of several nodes as one stream, ordered by time.
+"""Reads, follows and prints the logs of several nodes as one stream, ordered by time.
 
-``logs/<node>.log`` has JSON lines with a UTC timestamp: ``ts``, or ``time`` in supervisor.log and ``at`` in
-audit.log. Its rotated files are read too; ``.log.1`` is the newest. ``logs/<node>.stderr`` has the process's raw
-output, whose lines take the file's modification time.
+``logs/<node>.log`` contains JSON lines with a UTC timestamp. The timestamp's key is ``time`` in supervisor.log,
+``at`` in audit.log, and ``ts`` in all other logs. Rotated files are read too, and ``.log.1`` is the newest of
+them. ``logs/<node>.stderr`` contains the process's raw output. Its lines have no timestamps, so the file's
+modification time is used.
 """
 
 import json
@@ -48,7 +49,7 @@ class LogLine:
 
     @property
     def fields(self) -> dict[str, Any]:
-        """The line parsed as JSON. Any other line becomes the value of ``event``."""
+        """The line parsed as a JSON object. Any other line is returned under the key ``event``."""
         try:
             parsed = json.loads(self.text)
         except ValueError:
@@ -61,7 +62,7 @@ class LogLine:
 
 @dataclass(frozen=True, slots=True)
 class LogFilter:
-    """The conditions that a line must meet. An empty one matches every line."""
+    """The conditions that a log line must meet. An empty filter matches every line."""
 
     since: str = ""
     pattern: re.Pattern[str] | None = None
@@ -85,15 +86,18 @@ def parse_since(text: str, now: datetime | None = None) -> str:
         at = datetime.fromisoformat(text)
         return format_time((at if at.tzinfo else from_local(at)).timestamp())
     except (ValueError, OverflowError):
-        raise ValueError(f"{text!r} is not a time; write 90s, 5m, 2h, 1d or 2026-01-31T10:00:00Z") from None
+        raise ValueError(
+            f"{text!r} is not a time; use an age such as 90s, 5m, 2h or 1d, or a timestamp such as"
+            " 2026-01-31T10:00:00Z"
+        ) from None
 
 
 def read_last(
     logs: Path, nodes: Iterable[str], where: LogFilter, count: int, ends: Mapping[Path, float] | None = None
 ) -> list[LogLine]:
-    """Return the last ``count`` matching lines of these nodes together, oldest first.
+    """Return the last ``count`` matching lines from the merged logs of ``nodes``, oldest first.
 
-    ``ends`` has the offsets from which a `LogFollower` takes over.
+    ``ends`` maps each file to the offset at which to stop reading, because a `LogFollower` continues from there.
     """
     lines: list[LogLine] = []
     for node in nodes:

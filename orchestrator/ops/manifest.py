@@ -1,8 +1,9 @@
-"""The manifest of a backup, which records that its files passed an audit, and which backup it continues.
+"""The manifest of a backup, which records that its files passed an audit and which backup it is based on.
 
-A full backup has a database for each node. An incremental backup has only the records since its *previous*
-backup, and names that one by the checksum of its manifest. A *chain* is a full backup and the incremental backups
-that continue it, one after another. Backups of releases 1.0 and 1.1 have no manifest.
+A full backup contains a database for each node. An incremental backup contains only the records added since its
+*previous* backup, which it identifies by the checksum of that backup's manifest. A *chain* consists of a full
+backup and a sequence of incremental backups, each based on the one before. Backups made by releases 1.0 and 1.1
+have no manifest.
 """
 
 import os
@@ -28,11 +29,11 @@ _KIND = "backup manifest"
 _CHECKPOINT = "backup-checkpoint.json"
 _CHUNK_BYTES = 1024 * 1024
 _RESTORE_ANOTHER = "restore another copy of this backup, or an earlier backup"
-_TAKE_FULL = "take a full backup, without --since"
+_TAKE_FULL = "take a full backup by omitting --since"
 
 
 class Contents(Struct, frozen=True):
-    """What the audit of a backup has found. The numbers include the earlier backups of its chain."""
+    """The totals from the audit of a backup. They include the earlier backups in its chain."""
 
     money: Mapping[str, MoneyTotals]
     decisions: int
@@ -46,36 +47,42 @@ class Contents(Struct, frozen=True):
 
 
 class Previous(Struct, frozen=True):
-    """The backup that an incremental backup continues. ``path`` is relative to the folder that contains both."""
+    """The backup that an incremental backup is based on.
+
+    ``path`` is relative to the directory that contains the incremental backup.
+    """
 
     path: str
     sha256: str
 
 
 class Manifest(Struct, frozen=True):
-    """The contents of backup.json. The settings are not covered, because a rehearsal must be able to edit them."""
+    """The contents of backup.json.
+
+    The configuration files have no checksums, because an operator must be able to edit them to rehearse a restore.
+    """
 
     created_at_us: int
     contents: Contents
     heads: Mapping[str, ChainHead]
-    """Where the hash chain of each node ends."""
+    """The last entry of each node's hash chain, by node name."""
     files: Mapping[str, str]
     """The SHA-256 of each file in state/, by its name."""
     keys: Mapping[str, str]
-    """The SHA-256 of each file in certs/, by its path in there."""
+    """The SHA-256 of each file in certs/, by its path relative to that directory."""
     checkpoint_sha256: str
     previous: Previous | None = None
 
 
 class Backup(NamedTuple):
-    """A backup's folder, its manifest, and the checksum of that manifest."""
+    """A backup's directory, its manifest, and the checksum of that manifest."""
 
     path: Path
     manifest: Manifest
     sha256: str
 
     def read_checkpoint(self) -> AuditCheckpoint:
-        """Return the checkpoint from which the next backup continues. Raises `CommandError`."""
+        """Return the audit checkpoint from which the next incremental backup starts. Raises `CommandError`."""
         path = self.path / _CHECKPOINT
         checkpoint, digest = read_checked(path, AuditCheckpoint, CHECKPOINT_KIND, _TAKE_FULL)
         if digest != self.manifest.checkpoint_sha256:
@@ -104,18 +111,19 @@ def write_manifest(backup: ClusterFolder, report: AuditReport, previous: Backup 
 
 
 def find_newest(path: Path) -> Backup:
-    """Return the backup at ``path``, or the newest one if that is a folder of backups. Raises `CommandError`."""
+    """Return the backup at ``path``, or the newest backup inside that directory. Raises `CommandError`."""
     if (path / MANIFEST).exists():
         return _read(path, _TAKE_FULL)
     if newest := max(_backups_in(path), key=lambda backup: backup.manifest.created_at_us, default=None):
         return newest
     raise CommandError(
-        f"there is no backup in {path} to continue, or only one of an earlier release: {_TAKE_FULL}"
+        f"{path} contains no backup on which to base an incremental backup (backups made by releases 1.0 and 1.1"
+        f" cannot be used): {_TAKE_FULL}"
     )
 
 
 def find_chain(path: Path) -> list[Backup]:
-    """Return the backups that a restore of the one at ``path`` needs, oldest first. Raises `CommandError`."""
+    """Return all backups needed to restore the backup at ``path``, oldest first. Raises `CommandError`."""
     chain = [_read(path, _RESTORE_ANOTHER)]
     while previous := chain[-1].manifest.previous:
         chain.append(_find_previous(chain[-1].path, previous))
@@ -127,7 +135,10 @@ def verify_file(backup: Backup, name: str, digest: str) -> None:
     if digest != backup.manifest.files[name]:
         advice = _RESTORE_ANOTHER
         if not backup.manifest.previous:
-            advice += f"; if you have started a cluster in that folder, delete its {MANIFEST} to have it audited"
+            advice += (
+                f"; if you have started a cluster in that directory, delete its {MANIFEST} so that the restore"
+                " audits the databases instead of verifying their checksums"
+            )
         raise CommandError(f"{backup.path / 'state' / name} was changed after the backup was taken: {advice}")
 
 
@@ -147,7 +158,7 @@ def _hash_keys(folder: ClusterFolder) -> dict[str, str]:
 
 
 def _find_previous(path: Path, previous: Previous) -> Backup:
-    """Look where the backup was, and then among the neighbors, because it may have been moved or renamed."""
+    """Find the previous backup at its recorded path, or next to this backup if it was moved or renamed."""
     expected = Path(os.path.normpath(path.parent / previous.path))
     problem = f"{expected} is missing"
     if expected.exists():
@@ -161,8 +172,8 @@ def _find_previous(path: Path, previous: Previous) -> Backup:
         if found.sha256 == previous.sha256:
             return found
     raise CommandError(
-        f"{path} is an incremental backup, and needs the backup that it continues, but {problem}; put that backup"
-        f" into {path.parent}, or restore an earlier backup"
+        f"{path} is an incremental backup and requires the previous backup, but {problem}; put the previous"
+        f" backup into {path.parent}, or restore an earlier backup"
     )
 
 
@@ -175,7 +186,7 @@ def _backups_in(folder: Path) -> Iterator[Backup]:
 def _read(path: Path, advice: str) -> Backup:
     manifest, digest = read_checked(path / MANIFEST, Manifest, _KIND, advice)
     if any(Path(name).name != name or name == ".." for name in (*manifest.files, *manifest.heads)):
-        raise CommandError(f"{path / MANIFEST} names a file outside the backup: {advice}")
+        raise CommandError(f"{path / MANIFEST} refers to a file outside the backup: {advice}")
     return Backup(path.resolve(), manifest, digest)
 
 

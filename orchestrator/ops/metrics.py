@@ -1,4 +1,4 @@
-"""The status of a cluster as Prometheus metrics: those that each node serves, and those of the supervisor."""
+"""Exposes the status of a cluster as Prometheus metrics, covering both the nodes and the supervisor."""
 
 from collections.abc import Iterable, Iterator
 from datetime import datetime
@@ -14,11 +14,11 @@ from orchestrator.ops.status import describe_nodes, list_warnings
 from orchestrator.supervisor.control import Node, Nodes, SupervisorTimeout
 
 _METRICS = METRICS | {
-    "supervisor_responding": "0 while a supervisor runs but does not respond.",
-    "node_restarts_total": "Restarts of the process.",
-    "node_memory_bytes": "Resident memory.",
-    "node_cpu_ratio": "CPU usage; 1 is one core.",
-    "node_faults": "Active faults injected by `chaos`.",
+    "supervisor_responding": "0 if the supervisor is running but does not respond, otherwise 1.",
+    "node_restarts_total": "The number of times that the supervisor has restarted the process.",
+    "node_memory_bytes": "The resident memory of the process, in bytes.",
+    "node_cpu_ratio": "The CPU usage of the process, where 1 means one fully used core.",
+    "node_faults": "The number of active faults that `cluster chaos` has injected for the process.",
 }
 
 
@@ -29,7 +29,7 @@ class ClusterCollector(Collector):
         self._folder = folder
 
     def collect(self) -> Iterable[Metric]:
-        """Return all metrics. While the supervisor does not respond, those of the nodes have no samples."""
+        """Return all metrics. If the supervisor does not respond, the node metrics have no samples."""
         try:
             nodes = describe_nodes(self._folder)
         except SupervisorTimeout:

@@ -1,8 +1,9 @@
 """Moves a node's data from its SQLite file to a PostgreSQL database.
 
-The steps are ordered so that an interruption never leaves two databases from which the node can start. The copy
-is built and audited in a staging area, and appears at once. Then the file is renamed, and last cluster.yaml is
-changed. `cluster up` refuses to start while the file and cluster.yaml disagree.
+The steps are ordered so that an interruption never leaves the node with two usable databases. First, the copy is
+built and audited in a staging area, and then moved into place atomically. Next, the SQLite file is renamed.
+Finally, cluster.yaml is updated. `cluster up` refuses to start the cluster as long as the file and cluster.yaml
+disagree.
 """
 
 import asyncio
@@ -40,10 +41,10 @@ from orchestrator.supervisor import postgres
 
 
 class MigrationResult(NamedTuple):
-    """The audit report of the copy, the new name of the file, and the lines that cluster.yaml still lacks."""
+    """The audit report of the copy, the SQLite file's new path, and the lines still to add to cluster.yaml."""
 
     report: AuditReport | None
-    """None for the API, whose store has no money."""
+    """None for the HTTP API, whose database contains no money and is not audited."""
     previous_file: Path
     settings_to_add: list[str]
 
@@ -72,7 +73,9 @@ def migrate_node(
         target = database_at(location)
         target.check(node)
         if target.exists():
-            raise CommandError(f"{target} is not empty: choose another database, or drop it and create it again")
+            raise CommandError(
+                f"{target} is not empty: choose another database, or drop this database and create it again"
+            )
         with target.staging() as staged:
             if node == API:
                 asyncio.run(copy_webhooks(database_at(file), staged))
@@ -97,16 +100,20 @@ def migrate_node(
 def _target(config: ClusterConfig, node: str, url: str, password_file: Path | None) -> Location:
     settings = config.stores[node]
     if settings.database not in ("", url):
-        raise CommandError(f"{config.folder.config} gives {node} another database: pass that one as --to")
+        raise CommandError(
+            f"{config.folder.config} already specifies a different database for {node}: pass that database as --to"
+        )
     if url != SUPERVISED:
         password_file = password_file or (settings.password_file and config.folder.root / settings.password_file)
         require_standby = node != API and config.nodes[node].require_standby
         return PostgresLocation(url, config.folder.read_cluster_id(), password_file, require_standby)
     if password_file:
-        raise CommandError(f"--to {SUPERVISED} creates its own passwords: leave out --password-file")
+        raise CommandError(f"--to {SUPERVISED} generates its own passwords: omit --password-file")
     if config.postgres is None:
         example = "postgres: {address: localhost:5433}"
-        raise CommandError(f"--to {SUPERVISED} needs a server: add `{example}` to {config.folder.config}")
+        raise CommandError(
+            f"--to {SUPERVISED} requires a PostgreSQL server: add `{example}` to {config.folder.config}"
+        )
     return config.supervised_database(node)
 
 

@@ -1,4 +1,4 @@
-"""The latest payments, newest first, each with the fields of a line of transactions.json."""
+"""Lists the latest payments, newest first, with the same fields as the lines of transactions.json."""
 
 import json
 from collections import deque
@@ -17,7 +17,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_gateway
 
 WITHOUT_PAYER = names_of(MERCHANT_ONLY)
-"""The kinds of a payment request, whose records have the merchant in place of a payer."""
+"""The transaction kinds for payment requests. Their records contain the merchant in place of a payer."""
 
 
 def read_latest(folder: ClusterFolder, count: int, user: str = "") -> list[dict[str, Any]]:
@@ -41,9 +41,10 @@ def _with_transaction_id(line: dict[str, Any]) -> dict[str, Any]:
 
 
 def fetch_latest(config: ClusterConfig, count: int, user: str = "") -> list[dict[str, Any]]:
-    """Like `read_latest`, but from the gateway, and without the epoch and the terms of follow-ups.
+    """Return the latest payments as `read_latest` does, but query the gateway instead of reading the log.
 
-    A user's payments are those of their history, which lacks the declined ones to them. Raises `ClientError`.
+    The results omit the epoch and the terms of follow-ups. If ``user`` is given, they come from that user's
+    history, which does not include declined payments to the user. Raises `ClientError`.
     """
     with connect_gateway(config) as gateway:
         return list(map(_to_line, islice(gateway.search_payments(user=user, page_size=min(count, 500)), count)))

@@ -1,4 +1,4 @@
-"""The login providers of cluster.yaml, in the form in which the gateway receives them."""
+"""Converts the login providers in cluster.yaml to the messages that the gateway receives."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ _FIELDS_OF_RELEASE_1_1 = ("name", "issuer", "client_id", "client_secret", "ca")
 
 
 def declare_provider(config: ClusterConfig, name: str, oidc: OidcConfig) -> pb.DeclaredProvider:
-    """Return a provider with the contents of its files. Raises `CommandError`."""
+    """Return a provider's settings, including the contents of its secret and CA files. Raises `CommandError`."""
 
     def read(path: Path | None) -> str:
         if path is None:
@@ -19,11 +19,11 @@ def declare_provider(config: ClusterConfig, name: str, oidc: OidcConfig) -> pb.D
             text = (config.folder.root / path).read_text(errors="replace").strip()
         except OSError as error:
             raise CommandError(
-                f"{path}, which the login provider of {name} needs, cannot be read: {error.strerror}; put it into"
-                f" {config.folder.root}"
+                f"cannot read {path}, which is required for the login provider of {name}: {error.strerror}; put"
+                f" the file into {config.folder.root}"
             ) from error
         if not text:
-            raise CommandError(f"{path}, which the login provider of {name} needs, is empty")
+            raise CommandError(f"{path}, which is required for the login provider of {name}, is empty")
         return text
 
     settings = oidc.model_dump(exclude={"client_secret_file", "ca"}, exclude_defaults=True)

@@ -1,4 +1,7 @@
-"""Reconciles a bank's own ledger with its node, and formats the result. The node does the comparing."""
+"""Reconciles a bank's own ledger with its node's records, and formats the result.
+
+The bank's node performs the comparison.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -21,69 +24,79 @@ _ATTEMPTS = 3
 
 
 class Correction(NamedTuple):
-    """What was corrected, and the comparison that followed."""
+    """The results of the comparisons before and after a correction."""
 
     before: ReconcileResponse
     after: ReconcileResponse
 
     @property
     def unapplied_minor(self) -> dict[str, int]:
-        """What `UNAPPLIED` has received in place of each customer meanwhile; negative if it has paid."""
+        """The amount that the correction posted to `UNAPPLIED` instead of each customer's account.
+
+        Amounts are in minor units, and are negative if `UNAPPLIED` was debited.
+        """
         changes = Counter(_unapplied(self.after))
         changes.subtract(_unapplied(self.before))
         return {name: minor for name, minor in changes.items() if minor}
 
 
 def is_reconciled(found: ReconcileResponse) -> bool:
-    """Return whether nothing differs, and the node works."""
+    """Return whether the ledger matches the node's records and the node has not stopped."""
     return not (found.difference_count or found.findings or found.stopped)
 
 
 def correct_ledger(
     bank: AdminClient, confirm: Callable[[ReconcileResponse], None], *, actor: str, reason: str
 ) -> Correction:
-    """Correct exactly the differences that ``confirm`` is shown and does not raise for, and compare again.
+    """Correct the differences between a bank's own ledger and its node, and then compare them again.
 
-    Raises `CommandError` and `interbank.ClientError`.
+    ``confirm`` receives the differences first, and can raise an exception to cancel. Only the confirmed
+    differences are corrected. Raises `CommandError` or `interbank.ClientError`.
     """
     found = bank.reconcile()
     if not (found.difference_count or found.stopped or _has_old_outbox(bank)):
         return Correction(found, found)
-    # A payment in doubt that ends, or an authorization that expires, changes them even while the node is stopped.
+    # The differences can change even while the node is stopped, because an in-doubt payment may be decided or an
+    # authorization may expire.
     for _ in range(_ATTEMPTS):
         confirm(found)
         found = bank.reconcile(correct=True, actor=actor, reason=reason, digest=found.digest)
         if found.pending_corrections:
             raise CommandError(
-                f"the ledger has not yet applied {pluralize(found.pending_corrections, 'correction')}:"
-                " `cluster status` shows why; then run `cluster reconcile` again"
+                f"the ledger has not yet applied {pluralize(found.pending_corrections, 'correction')}: run"
+                " `cluster status` to find the cause, and then run `cluster reconcile` again"
             )
         if found.is_corrected:
             return Correction(found, bank.reconcile())
-    raise CommandError("the differences keep changing, so none was corrected, and the node is stopped: try again")
+    raise CommandError(
+        "the differences keep changing, so none was corrected and the node remains stopped: try again"
+    )
 
 
 def _has_old_outbox(bank: AdminClient) -> bool:
-    # A transfer on which the connector always raises is no difference, but only a correction removes it.
+    # A transfer for which the connector always fails does not count as a difference, but only a correction can
+    # remove it from the outbox.
     return bank.status().bank.own_ledger.oldest_ms * 1000 >= BACKLOG_AGE_MAX_US
 
 
 def audit_own_ledger(config: ClusterConfig, name: str) -> list[Finding]:
-    """Return the findings of a reconciliation. It is one too if the ledger cannot be read."""
+    """Reconcile a bank's own ledger and return the findings. An unreadable ledger also counts as a finding."""
     try:
         with connect_bank(config, name) as bank:
             found = bank.reconcile()
     except ClientError as error:
-        return [Finding("own ledger", name, f"it was not reconciled: {error}")]
+        return [Finding("own ledger", name, f"the ledger could not be reconciled: {error}")]
     messages = [f"the node has stopped, because {found.stopped}"] if found.stopped else []
     if found.difference_count:
         accounts = pluralize(found.difference_count, "account")
-        messages.append(f"it differs from the node's records in {accounts}: run `cluster reconcile {name}`")
+        messages.append(
+            f"the ledger differs from the node's records in {accounts}: run `cluster reconcile {name}`"
+        )
     return [Finding("own ledger", name, message) for message in (*messages, *found.findings)]
 
 
 def describe_differences(found: ReconcileResponse, currency: str) -> Iterator[str]:
-    """Yield why the node has stopped, a table of what each account lacks, and the other findings."""
+    """Yield the reason why the node has stopped, a table of the corrections needed, and the other findings."""
     if found.stopped:
         yield escape_unprintable(f"The node has stopped, because {found.stopped}.")
     if found.differences:
@@ -106,7 +119,7 @@ def describe_reconciliation(name: str, found: ReconcileResponse, currency: str) 
     elif found.difference_count or found.stopped:
         verdict = f"NOT RECONCILED: see `cluster reconcile {name} --correct --reason WHY`"
     else:
-        verdict = "NOT RECONCILED: only the institution can repair this"
+        verdict = "NOT RECONCILED: only the institution that runs the ledger can repair this"
     counts = f"{pluralize(found.transfers, 'transfer')} | {pluralize(found.difference_count, 'difference')}"
     yield f"{name}: {counts} | {verdict}"
 
@@ -135,7 +148,7 @@ def reconciliation_to_json(name: str, found: ReconcileResponse, currency: str) -
 
 
 def correction_to_json(name: str, correction: Correction, currency: str) -> dict[str, object]:
-    """Return the same document for the state after a correction, with what that has changed."""
+    """Return the JSON document for the state after a correction, including the amounts that were corrected."""
     return reconciliation_to_json(name, correction.after, currency) | {
         "corrected_minor": _differences(correction.before),
         "newly_unapplied_minor": correction.unapplied_minor,

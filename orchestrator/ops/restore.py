@@ -1,11 +1,12 @@
-"""Gets lost data back: `restore_backup` replaces all databases, and `recover_node` rebuilds one from the others.
+"""Restores lost data, either from a backup or from the other nodes.
 
-Both need a stopped cluster, and keep the data that they replace.
+`restore_backup` replaces all databases with a backup. `recover_node` rebuilds one node's database from the other
+nodes. Both require a stopped cluster, and both keep a copy of the data that they replace.
 
-A restore keeps the current configuration and certificates, and repeats the later changes of users, so that it does
-not readmit a key that was revoked or a user who was disabled after the backup (`nodes.recovery.access`). It also
-keeps the payments that are waiting in the outbox. Only a folder that has never been started gets everything from
-the backup.
+A restore keeps the current configuration and certificates. It also reapplies the changes made to users since the
+backup, so that a key that was revoked or a user who was disabled does not regain access (see
+`nodes.recovery.access`). Payments that are waiting in the outbox are kept too. The configuration and certificates
+are taken from the backup only if the cluster in the target directory has never been started.
 """
 
 import asyncio
@@ -74,16 +75,16 @@ from orchestrator.supervisor.process import module_command
 
 _STDERR = 2
 _WITH_CONFIGURATION = b"with the configuration\n"
-"""In `ClusterFolder.restoring`, it tells a repeated restore that the configuration is the backup's."""
+"""Written to `ClusterFolder.restoring`, to tell a repeated restore that it must restore the configuration too."""
 
 
 class RestoredAccess(Struct):
-    """What a restore has repeated of the time after the backup, and what it could not."""
+    """The changes made since the backup that a restore has reapplied, and those that it could not reapply."""
 
     changed: int
-    """The number of users."""
+    """The number of users whose later changes were reapplied."""
     endings: int
-    """The number of revocations of mandates, and of cancellations and expiries of payment requests."""
+    """The number of reapplied mandate revocations, and of cancellations and expiries of payment requests."""
     reopened_accounts: list[str]
     """The accounts that were frozen or closed after the backup, and are open again."""
     without_password: list[str]
@@ -91,18 +92,18 @@ class RestoredAccess(Struct):
 
 
 class RestoreResult(NamedTuple):
-    """What the backup contains, the folder with the replaced files, and what was restored."""
+    """The result of a restore: the backup's contents, what was restored, and where the replaced data is kept."""
 
     contents: Contents
     chain: Sequence[Path]
-    """The backups whose checksums were verified, oldest first. It is empty if the backup was audited instead."""
+    """The backups whose checksums were verified, oldest first. Empty if the backup was audited instead."""
     previous_files: Path
     includes_configuration: bool
     previous_databases: dict[str, str]
     """Where the replaced contents of PostgreSQL databases are kept, by node."""
     access: RestoredAccess
     unrestored_banks: Mapping[str, str]
-    """The banks whose records no database accepts, with the reasons. `recover_node` must rebuild their ledgers."""
+    """The error for each bank whose records could not be stored. `recover_node` must rebuild these ledgers."""
 
 
 class _RestoreOrder(NamedTuple):
@@ -111,12 +112,15 @@ class _RestoreOrder(NamedTuple):
     declared: Sequence[DeclaredUser]
     """The users of the users.json that the next start applies."""
     is_file_old: bool
-    """Whether that file is the backup's."""
+    """Whether that users.json comes from the backup."""
 
 
 @contextmanager
 def stopped(folder: ClusterFolder) -> Iterator[None]:
-    """Require a stopped cluster, and keep it stopped. SIGTERM unwinds the block before the lock is released."""
+    """Require that the cluster is stopped, and prevent it from starting until the block exits.
+
+    SIGTERM is treated like Ctrl-C, so the block can clean up before the lock is released.
+    """
     with sigterm_as_ctrl_c(), cluster_lock(folder.state):
         if is_held(folder.supervisor_lock):
             raise CommandError("the cluster is up: run `cluster down` first")
@@ -126,17 +130,18 @@ def stopped(folder: ClusterFolder) -> Iterator[None]:
 def restore_backup(
     folder: ClusterFolder, path: Path, actor: str, choice: AccessChoice | None = None
 ) -> RestoreResult:
-    """Replace the databases in ``folder`` with those of the backup at ``path``, which may be incremental.
+    """Replace the databases in ``folder`` with the full or incremental backup at ``path``.
 
-    ``choice`` is needed if part of the history after the backup is unknown.
-    Raises `CommandError`, `DatabaseError`, and the errors of an invalid cluster.yaml or users file in the backup.
+    ``choice`` decides how to treat access that may have been revoked since the backup. It is required if part of
+    the history since the backup is unknown. Raises `CommandError` or `DatabaseError`, or a configuration error if
+    the backup contains an invalid cluster.yaml or users file.
     """
     backup = ClusterFolder(path.resolve(), folder.config_name)
     chain = find_chain(backup.root) if (backup.root / MANIFEST).exists() else []
     if not (backup.config.is_file() and (chain or backup.database(GATEWAY).is_file())):
         raise CommandError(
             f"{path} is not a backup of a cluster: {backup.config_name}, {MANIFEST} or state/gateway.db is"
-            " missing; if this is a folder of backups, name one of them"
+            " missing; if this directory contains several backups, specify one of them"
         )
     config = load_config(backup.config)
     with stopped(folder), ExitStack() as server:
@@ -152,8 +157,9 @@ def restore_backup(
             _require_banks(current, config)
             if current.deployment and any(node.database == SUPERVISED for node in current.stores.values()):
                 raise CommandError(
-                    "`database: supervised` is a container of the deployment, which a restore cannot reach: write"
-                    f" the URL of a PostgreSQL server into {folder.config}, then restore and export again"
+                    "in a deployment, `database: supervised` runs in a container that a restore cannot reach:"
+                    f" set `database` in {folder.config} to the URL of a PostgreSQL server, then restore and"
+                    " export again"
                 )
             server.enter_context(postgres.running(current))
             # A file here is from before the export, and so older than the backup.
@@ -206,20 +212,21 @@ def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None
 def _require_banks(current: ClusterConfig, saved: ClusterConfig) -> None:
     if missing := sorted(saved.banks.keys() - current.banks.keys()):
         raise CommandError(
-            f"{current.folder.config} lacks {', '.join(missing)}, whose databases are in the backup:"
-            " add them to it"
+            f"the backup contains databases for {', '.join(missing)}, which {current.folder.config} does not"
+            " list: add the missing banks to that file"
         )
 
 
 def _require_empty_servers(saved: ClusterConfig, folder: ClusterFolder, backup: ClusterFolder) -> None:
-    """Keep a restore in a new folder, such as a rehearsal, from undoing the payments of the original cluster."""
+    """Prevent a restore in a new directory, such as a rehearsal, from overwriting the original's databases."""
     for node in (name for name, settings in saved.stores.items() if settings.database not in ("", SUPERVISED)):
         database = database_at(saved.database(node, folder))
         database.check(node)
         if database.exists():
             raise CommandError(
-                f"{database} still has the data of {node}, which may be newer than the backup: name an empty"
-                f" database in {backup.config}, or keep this one and copy the backup's files except state/ here"
+                f"{database} still contains the data of {node}, which may be newer than the backup: specify an"
+                f" empty database in {backup.config}, or keep the existing database and copy all of the backup's"
+                " files except state/ into this directory"
             )
 
 
@@ -249,7 +256,8 @@ def _stage_chain(chain: Sequence[Backup], staging: ClusterFolder, config: Cluste
     if last.manifest.heads.keys() != {GATEWAY, *config.banks}:
         banks = ", ".join(sorted(last.manifest.heads.keys() - {GATEWAY}))
         raise CommandError(
-            f"the backup has the banks {banks}, but {config.folder.config} names others: correct it"
+            f"the backup contains the banks {banks}, but {config.folder.config} lists different banks: correct"
+            " that file"
         )
     copies = [(full, staging.database(node)) for node in full.manifest.heads]
     parts = [ClusterFolder(staging.root / f"increment-{number}") for number in range(1, len(chain))]
@@ -317,7 +325,7 @@ def _read_declared(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
 async def _restore_access(
     staging: ClusterFolder, replaced: Location | None, heads: Heads, order: _RestoreOrder
 ) -> RestoredAccess:
-    """Repeat what was withdrawn after the backup, and start a new timeline. Raises `RecoveryError`."""
+    """Reapply the revocations made since the backup, and start a new timeline. Raises `RecoveryError`."""
     actor, choice, declared, is_file_old = order
     async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
         backup, later = await store.tables.position(), LaterChanges(store)
@@ -346,7 +354,10 @@ async def _read_later_changes(
 
     def explain_doubt(end: LogPosition, known: set[ChainHead]) -> str:
         if backup not in known:
-            return "the known history does not contain the backup, which is newer or from an abandoned timeline"
+            return (
+                "the known history does not include the backup, so the backup is either newer or from an"
+                " abandoned timeline"
+            )
         return heads.explain_doubt(end, known)
 
     position, doubt, notes = LogPosition(), "", [f"The backup ends at {describe_position(backup)}."]
@@ -362,7 +373,7 @@ async def _read_later_changes(
                     position = records.position
                     if not (doubt := explain_doubt(position, known)):
                         return position, ""
-                    notes.append(f"The present database ends at {describe_position(position.head)}.")
+                    notes.append(f"The current database ends at {describe_position(position.head)}.")
     logs = examine_later_logs(heads, backup, before)
     for log in logs:
         if log.known & shared:
@@ -377,9 +388,13 @@ async def _read_later_changes(
     notes += [] if logs else [heads.describe_missing_logs()]
     for log in examine_earlier_logs(heads, backup):
         await later.read_log(log)
-        notes.append(f"The changes in the abandoned timeline {log.end.timeline} are repeated. {log.describe()}")
+        notes.append(f"The changes from the abandoned timeline {log.end.timeline} are reapplied. {log.describe()}")
     return position, "\n".join(
-        [*notes, f"The history may go further, because {doubt or 'nothing shows where it ends'}."]
+        [
+            *notes,
+            "There may be later changes that are not known, because"
+            f" {doubt or 'nothing shows where the history ends'}.",
+        ]
     )
 
 
@@ -517,10 +532,10 @@ def recover_node(  # noqa: PLR0913 - one for each option
     own_ledger: bool | None = None,
     choice: AccessChoice | None = None,
 ) -> dict[str, Any]:
-    """Rebuild the database of ``node``, and return the result that `nodes.recovery` prints for it.
+    """Rebuild the database of ``node``, and return the JSON result that `nodes.recovery` prints.
 
-    ``bank_files`` are databases copied from remote banks. The recovery runs the nodes' own code, so it runs in a
-    process of its own, as a node does. Raises `CommandError`.
+    ``bank_files`` contains the paths of databases copied from remote banks. Recovery uses the nodes' own code, so
+    it runs in a separate process, as a node does. Raises `CommandError` if the recovery fails.
     """
     folder = config.folder
     command = [
@@ -548,12 +563,14 @@ def recover_node(  # noqa: PLR0913 - one for each option
             if isinstance(location, PostgresLocation):
                 command += ["--password-file", name, str(location.password_file)] if location.password_file else []
                 command += ["--require-standby", name] if location.require_standby else []
-        # The process reports its error on its own stderr, and its progress on a duplicate of this command's.
+        # This pipe is the lifeline: the recovery process exits when the write end closes, even if this command is
+        # killed.
         read_end, write_end = os.pipe()
         with (
             os.fdopen(read_end, "rb") as lifeline,
             os.fdopen(write_end, "wb"),
             os.fdopen(os.dup(_STDERR), "wb") as progress,
+            # The process reports errors on its own stderr, and progress on a duplicate of this command's stderr.
             Popen(  # noqa: S603 - our own program
                 [*command, f"--lifeline-fd={lifeline.fileno()}", f"--progress-fd={progress.fileno()}"],
                 stdin=PIPE,

@@ -1,4 +1,4 @@
-"""What the banks owe each other, for people and as JSON: the positions at a snapshot, and settlement windows."""
+"""Formats what the banks owe each other, as text or JSON: their current positions, and settlement windows."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -22,7 +22,7 @@ _ATTEMPTS = 3
 
 
 class Settlement(NamedTuple):
-    """The positions at the time ``at`` (RFC 3339) after that many ``decisions``."""
+    """The banks' positions in a snapshot, with its time ``at`` (RFC 3339) and its number of ``decisions``."""
 
     at: str
     decisions: int
@@ -93,7 +93,10 @@ def describe_report(window: pb.Window) -> list[str]:
     (start, end), transfers = _period(window), pluralize(window.transfers, "transfer")
     lines = [f"Window {window.number}, {_state(window)}: {transfers} from {start} to {end}"]
     if window.is_recovered:
-        lines.append("It stands for windows lost with the gateway's database, and has only what they settled.")
+        lines.append(
+            "This window replaces windows that were lost with the gateway's database. It contains only the"
+            " amounts that were settled for them."
+        )
     if window.reference:
         lines.append(
             f"Settled at {_local(window.settled_at)} by {window.settled_by}, reference {window.reference}"
@@ -108,7 +111,7 @@ def describe_report(window: pb.Window) -> list[str]:
         rows.append((each.bank, f"{each.out_count:,}", out, f"{each.in_count:,}", in_, within, net, each.currency))
     lines += render_table(rows) if window.banks else []
     debts = [describe_debt(each, "paid" if window.settled_by else "pays") for each in window.debts]
-    return lines + (debts or ["No bank owes another anything for this window."])
+    return lines + (debts or ["No bank owes anything to another bank for this window."])
 
 
 def describe_debt(debt: pb.Debt, verb: str = "pays") -> str:
@@ -117,7 +120,7 @@ def describe_debt(debt: pb.Debt, verb: str = "pays") -> str:
 
 
 def summary_to_json(window: pb.Window) -> dict[str, object]:
-    """Return a window without its report. Times are in RFC 3339, or None."""
+    """Return the JSON summary of a window, without its report. Times are in RFC 3339 format, or None."""
     document = {
         name: getattr(window, name) for name in window.DESCRIPTOR.fields_by_name if name not in ("banks", "debts")
     }

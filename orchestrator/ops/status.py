@@ -24,12 +24,12 @@ NEEDS_ATTENTION = 16
 
 _IN_DOUBT_LIMIT_S = 10
 _BALANCE_CHECK_LIMIT_S = 60
-"""How long the gateway's balance check may fail to run before that is a warning. After a start it is normal."""
+"""How long the gateway's balance check may be unable to run before a warning. A delay after a start is normal."""
 _CONNECTING_S = 0.5
 """A bank counts a stream as open somewhat earlier than the gateway."""
 _RENEWAL_DAYS = 30
 _OVERDUE_DAYS = 28
-"""With this many days left, the renewals of two days have failed to reach a remote bank."""
+"""If a remote bank's certificate has only this many days left, its renewal has been failing for two days."""
 
 _WIDE_COLUMNS = ("address", "version")
 _OPTIONAL_COLUMNS = ("role", "cert", "port", "rss", "cpu", "pid", "uptime", "restarts")
@@ -46,7 +46,10 @@ _STATE = re.compile(rf"(?<=  )(?:{'|'.join(_STATE_COLORS)})\b")
 
 
 def describe_nodes(folder: ClusterFolder) -> Nodes:
-    """Return the status of every node. Without a supervisor, the local nodes of cluster.yaml are STOPPED."""
+    """Return the status of every node.
+
+    If no supervisor is running, the local nodes in cluster.yaml are reported as STOPPED.
+    """
     if folder.read_deployment():
         from orchestrator.config.cluster_yaml import load_config
         from orchestrator.ops.deployment import probe_nodes
@@ -74,7 +77,10 @@ def is_down(nodes: Nodes) -> bool:
 
 
 def leaders(nodes: Nodes) -> list[Node]:
-    """Return the process that speaks for each node. Followers have no counters, and a frozen leader old ones."""
+    """Return the process with the most current report for each node, which is normally its leader.
+
+    Followers have no counters, and the counters of a frozen leader are out of date.
+    """
     ranked = sorted(nodes, key=lambda node: (is_leader(node), bool(node["counters"]), node["is_responding"]))
     best = {node["node"]: node for node in ranked}
     return [best[name] for name in dict.fromkeys(node["node"] for node in nodes)]  # a failure moves no node
@@ -88,7 +94,7 @@ def _other_replicas(node: Node, nodes: Nodes) -> list[Node]:
 
 
 def exit_code(nodes: Nodes) -> int:
-    """Return the sum of the codes of all problems, or 0 if there are none."""
+    """Return the sum of the exit codes for all problems that are present, or 0 if there are none."""
     serving = {node["node"] for node in nodes if node["is_ready"]}
     # Followers are ready as long as they reach their leader, even if that cannot take payments.
     serving -= {node["node"] for node in nodes if is_leader(node) and not node["is_ready"]}
@@ -104,10 +110,10 @@ def exit_code(nodes: Nodes) -> int:
 
 
 def exit_code_of_start(nodes: Nodes, remote_banks: Iterable[str]) -> int:
-    """Like `exit_code`, but ignore what is normal just after a start.
+    """Return the exit code as `exit_code` does, but ignore conditions that are normal just after a start.
 
-    Replicas and banks on other hosts may be started later. After a restore or an upgrade of a long history, the
-    gateway serves while it writes its logs again.
+    Replicas and banks on other hosts may be started later. After a restore, or after an upgrade of a cluster with
+    a long history, the gateway already serves while it rewrites its logs.
     """
     pending = tuple(f"{bank} will open its new accounts" for bank in remote_banks)
 
@@ -124,10 +130,10 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Iterable[str]) -> int:
 
 
 def list_warnings(nodes: Nodes) -> list[str]:
-    """Return the problems that need an operator even if all nodes serve, each prefixed with its node."""
+    """Return the problems that need attention even if all nodes are serving, each prefixed with a process name."""
     links = [
-        f"{gateway['name']}: has no connection to {bank['name']} at {bank['address']}, so {bank['node']} cannot"
-        " be paid"
+        f"{gateway['name']}: has no connection to {bank['name']} at {bank['address']}, so payments to and from"
+        f" {bank['node']} fail"
         for gateway, bank in _find_broken_links(nodes)
     ]
     return links + [f"{node['name']}: {warning}" for node in nodes for warning in _node_warnings(node, nodes)]
@@ -158,7 +164,7 @@ def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
     yield from node["warnings"]
     others = _other_replicas(node, nodes)
     if node["role"] in WEB and not any(each["is_ready"] for each in (node, *others)) and not is_down(nodes):
-        yield "is not serving; payments over gRPC do not depend on it"
+        yield "is not serving; payments over gRPC are not affected"
     yield from _replica_warnings(node, others)
     if (error := node["counters"].get("balance_check_error")) and _is_balance_check_overdue(nodes):
         yield f"cannot check whether the ledgers balance: {error}; run `cluster audit`"
@@ -172,7 +178,10 @@ def _replica_warnings(node: Node, others: Nodes) -> Iterator[str]:
         yield f"is not serving, so {node['node']} has one replica fewer"
     for leader in filter(is_leader, others) if node["is_responding"] else ():
         if node["certificate"].get("token_key") != leader["certificate"].get("token_key"):
-            yield f"its token.key differs from that of {leader['name']}: copy the same file to every replica"
+            yield (
+                f"its token.key differs from the token.key of {leader['name']}: copy the same file to every"
+                " replica"
+            )
 
 
 def _stale_credentials(node: Node, nodes: Nodes) -> Iterator[str]:
@@ -181,7 +190,7 @@ def _stale_credentials(node: Node, nodes: Nodes) -> Iterator[str]:
         return
     days = _certificate_days(node)
     if days is not None and days <= _OVERDUE_DAYS:
-        yield f"its certificate expires in {days} days, and it has no new one yet"
+        yield f"its certificate expires in {days} days and has not been renewed yet"
     known = node["certificate"].get("revoked", {})
     if any(
         since > known.get(uri, 0) and uri.split("/", 3)[-1] in ("gateway", "operator")  # a bank admits no others
@@ -189,7 +198,7 @@ def _stale_credentials(node: Node, nodes: Nodes) -> Iterator[str]:
         if gateway["role"] == "gateway"
         for uri, since in gateway["certificate"].get("revoked", {}).items()
     ):
-        yield "it still admits a revoked certificate of the gateway or an operator"
+        yield "it still accepts a revoked certificate of the gateway or an operator"
 
 
 def _is_balance_check_overdue(nodes: Nodes) -> bool:
@@ -204,7 +213,10 @@ def _is_balance_check_overdue(nodes: Nodes) -> bool:
 
 
 def _is_in_doubt_too_long(nodes: Nodes) -> bool:
-    """After a restart of a bank or the gateway, old transactions get the same time again to be resolved."""
+    """Return whether a transaction has been in doubt for too long.
+
+    After a bank or the gateway restarts, older transactions are allowed the full time limit again.
+    """
     current = leaders(nodes)
     restarted = {
         node["node"] for node in current if node.get("started_at") and _uptime_s(node) <= _IN_DOUBT_LIMIT_S
@@ -252,7 +264,10 @@ def _hints(nodes: Nodes) -> Iterator[str]:
 
 
 def print_status(nodes: Nodes, output: str, code: int, **fields: object) -> None:
-    """Print the status as ``table``, ``wide`` or ``json``. The JSON includes the exit ``code`` and ``fields``."""
+    """Print the status in the format ``output``: ``table``, ``wide`` or ``json``.
+
+    The JSON document also contains the exit ``code`` and any additional ``fields``.
+    """
     if output != "json":
         click.echo("\n".join(render_status(nodes, is_wide=output == "wide")))
         return
@@ -265,7 +280,7 @@ def print_status(nodes: Nodes, output: str, code: int, **fields: object) -> None
 
 
 def render_status(nodes: Nodes, *, is_wide: bool = False) -> list[str]:
-    """Return the colored lines of the table, the warnings, and the summary with the hint."""
+    """Return the coloured lines of the status output: the table, the warnings, and the summary with a hint."""
     rows = status_rows(nodes)
     terminal_width = shutil.get_terminal_size((100, 24)).columns
     widths = {name: 2 + max(len(name), *(len(row[name]) for row in rows)) for name in rows[0]}
@@ -371,7 +386,7 @@ def _describe_node(node: Node, in_doubt: int, currency: str) -> str:
 
 
 def describe_own_ledger(outside: Mapping[str, Any]) -> str:
-    """Return the state of a bank's own ledger in a few words. The node's warnings have the reasons."""
+    """Summarize the state of a bank's own ledger in a few words. The node's warnings explain any problem."""
     state = " stopped" if outside["stopped"] else " failing" if outside["error"] else ""
     age = f" (oldest {outside['oldest_ms'] / 1000:.1f} s)" if outside["outbox"] else ""
     redirected = f", {outside['redirected']:,} unapplied" if outside["redirected"] else ""

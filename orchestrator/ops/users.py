@@ -1,4 +1,4 @@
-"""Changes to single users: at the running gateway, or in users.json while the cluster is down."""
+"""Changes individual users, through the running gateway or in users.json if the cluster is down."""
 
 import os
 import stat
@@ -34,7 +34,10 @@ Request = admin_pb2.AddUserRequest | admin_pb2.ChangeUserRequest
 
 
 def is_running(config: ClusterConfig) -> bool:
-    """Return whether a gateway should respond: the cluster is up or deployed, or has a replica elsewhere."""
+    """Return whether a gateway is expected to respond.
+
+    That is the case if the cluster is up or deployed, or if a gateway replica on another host responds.
+    """
     is_remote = not all(member.is_local for member in config.members_of("gateway"))
     return (
         bool(config.deployment) or is_responding(config.folder.control_socket) or (is_remote and _responds(config))
@@ -66,8 +69,9 @@ def has_passkey(config: ClusterConfig, name: str) -> bool:
 
 
 def send_change(config: ClusterConfig, request: Request) -> list[str]:
-    """Repeat a request until it is confirmed, and return a note for each revoked mandate and unopened account.
+    """Send a change of a user to the gateway, and retry until the gateway confirms it.
 
+    Returns notes for the operator, such as the mandates that were revoked and the accounts that are not open yet.
     Raises `interbank.ClientError`.
     """
     request.idempotency_key, banks = uuid4().hex, {each.bank for each in request.accounts}
@@ -86,13 +90,14 @@ def send_change(config: ClusterConfig, request: Request) -> list[str]:
                 time.sleep(_POLL_INTERVAL_S)
                 [user] = gateway.list_users(prefix=user.name, page_size=1).users
     return notes + [
-        f"{user.name}@{bank} is not open yet: {bank} opens it when it is available, as `cluster status` shows"
+        f"{user.name}@{bank} is not open yet: {bank} will open the account when the bank is available; see"
+        " `cluster status`"
         for bank in _pending(user, banks)
     ]
 
 
 def secure_user(config: ClusterConfig, name: str, actor: str, reason: str) -> admin_pb2.SecureUserResponse:
-    """Secure a user's account, and repeat that until it is complete. Raises `interbank.ClientError`."""
+    """Secure a compromised user's account, retrying until that completes. Raises `interbank.ClientError`."""
     request = admin_pb2.SecureUserRequest(name=name, actor=actor, reason=reason, idempotency_key=uuid4().hex)
     with connect_gateway(config) as gateway:
         return _confirm(partial(gateway.secure_user, request))
@@ -104,7 +109,7 @@ def describe_revoked(mandate: checkout_pb2.Mandate) -> str:
 
 
 def has_served(config: ClusterConfig) -> bool:
-    """Return whether a gateway has had users in this folder, who may therefore have granted mandates."""
+    """Return whether a gateway has ever served users from this directory, in which case mandates may exist."""
     return any(config.folder.logs.rglob("has-served"))
 
 
@@ -112,7 +117,7 @@ def _confirm(call: Callable[[], _Response]) -> _Response:
     try:
         return Retrying(**retry.policy(_RETRY_FOR_S))(call)
     except (Unavailable, OutcomeUnknown) as error:
-        error.add_note("the change may not be in force: repeat the command when the gateway responds")
+        error.add_note("the change may not have taken effect: repeat the command when the gateway responds")
         raise
 
 
@@ -121,9 +126,10 @@ def _pending(user: admin_pb2.User, banks: Collection[str]) -> list[str]:
 
 
 def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *, is_new: bool = False) -> None:
-    """Set ``fields`` of a user's entry in users.json, or add the entry. Every other value keeps its spelling.
+    """Set ``fields`` in a user's entry in users.json, or add a new entry if ``is_new`` is true.
 
-    A field that is None is removed. Raises `CommandError` or `ConfigError` before anything is written.
+    A field whose value is None is removed. All other values in the file are preserved exactly as written. Raises
+    `CommandError` or `ConfigError` before anything is written.
     """
     path = config.users.resolve()
     with cluster_lock(config.folder.state, timeout_s=_LOCK_TIMEOUT_S):
@@ -133,8 +139,8 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
             raise CommandError(f"{name} is already in {path.name}")
         if not is_new and name not in names:
             raise CommandError(
-                f"there is no user {name} in {path.name}: `cluster user ls` lists them; one who was added"
-                " while the cluster ran can be changed only while it runs"
+                f"there is no user {name} in {path.name}: run `cluster user ls` to list the users; a user who was"
+                " added while the cluster was running can be changed only while it is running"
             )
         if fields.get("disabled") is False:
             refuse_demo_passwords(config, is_export=bool(config.deployment), enabling=name)
@@ -151,8 +157,8 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
         if "merchant" in fields and not is_new and user.merchant == users[names.index(name)].merchant:
             # An apply sets only what has changed in the file, and the gateway may have another merchant.
             raise CommandError(
-                f"{path.name} already says this about {name}, so the gateway would keep what it has: run"
-                " `cluster up`, and repeat the command"
+                f"{path.name} already contains this merchant setting for {name}, so the gateway would see no"
+                " change and keep its current setting: run `cluster up`, and repeat the command"
             )
         content = msgspec.json.format(msgspec.json.encode(file), indent=2) + b"\n"
         before = path.stat()

@@ -27,7 +27,7 @@ def test_the_cases_cover_every_failpoint_with_kills_and_disk_errors():
 def test_a_pattern_that_matches_no_failpoint_is_one_clear_error():
     result = CliRunner().invoke(matrix.main, ["--points", "nowhere.*"], catch_exceptions=False)
     assert result.exit_code == 2
-    assert "no failpoint matches nowhere.*; `cluster chaos points` lists all" in result.stderr
+    assert "no failpoint matches nowhere.*; run `cluster chaos points` to list all failpoints" in result.stderr
 
 
 def test_every_scenario_is_implemented_and_used():

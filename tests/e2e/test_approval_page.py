@@ -590,13 +590,13 @@ def test_a_merchant_asks_and_charges_until_the_payer_revokes(cluster, shop, open
 
 def assert_each_kind_is_explained(cluster, operator):
     for kind, text in {
-        "request": "request of shop@HDFC for ₹250.00",
-        "cancellation": "cancellation of a request of shop@HDFC",
+        "request": "request by shop@HDFC for ₹250.00",
+        "cancellation": "cancellation of a payment request by shop@HDFC",
         "revocation": "revocation of the mandate of bob@",
         "mandate": "without a first payment",
         "charge": "charge of ₹5.00 from bob@",
         "termination": "termination of the mandate of bob@",
-        "request_expiry": "expiry of a request of shop@HDFC",
+        "request_expiry": "expiry of a payment request by shop@HDFC",
     }.items():
         operator.goto(f"/payments?kind={kind}&outcome=committed")
         operator.locator(".payments a").first.click()

@@ -116,9 +116,9 @@ def test_a_node_that_sleeps_at_a_failpoint_continues(cluster):
 def test_a_failpoint_that_is_not_reached_is_reported_and_disarmed(cluster):
     done = cluster.run("chaos", "crash", "SBI", "--at", "bank.vote.after-send", "--wait", "100ms", expect=1)
     first, last = done.stderr.splitlines()
-    scenario = "when payments run"
+    scenario = "when payments are being made"
     assert first == f"SBI will crash when it reaches bank.vote.after-send, which happens {scenario}"
-    assert last == f"SBI did not reach bank.vote.after-send within 0.1 s; that happens {scenario}"
+    assert last == f"SBI did not reach bank.vote.after-send within 0.1 s; this failpoint is reached {scenario}"
     assert list((cluster.folder / "state" / "failpoints").iterdir()) == []
 
 

@@ -31,7 +31,7 @@ def test_the_demo_kills_the_leader_and_the_payment_completes_once(cluster):
     steps = cluster.run("demo").stdout
     assert f"{leader} is killed with -9" in steps
     assert "has taken over" in steps
-    assert "has debited ₹100.00 once" in steps
+    assert "has debited ₹100.00 exactly once" in steps
 
 
 def test_the_name_of_a_node_means_its_leader_and_a_replica_is_named_in_any_case(cluster):
@@ -66,8 +66,8 @@ def test_a_network_fault_affects_every_replica_of_a_node(cluster):
     ("command", "message"),
     [
         ("chaos cut gateway-1:HDFC", "specify a node, not a replica"),
-        ("chaos crash gateway-1 --at gateway.decision.before-dispatch", "name gateway, not a replica"),
-        ("chaos crash HDFC --at bank.batch.after-commit --action commit-then-error", "possible: kill, raise"),
+        ("chaos crash gateway-1 --at gateway.decision.before-dispatch", "specify gateway instead of a replica"),
+        ("chaos crash HDFC --at bank.batch.after-commit --action commit-then-error", "actions are: kill, raise"),
         ("chaos run --replicated --only disk-full", "needs nodes on SQLite"),
         ("bench --replicated --load history", "all loads but"),
     ],

@@ -296,7 +296,7 @@ def assert_users_can_be_changed(source, elsewhere, operate):
     operate("user", "disable", "frank")
     assert "wrong" in pay(expect=1)
 
-    assert "the users were left alone" in operate("apply")
+    assert "the users were not changed" in operate("apply")
     declared = (source.folder / "users.json").read_text()
     (elsewhere / "users.json").write_text(declared.replace('"name": "bob"', '"name": "bob", "disabled": true'))
     assert operate("apply") == "bob: disabled\n"
@@ -375,7 +375,7 @@ def assert_can_be_operated(source, elsewhere, stop, monkeypatch):
     before = (source.folder / "users.json").read_text()
     monkeypatch.setattr("orchestrator.ops.users._RETRY_FOR_S", 0.1)
     refused = CliRunner().invoke(user, ["disable", "alice", "-f", str(source.folder / "cluster.yaml")])
-    assert "may not be in force" in refused.exception.__notes__[0]
+    assert "may not have taken effect" in refused.exception.__notes__[0]
     assert (refused.output, (source.folder / "users.json").read_text()) == ("", before)
 
 
@@ -592,7 +592,7 @@ def test_an_exported_folder_uses_no_stale_database_and_stays_exported_if_it_cann
     source.config["banks"]["HDFC"] = {**source.config["banks"]["HDFC"]["replicas"][0], "runs": "elsewhere"}
     source.export("systemd")
     assert "are out of date" in source.run("recover", "ICICI", "--reason", "lost", expect=1).stderr
-    assert "nothing is revoked yet" in source.run("certs", "rotate", "HDFC", "--revoke", expect=1).stderr
+    assert "nothing has been revoked yet" in source.run("certs", "rotate", "HDFC", "--revoke", expect=1).stderr
     assert "once delivered: token" in source.run("certs", "rotate", "--tokens", expect=1).stderr
     (tmp_path / "users.json").write_text("{")
     assert "users.json" in source.run("up", "--force", expect=1).stderr

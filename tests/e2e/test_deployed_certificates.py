@@ -202,7 +202,10 @@ def test_a_revoked_bank_is_not_renewed_even_if_it_denies_the_revocation(cluster)
     with pytest.raises(CallFailed, match="bank/HDFC was revoked"):
         client.create_signing_request()
     failed = cluster.run("certs", "rotate", "HDFC", expect=1)
-    assert "it was revoked, so it cannot ask for one; run `cluster export systemd` again" in failed.stderr
+    assert (
+        "it was revoked, so it cannot request a new certificate; run `cluster export systemd` again"
+        in failed.stderr
+    )
     assert cluster.serials()["HDFC"] == before
     cluster.run("export", "systemd", "--python", sys.executable)
     shutil.copytree(cluster.folder / "systemd/hdfc/files", cluster.root / "hdfc", dirs_exist_ok=True)

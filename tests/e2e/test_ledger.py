@@ -107,7 +107,7 @@ def time_out_a_payment(cluster):
 
 def test_a_timeout_is_explained_by_the_outage_of_its_bank(cluster):
     timeline, conclusion = explain(cluster, time_out_a_payment(cluster))
-    assert conclusion == "It was not paid: not all votes arrived before its deadline."
+    assert conclusion == "It was not paid: the gateway did not receive every bank's vote before the deadline."
     assert any(line.startswith("HDFC: ") and "paused" in line for line in timeline)
 
 

@@ -100,7 +100,7 @@ def correct(cluster):
         cluster.run("reconcile", "HDFC", "--correct", "--reason", "test", "-o", "json", stdin="y\n").stdout
     )
     assert pay(cluster, "alice@HDFC", "bob@ICICI", "1") == "committed"
-    assert "HDFC has its own ledger: only the node's transfers" in cluster.run("audit").stdout
+    assert "HDFC has its own ledger: the audit checks only the transfers" in cluster.run("audit").stdout
     return result
 
 

@@ -342,7 +342,7 @@ def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(clu
     add_first_passkey(cluster, second, "heidi", NEW_PASSWORD)
     page = log_in(cluster, "dave", "/users/heidi?verb=passwd")
     expect(page.locator(".command")).to_have_text("./cluster user passwd heidi --remove-passkeys")
-    assert "own proposals as dave" not in cluster.run("doctor", expect=None).stdout
+    assert "own proposals by logging in as dave" not in cluster.run("doctor", expect=None).stdout
     page.goto("/users/alice")
     button(page, "Replace lost passkeys…").click()
     for field in page.get_by_label(re.compile("^Password")).all():
@@ -368,7 +368,7 @@ def test_moving_the_console_to_another_host_is_warned_of_before_it_takes_effect(
     warning = "moves the console away from localhost"
     report = cluster.run("doctor", expect=None).stdout
     assert warning in report
-    assert "dave, heidi" in report.partition("have no passkey for")[2]
+    assert "dave, heidi" in report.partition("none of their passkeys is for")[2]
     cluster.run("down")
     assert warning in cluster.run("up").stderr
 

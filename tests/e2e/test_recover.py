@@ -63,7 +63,7 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
     resolve = ["indoubt", "resolve", "ICICI", LOST, "--reason", "bob has delivered", "--by", "eve"]
     assert "is resolved as committed" in cluster.run(*resolve, "--commit").stderr
     wait_until(lambda: cluster.run("indoubt", "ls").stdout == "Nothing is in doubt.\n", "both banks post it")
-    assert "holds no payment" in cluster.run(*resolve, "--abort", expect=1).stderr
+    assert "is not in doubt at" in cluster.run(*resolve, "--abort", expect=1).stderr
     audit_log = map(json.loads, (cluster.folder / "logs" / "audit.log").read_text().splitlines())
     [line] = [line for line in audit_log if line["action"] == "resolve"]
     assert (line["payment_id"], line["commit"], line["actor"]) == (LOST, True, "eve")

@@ -174,7 +174,7 @@ class Deployment:
         tls = load_operator_tls(self._config.folder)
         nodes = [asyncio.run(probe_member(self._config, member, tls)) for member in self._config.members]
         warnings = "; ".join(list_warnings(nodes))
-        if not exit_code(nodes) & BANK_DOWN or not all(f"{bank} cannot be paid" in warnings for bank in BANKS):
+        if not exit_code(nodes) & BANK_DOWN or not all(f"from {bank} fail" in warnings for bank in BANKS):
             raise CommandError(f"status does not report the broken links: {warnings or 'it has no warning'}")
         self.heal()
         at_s = self._history.now_s()

@@ -129,7 +129,10 @@ def test_transactions_are_listed_and_explained_with_their_links(cluster):
     expected = {
         "order": [f"captured by {capture}", f"refunded: ₹10.00 by {refund}"],
         "taken": ["original: ", "released: ₹20.00", "requested by bob", "ICICI +posted", "It was paid"],
-        "over-refundable": ["asked no bank", "It was not paid: the refunds would have exceeded the original"],
+        "over-refundable": [
+            "no bank was contacted",
+            "It was not paid: the refunds would have exceeded the original",
+        ],
         re.search(r"txn_\S+", row)[0]: [
             "ICICI paid HDFC ₹240.00 outside",
             "ordered by priya: RTGS 1",

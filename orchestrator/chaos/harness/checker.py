@@ -1,8 +1,10 @@
-"""The checker: the invariants that must hold whatever was done to a cluster.
+"""The checker: the invariants that must hold regardless of the faults injected into a cluster.
 
-Checks of a finished run compare the history with the database files of the stopped nodes. They return a `Verdict`
-for each invariant, with the number of things examined, since a check that examined nothing proves nothing.
-Checks of a running cluster are for use between two faults. They return a line for each violation.
+The checks of a finished run compare the history with the databases of the stopped nodes. They return a `Verdict`
+for each invariant, which includes the number of items examined, because a check that examined nothing proves
+nothing.
+
+The checks of a running cluster are meant to be used between two faults. They return a line for each violation.
 """
 
 import json
@@ -113,10 +115,10 @@ def check_databases(
 ) -> list[Verdict]:
     """Compare the databases of a stopped cluster with each other and with the acknowledged outcomes.
 
-    ``is_complete`` states that ``attempts`` has every payment that was ever requested in this cluster.
-    Each of the ``transaction_logs`` must list exactly the gateway's decisions.
-    ``history`` has what the workers in `kinds` and `checkout` were told, if they have run.
-    Raises `nodes.storage.interface.DatabaseError`.
+    Set ``is_complete`` if ``attempts`` contains every payment that was ever requested in this cluster. Each of the
+    ``transaction_logs`` must list exactly the gateway's decisions. ``history`` contains the responses that the
+    workers in `kinds` and `checkout` received, if those workers ran. Raises
+    `nodes.storage.interface.DatabaseError`.
     """
     acknowledged = {a.request.payment_id: a for a in attempts if a.outcome in OUTCOMES and not a.is_conflict}
     receipts = [make_receipt(a.payer, a.request, Outcome[a.outcome.upper()]) for a in acknowledged.values()]
@@ -147,17 +149,33 @@ def check_databases(
 def check_checkout(model: CheckoutModel) -> list[Verdict]:
     """Return a verdict for each rule of payment requests and mandates."""
     checks = {
-        "requests": ("a request ends at most once, and is paid as asked", ["create"], model.check_requests),
+        "requests": (
+            "a payment request ends at most once, and is paid on its original terms",
+            ["create"],
+            model.check_requests,
+        ),
         "checkout": (
-            "what merchants and payers were told is on record",
+            "every response to a merchant or payer matches the records",
             ["create", "read", "approve", "charge"],
             model.check_responses,
         ),
-        "cancellations": ("a cancellation is told which ending won", ["cancel"], model.check_cancellations),
-        "mandates": ("charges stay within their limits, each and by period", ["charge"], model.check_limits),
-        "revocations": ("no charge follows a revocation, and banks learn it", ["revoke"], model.check_revocations),
+        "cancellations": (
+            "a cancellation reports how the request actually ended",
+            ["cancel"],
+            model.check_cancellations,
+        ),
+        "mandates": (
+            "charges stay within their mandate's per-charge and per-period limits",
+            ["charge"],
+            model.check_limits,
+        ),
+        "revocations": (
+            "no charge follows a revocation, and the banks are notified",
+            ["revoke"],
+            model.check_revocations,
+        ),
         "checkout reasons": (
-            "approvals and charges fail for true reasons",
+            "approvals and charges are declined only for valid reasons",
             ["approve", "charge"],
             model.check_declines,
         ),
@@ -172,12 +190,19 @@ def _check_kinds(gateway: GatewayRecords, history: History) -> list[Verdict]:
     told, model = history.transactions, kinds.Model(history.transactions)
     responses = kinds.check_responses(told, chain.from_iterable(gateway.decisions()))
     windows = kinds.check_windows(history.windows, chain.from_iterable(gateway.decisions()))
-    rules = "refunds stay within the payment, an authorization ends one way, limits and freezes hold"
+    rules = (
+        "refunds never exceed their payment, an authorization ends only once, and limits and freezes are enforced"
+    )
     return [
-        verdict("kinds", "every response to another kind of transaction is on record", len(told), responses),
+        verdict("kinds", "responses to the other kinds of transaction match the records", len(told), responses),
         verdict("rules", rules, len(model.transactions), model.check_rules()),
-        verdict("reasons", "their declines have true reasons", len(model.transactions), model.check_declines()),
-        verdict("windows", "every window adds up, and was settled once", len(history.windows), windows),
+        verdict(
+            "reasons",
+            "the other kinds of transaction are declined only for valid reasons",
+            len(model.transactions),
+            model.check_declines(),
+        ),
+        verdict("windows", "every settlement window adds up, and was settled once", len(history.windows), windows),
     ]
 
 
@@ -226,10 +251,10 @@ def _log_differences(gateway: GatewayRecords, path: Path) -> Iterator[str]:
 def check_history(
     attempts: Sequence[Attempt], reads: Sequence[ReadOp] = (), *, may_lack_funds: str, errors: Iterable[str] = ()
 ) -> list[Verdict]:
-    """Check a history by itself.
+    """Check a history for internal consistency, without reading any database.
 
-    Only payments of the user ``may_lack_funds`` may be declined for insufficient funds. ``errors`` lists what
-    failed to complete after the faults had ended.
+    Only payments of the user ``may_lack_funds`` may be declined for insufficient funds. ``errors`` lists the
+    operations that failed to complete after the faults had ended.
     """
     conflicts = [each for each in attempts if each.is_conflict and each.outcome != UNKNOWN]
     payments = [each for each in attempts if not each.is_conflict]
@@ -254,8 +279,15 @@ def check_history(
     keys = len({each.request.payment_id for each in payments})
     return [
         verdict("finality", "an acknowledged outcome never changes", len(decided), _changed_outcomes(decided)),
-        verdict("declines", "payments fail only for lack of funds or of a vote", len(decided), unjustified),
-        verdict("idempotency", "another payment under a used key is rejected", len(conflicts), accepted_conflicts),
+        verdict(
+            "declines", "payments fail only for insufficient funds or a missing vote", len(decided), unjustified
+        ),
+        verdict(
+            "idempotency",
+            "a different payment with a used idempotency key is rejected",
+            len(conflicts),
+            accepted_conflicts,
+        ),
         verdict("reads", "clients read their own writes", len(reads), stale_reads),
         verdict("liveness", "after the faults have ended, every payment gets an outcome", keys, incomplete),
     ]
@@ -286,7 +318,7 @@ def check_exits(events: Sequence[Mapping[str, str]]) -> Verdict:
 
 
 def check_injections(scheduled: int, skipped: Sequence[str]) -> Verdict:
-    """Check that faults were injected. One may be impossible at its time, but if all were, nothing was tested."""
+    """Check that at least one scheduled fault was injected, because otherwise the run tested nothing."""
     injected = scheduled - len(skipped)
     return verdict("faults", "the scheduled faults were injected", injected, [] if injected else skipped)
 
@@ -295,7 +327,7 @@ def check_injections(scheduled: int, skipped: Sequence[str]) -> Verdict:
 
 
 def check_in_doubt(cluster: ClusterHandle, timeout_s: float) -> list[str]:
-    """Check that no bank has in-doubt transactions, at the latest after ``timeout_s``. Stop the payments first."""
+    """Check that no bank has in-doubt transactions, waiting up to ``timeout_s``. Stop the payments first."""
 
     def check_banks() -> list[str]:
         findings = []
@@ -305,7 +337,7 @@ def check_in_doubt(cluster: ClusterHandle, timeout_s: float) -> list[str]:
                 if not status.HasField("bank"):
                     findings.append(f"{name} has no leader")
                 elif in_doubt := status.bank.in_doubt:
-                    findings.append(f"{name} still holds {in_doubt} in doubt after {timeout_s:g} s")
+                    findings.append(f"{name} still has {in_doubt} transactions in doubt after {timeout_s:g} s")
             except (ClientError, CommandError) as error:
                 findings.append(f"{name} does not report its status: {error}")
         return findings
@@ -314,7 +346,7 @@ def check_in_doubt(cluster: ClusterHandle, timeout_s: float) -> list[str]:
 
 
 def check_balances(cluster: ClusterHandle, history: History) -> Verdict:
-    """Compare the accounts of `kinds` with the model, once what is due has expired. Stop the workers first."""
+    """Compare the accounts used by `kinds` with the model, allowing time for expiries. Stop the workers first."""
     model, count = kinds.Model(history.transactions), len(kinds.OPENING_MINOR) * len(cluster.config.banks)
 
     def compare() -> list[str]:
@@ -353,7 +385,7 @@ def snapshot_positions(cluster: ClusterHandle) -> Positions:
     with connect_gateway(cluster.config) as gateway:
         positions = poll(take_snapshot, _SNAPSHOT_TIMEOUT_S)
     if not positions:
-        raise CommandError(f"no consistent snapshot of the banks within {_SNAPSHOT_TIMEOUT_S:g} s")
+        raise CommandError(f"could not take a consistent snapshot of the banks within {_SNAPSHOT_TIMEOUT_S:g} s")
     return positions
 
 
@@ -386,9 +418,9 @@ def check_replay(attempt: Attempt, worker: Worker) -> list[str]:
 
 
 def check_outbox(items: Sequence[OutboxItem], recorded: Sequence[PaymentView], *, was_saved: bool) -> list[str]:
-    """Check that the one payment of a crashed shell is not lost, duplicated, pending or misreported.
+    """Check that the single payment of a crashed shell is not lost, duplicated, pending or misreported.
 
-    ``items`` are its records in the outbox, and ``recorded`` those at the gateway.
+    ``items`` are the payment's records in the outbox, and ``recorded`` are its records at the gateway.
     """
     findings = []
     if was_saved and not items:

@@ -1,6 +1,6 @@
 """The worker that uses payment requests and mandates, as a merchant and its customers do.
 
-Each step has two races, and `orchestrator.chaos.harness.checkout_model` judges what everybody was told.
+Each step runs the two races below. `orchestrator.chaos.harness.checkout_model` checks the responses afterwards.
 
     ============  ================================================================================
     purchase      Several approvals of one request race each other, its cancellation or its expiry.
@@ -26,7 +26,7 @@ from orchestrator.output.mandates import PERIODS
 
 MERCHANT, CUSTOMERS, PENNILESS = "merchant", ("customer-0", "customer-1"), "penniless"
 BALANCES = {MERCHANT: "0.00", **dict.fromkeys(CUSTOMERS, "10000000.00"), PENNILESS: "0.00"}
-"""For `ClusterSpec`, whose ``merchants`` must have `MERCHANT`."""
+"""The opening balances for `ClusterSpec`, whose ``merchants`` must include `MERCHANT`."""
 OPEN, PAID, CANCELLED, EXPIRED, REVOKED = "open", "paid", "cancelled", "expired", "revoked"
 
 _TERMS = MandateTerms(per_charge_minor=100, per_period_minor=250, period="day")
@@ -40,9 +40,9 @@ T = TypeVar("T")
 
 
 class CheckoutWorker(Worker):
-    """Acts as `MERCHANT` and as the customers. Several threads may make its calls at once.
+    """A worker that acts as `MERCHANT` and as its customers. Its methods may be called from several threads.
 
-    Each call is repeated until it has a response, which is added to the history and returned.
+    Each call is retried until it receives a response, which is added to the history and returned.
     """
 
     def __init__(self, name: str, cluster: ClusterHandle, history: History, seed: int) -> None:
@@ -57,7 +57,7 @@ class CheckoutWorker(Worker):
     # -- the races ------------------------------------------------------------------
 
     def step(self) -> None:
-        """Sell something once, and sell a subscription."""
+        """Run one purchase and one subscription."""
         self._purchase()
         self._subscribe()
         self._closed.wait(_PAUSE_S)
@@ -107,7 +107,7 @@ class CheckoutWorker(Worker):
             list(threads.map(call_after, calls, [self._random.uniform(0, _STAGGER_S) for _ in calls]))
 
     def drain(self) -> None:
-        """Wait for what the gateway must do by itself: expire requests, and tell the banks of revocations."""
+        """Wait until the gateway has expired the short-lived requests and notified the banks of revocations."""
         while self._expiring:
             if self.read(self._expiring[-1]).outcome == OPEN:
                 self._closed.wait(_PAUSE_S)
@@ -143,7 +143,7 @@ class CheckoutWorker(Worker):
         return self._ask(replace(request, action="cancel"), lambda c: c.cancel_payment_request(request.request_id))
 
     def approve(self, request: CheckoutCall, account: str) -> CheckoutCall:
-        """Approve a request as the owner of ``account``, under a new id."""
+        """Approve a payment request as the owner of ``account``, with a new payment ID."""
         (user, _, _), key, grants = account.partition("@"), new_payment_id(), any(request.limits_minor)
         call = replace(request, action="approve", user=user, payer_account=account, payment_id=key)
         return self._order(
@@ -151,7 +151,7 @@ class CheckoutWorker(Worker):
         )
 
     def charge(self, granted: CheckoutCall, amount_minor: int) -> CheckoutCall:
-        """Charge the mandate that a committed approval or a paid request names, under a new id."""
+        """Charge the mandate that ``granted`` refers to, with a new payment ID."""
         key = new_payment_id()
         call = replace(granted, action="charge", user=MERCHANT, payment_id=key, amount_minor=amount_minor)
         return self._order(
@@ -159,7 +159,7 @@ class CheckoutWorker(Worker):
         )
 
     def revoke(self, granted: CheckoutCall, user: str) -> CheckoutCall:
-        """Revoke such a mandate as ``user``."""
+        """Revoke the mandate that ``granted`` refers to, acting as ``user``."""
         call = replace(granted, action="revoke", user=user)
         call, told = self._send(call, lambda c: c.revoke_mandate(granted.mandate_id))
         self._unterminated.add(call.mandate_id)

@@ -1,4 +1,4 @@
-"""The rules of payment requests and mandates, as checks of the decisions and of what clients were told."""
+"""Checks the rules for payment requests and mandates against the decisions and the clients' responses."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,7 +18,7 @@ _QUEUED_MAX_US = 60_000_000
 
 
 class CheckoutModel:
-    """The calls of `CheckoutWorker`, once all have a response, and the decisions. Each check yields violations."""
+    """Compares the completed calls of `CheckoutWorker` with the decisions. Each check yields its violations."""
 
     def __init__(self, calls: Sequence[CheckoutCall], decisions: Iterable[Decision]) -> None:
         self._calls = calls
@@ -38,7 +38,7 @@ class CheckoutModel:
         return [each for each in self._calls if each.action in actions]
 
     def check_requests(self) -> Iterator[str]:
-        """Check that a request ends at most once, on its side of the deadline, and is paid as it was created."""
+        """Check that each request ends at most once, respects its deadline, and is paid on its original terms."""
         for key, endings in self._endings.items():
             created, request = self._created.get(key), self._decisions.get(key)
             if len(endings) > 1:
@@ -57,25 +57,25 @@ class CheckoutModel:
                     yield f"decision {each.sequence} gives {_terms(each.transaction)} for {created}"
 
     def check_responses(self) -> Iterator[str]:
-        """Compare what the merchant and the payers were told with the record."""
+        """Compare the responses that the merchant and the payers received with the gateway's records."""
         for call in self.calls("create"):
             request = self._decisions.get(_request_key(call))
             if (recorded := request and _terms(request.transaction)) != _asked(call):
-                yield f"{call}, but the gateway has {recorded}"
+                yield f"{call}, but the gateway recorded {recorded}"
         for call in self.calls("approve", "charge"):
             told = _request_key(call), call.payer_account, call.payee_account, call.amount_minor
             outcome = self._outcome_of(call)
             if outcome != (*told, call.outcome, call.reason):
-                yield f"{call}, but the gateway has {outcome}"
+                yield f"{call}, but the gateway recorded {outcome}"
         ended_s = self._first_responses(PAID, CANCELLED, EXPIRED, COMMITTED)
         for call in self.calls("create", "read"):
             if call.outcome != OPEN:
                 yield from self._check_ending(call)
             elif call.sent_s > ended_s.get(call.request_id, inf):
-                yield f"{call}, although somebody had been told of its end"
+                yield f"{call}, although an earlier response had reported that the request had ended"
 
     def check_cancellations(self) -> Iterator[str]:
-        """Check that each cancellation was told what has ended its request."""
+        """Check that the response to each cancellation reports how the request actually ended."""
         for call in self.calls("cancel"):
             yield from self._check_ending(call)
 
@@ -179,7 +179,7 @@ class CheckoutModel:
     def _check_ending(self, call: CheckoutCall) -> Iterator[str]:
         recorded = self._ending_of(_request_key(call))
         if call.outcome == OPEN or recorded != (call.outcome, call.payer_account, call.payment_id):
-            yield f"{call}, but the gateway has {recorded}"
+            yield f"{call}, but the gateway recorded {recorded}"
 
     def _first_responses(self, *outcomes: str) -> dict[str, float]:
         """Return, by the id of the request, when a call about it first had one of these outcomes."""

@@ -1,8 +1,8 @@
-"""Clusters under a program's control: a handle to an existing cluster, and temporary clusters.
+"""Controls clusters from a program: a handle to an existing cluster, and temporary clusters.
 
-A temporary cluster has its own folder and free ports. Its creator holds the only write end of a pipe, the
-lifeline, and the supervisor stops all nodes when that pipe closes. The cluster therefore ends with its creator,
-even after ``kill -9``, which leaves only the folder behind.
+A temporary cluster has its own directory and uses free ports. The process that creates it holds the only write end
+of a pipe, called the lifeline. The supervisor stops all nodes when that pipe closes. The cluster therefore stops
+when its creator exits, even after ``kill -9``, in which case only the directory is left behind.
 """
 
 import json
@@ -76,22 +76,22 @@ class ClusterSpec:
     """Additional lines of cluster.yaml. ``profile: test`` enables failpoints and network faults."""
     name: str = "test.local"
     replicas: int = 0
-    """How many processes each node has on a supervised PostgreSQL server; 0 for a single one on SQLite."""
+    """The number of replicas of each node, on a supervised PostgreSQL server. 0 means one process on SQLite."""
     lease_duration: str = "1500ms"
     payment_timeout: str = "2s"
     limits: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    """The limits of those customers who have any, as written in users.json."""
+    """The payment limits by customer, as written in users.json. Customers without limits are omitted."""
     merchants: Sequence[str] = ()
-    """The customers who may ask for money."""
+    """The customers who are merchants, and may therefore create payment requests."""
     ledgers: Mapping[str, str | Mapping[str, object]] = field(default_factory=dict)
-    """The ``ledger`` of each bank that has its own. Only ``example`` gets the opening balances."""
+    """The ``ledger`` setting of each bank with its own ledger. Only ``example`` receives the opening balances."""
 
 
 class ClusterHandle:
     """Starts, stops, controls and calls the cluster in ``folder``.
 
-    ``password`` is that of the users who pay. With ``lifeline_fd``, the read end of a pipe, a supervisor that
-    this handle starts exits when the pipe closes.
+    ``password`` is the password of the users who make payments. If ``lifeline_fd``, the read end of a pipe, is
+    given, a supervisor started through this handle exits when the pipe closes.
     """
 
     def __init__(self, folder: ClusterFolder, password: str = "", lifeline_fd: int | None = None) -> None:
@@ -128,7 +128,7 @@ class ClusterHandle:
         stop_cluster(self.folder)
 
     def restore_service(self) -> None:
-        """Make all nodes serve again with an operator's commands, if need be. Raises `CommandError`."""
+        """Make all nodes serve again, running `cluster up` or `restart` if necessary. Raises `CommandError`."""
         socket, env = self.folder.control_socket, {"CLUSTER_FILE": str(self.folder.config)}
         if not is_responding(socket):
             done = self.run("up", check=False, env=env)  # it also exits with an error for a mere warning
@@ -152,22 +152,25 @@ class ClusterHandle:
         return find_process(self.folder.control_socket, node)
 
     def leader_status(self, node: str) -> GetStatusResponse:
-        """Return the status of `leader`, which alone has the node's counters. Also raises `ClientError`."""
+        """Return the status of a node's leader, the only replica that has the node's counters.
+
+        Raises `CommandError` or `ClientError`.
+        """
         name = self.leader(node) if self.config.nodes[node].replicas else node
         [member] = (member for member in self.config.members if member.name == name)
         with connect_member(self.config, member) as client:
             return client.status()
 
     def control(self, action: str, node: str, **options: object) -> None:
-        """Have the supervisor ``kill``, ``restart``, ``pause`` or ``resume`` a process, or a node's leader."""
+        """Ask the supervisor to ``kill``, ``restart``, ``pause`` or ``resume`` a process or a node's leader."""
         send_command(self.folder.control_socket, {"do": action, "node": self.leader(node), **options})
 
     # -- the `cluster` command ------------------------------------------------------
 
     def spawn(self, *args: str, env: Mapping[str, str] | None = None, **options: Any) -> "subprocess.Popen[str]":
-        """Start a `cluster` command in the cluster's folder, with the options of `subprocess.Popen`.
+        """Start a `cluster` command in the cluster's directory, passing ``options`` to `subprocess.Popen`.
 
-        The command gets the password in CLUSTER_PASSWORD, and the variables of ``env``.
+        The command's environment contains the password in CLUSTER_PASSWORD, and the variables in ``env``.
         """
         environment = {name: value for name, value in os.environ.items() if not name.startswith("CLUSTER_")}
         if self.password:
@@ -187,7 +190,8 @@ class ClusterHandle:
     ) -> "subprocess.CompletedProcess[str]":
         """Run a `cluster` command to completion and capture its output.
 
-        Raises `CommandError` after ``timeout_s``, and with ``check`` if the exit code is not 0.
+        Raises `CommandError` if the command runs for longer than ``timeout_s``, or if ``check`` is true and the
+        exit code is not 0.
         """
         pipe = subprocess.PIPE
         with self.spawn(*args, env=env, stdin=pipe, stdout=pipe, stderr=pipe) as process:
@@ -246,7 +250,7 @@ class ClusterHandle:
         Raises `CommandError` unless all nodes serve and the user has two accounts.
         """
         if unavailable := [name for name, node in self.nodes().items() if not all_ready([node])]:
-            raise CommandError(f"{', '.join(unavailable)} not serving: run `cluster up` first")
+            raise CommandError(f"some nodes ({', '.join(unavailable)}) are not serving: run `cluster up` first")
         banks = [bank for each in read_users(self.config) if each.name == user for bank in each.accounts]
         if len(banks) < 2:
             raise CommandError(f"{user} needs accounts at two banks to pay between them; see {self.config.users}")
@@ -254,10 +258,11 @@ class ClusterHandle:
 
 
 class TempCluster(ClusterHandle):
-    """A cluster in a new folder below ``parent``, with one random password for all users. `up` starts it.
+    """A cluster in a new directory under ``parent``, with one random password for all users. `up` starts it.
 
-    Use it as a context manager, which stops the cluster and removes the folder, and treats SIGTERM like Ctrl-C.
-    After an exception the folder is kept, and a note on the exception names it.
+    Use it as a context manager. On exit, it stops the cluster and removes the directory. Inside the block, SIGTERM
+    is treated like Ctrl-C. If the block raises an exception, the directory is kept, and its path is added to the
+    exception as a note.
     """
 
     lifeline_fd: int
@@ -283,14 +288,14 @@ class TempCluster(ClusterHandle):
     ) -> None:
         if isinstance(error, Exception):
             self.keep()
-            error.add_note(f"the cluster's folder is kept: {self.folder.root}")
+            error.add_note(f"the cluster's directory is kept: {self.folder.root}")
         with self._cleanup:
             self.down()
         if not self._is_kept:
             shutil.rmtree(self.folder.root)
 
     def keep(self) -> None:
-        """Keep the folder, with its databases and logs, after the cluster has stopped."""
+        """Keep the directory, with its databases and logs, after the cluster has stopped."""
         self._is_kept = True
 
 

@@ -1,9 +1,10 @@
-"""The load generator of benchmarks: a process with many concurrent callers on real connections.
+"""The load generator for benchmarks: a process with many concurrent callers on real connections.
 
-The load is normally a closed loop: each caller sends its next payment when the previous one has its response. In
-an open loop, payments arrive at random times, whether or not the earlier ones have their responses. The process
-keeps a sample for every response, with times on the system's monotonic clock, so that its parent can cut any
-window out of them afterwards. It exits when its parent does.
+The load is normally a closed loop, in which each caller sends its next payment after the previous payment has
+received a response. In an open loop, payments arrive at random times, regardless of any outstanding responses.
+
+The process records a sample for every response, timed with the system's monotonic clock, so that its parent can
+select any time window afterwards. The process exits when its parent exits.
 """
 
 import asyncio
@@ -59,7 +60,7 @@ class CallStyle(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class GeneratorConfig:
-    """Where, as whom and how to pay. The ``callers`` are distributed over the ``payers``."""
+    """The settings of the load generator. The ``callers`` are distributed evenly over the ``payers``."""
 
     address: str
     tls_files: TlsFiles
@@ -73,7 +74,7 @@ class GeneratorConfig:
     callers: int
     batch: int = 1
     arrivals_per_s: float = 0
-    """If it is not 0, the callers make an open loop of single payments with this total rate."""
+    """The total rate of an open loop of single payments, per second. 0 selects a closed loop."""
 
     def account_pairs(self, payer: str) -> Iterator[tuple[str, str]]:
         """Yield (payer's account, payee's account) at two different banks, endlessly."""
@@ -93,7 +94,7 @@ class Window:
 
     duration_s: float
     latencies_ms: list[float]
-    """One for each payment, in ascending order."""
+    """The latency of each payment in milliseconds, in ascending order."""
     timeline: list[int]
     """The number of payments in each complete slot; a second has `SLOTS_PER_S` slots."""
 
@@ -104,7 +105,7 @@ class Window:
 
     @property
     def payments_per_s(self) -> float:
-        """The throughput."""
+        """The throughput, in payments per second."""
         return self.payments / self.duration_s
 
 
@@ -148,9 +149,10 @@ async def arrive_randomly(
 
 
 class LoadGenerator:
-    """The generator process as a context manager. On entry all payers are logged in and the callers pay.
+    """A context manager that runs the generator process.
 
-    Its methods raise `CommandError` if the process fails.
+    On entry, all payers are logged in and the callers start to pay. The methods raise `CommandError` if the
+    process fails.
     """
 
     def __init__(self, config: GeneratorConfig) -> None:

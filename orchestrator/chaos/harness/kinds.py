@@ -6,7 +6,7 @@
     OperatorWorker  funds, freezes and closes accounts, voids, and closes and settles windows
     ==============  ==============================================================================
 
-Nobody else uses the accounts in `OPENING_MINOR`, so the responses determine their balances.
+No other worker uses the accounts in `OPENING_MINOR`, so their balances can be computed from the responses.
 """
 
 from collections import Counter, defaultdict
@@ -32,7 +32,7 @@ LIMIT_MINOR = 900
 """The buyer's limit for one payment."""
 BALANCES = {user: f"{minor / 100:.2f}" for user, minor in OPENING_MINOR.items()}
 LIMITS = {BUYER: {"per_payment": f"{LIMIT_MINOR / 100:.2f}"}}
-"""The same for `ClusterSpec`."""
+"""The opening balances and the limits, in the format that `ClusterSpec` requires."""
 
 _SHOP_WORKERS = 3
 _PAUSE_S = 0.05
@@ -93,7 +93,7 @@ class BuyerWorker(_KindWorker):
 
 
 class ShopWorker(_KindWorker):
-    """Follows up each payment, capture and authorization as soon as it has committed."""
+    """Refunds, captures or voids each payment, capture and authorization as soon as it has committed."""
 
     _seen = 0
 
@@ -123,7 +123,7 @@ class ShopWorker(_KindWorker):
 
 
 class OperatorWorker(_KindWorker):
-    """Does what only the operator may do, one request at a time."""
+    """Performs the operations that are reserved for the operator, one request at a time."""
 
     def step(self) -> None:
         """Change one account in every way, void the newest authorization, and close and settle a window."""
@@ -176,7 +176,7 @@ def make_kind_workers(cluster: ClusterHandle, history: History, seed: int) -> li
 
 
 class Model:
-    """What follows from the responses, once all have arrived. Each check yields its violations."""
+    """The state that follows from the responses, once all have arrived. Each check yields its violations."""
 
     def __init__(self, told: Iterable[Transaction]) -> None:
         self.transactions = {each.payment_id: each for each in told}
@@ -191,7 +191,7 @@ class Model:
         return sum(signs.get(each.kind, 0) * each.amount_minor for each in self._committed)
 
     def check_rules(self) -> Iterator[str]:
-        """Check the refunds, endings, limits and statuses of what has committed."""
+        """Check that the committed transactions obey the rules for refunds, authorizations, limits and freezes."""
         statuses: dict[str, str] = {}
         for each in self._committed:
             followups = self._followups[each.payment_id]
@@ -259,13 +259,13 @@ def check_responses(told: Iterable[Transaction], decisions: Iterable[Decision]) 
         recorded = transaction.kind.name.lower(), *accounts, transaction.amount_minor, outcome
         for each in unmatched.pop(transaction.key, ()):
             if recorded != (each.kind, each.payer_account, each.payee_account, each.amount_minor, each.outcome):
-                yield f"{each}, but the gateway has {recorded}"
+                yield f"{each}, but the gateway recorded {recorded}"
         # No client is told of an expiry.
         if decision.is_committed and transaction.kind in (Kind.CAPTURE, Kind.VOID, Kind.EXPIRY):
             if transaction.reference in ended:
                 yield f"decision {decision.sequence} ends an authorization that had ended"
             ended.add(transaction.reference)
-    yield from (f"{each}, but the gateway has no decision" for left in unmatched.values() for each in left)
+    yield from (f"{each}, but the gateway recorded no decision" for left in unmatched.values() for each in left)
 
 
 def check_windows(windows: Sequence[settlement_pb2.Window], decisions: Iterable[Decision]) -> Iterator[str]:
@@ -286,6 +286,9 @@ def check_windows(windows: Sequence[settlement_pb2.Window], decisions: Iterable[
         reported = sorted((each.debtor, each.creditor, int(each.amount_minor)) for each in window.debts)
         total_minor = sum(int(each.out_minor) + int(each.within_minor) for each in window.banks)
         if (total_minor, reported) != (gross.total(), debts):
-            yield f"window {window.number} reports {total_minor, reported}, but has {gross.total(), debts}"
+            yield (
+                f"window {window.number} reports {total_minor, reported}, but its decisions add up to"
+                f" {gross.total(), debts}"
+            )
         if sorted(settled[window.number]) != debts:
             yield f"window {window.number} has the debts {debts}, but settled {settled[window.number]}"

@@ -1,8 +1,9 @@
 """Client processes that pay from an outbox, as a shell does, and can be killed at any time.
 
-A process saves payments at random intervals, whether or not the gateway is up, and sends those that wait. Its
-outbox is its history. The first line of its input is the password. At the end of its input it saves no more
-payments, sends the remaining ones, and exits with code 0 if none is left.
+Each process saves payments at random intervals, whether or not the gateway is up, and sends the payments that are
+waiting. Its outbox serves as its history. The process reads the password from the first line of standard input.
+When its input is closed, it stops saving payments, sends the remaining ones, and exits with code 0 if none is
+left.
 """
 
 import random
@@ -31,7 +32,7 @@ _DRAIN_TIMEOUT_S = 45.0
 
 
 class OutboxClients:
-    """One client process for each of ``users``, who pay between their own accounts."""
+    """Runs one client process for each of the ``users``. Each user pays between their own accounts."""
 
     def __init__(self, cluster: ClusterHandle, users: Sequence[str]) -> None:
         self._cluster = cluster

@@ -1,7 +1,7 @@
-"""Reports: percentiles, JUnit XML, and HTML pages.
+"""Helpers for reports: percentiles, JUnit XML and HTML pages.
 
-A page is rendered from a Jinja template in ``templates``. It embeds its styles, its data and the chart library
-(see `orchestrator.output.html`), so it is one file that opens offline.
+Each page is rendered from a Jinja template in ``templates``. It embeds its styles, its data and the chart library
+(see `orchestrator.output.html`), so it is a single file that works offline.
 """
 
 import math

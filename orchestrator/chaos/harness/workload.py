@@ -32,9 +32,9 @@ CURRENCY = "INR"
 COMMITTED, DECLINED = "committed", "declined"
 OUTCOMES = (COMMITTED, DECLINED)
 UNKNOWN = "unknown"
-"""There was no response, or one without an outcome."""
+"""The outcome of an attempt that received no response, or a response without an outcome."""
 REJECTED = "rejected"
-"""The gateway will never make this payment, for example because its idempotency key belongs to another."""
+"""The outcome of a payment that the gateway will never make, for example because its key is already in use."""
 
 _MAX_PENDING = 100
 _RETRY_INTERVAL_S = 0.02
@@ -47,7 +47,7 @@ Connect = Callable[[str], Client]
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One payment request and its response. ``detail`` is the reason of a decline, or the error."""
+    """One attempt to send a payment, and its response. ``detail`` is the decline reason or the error."""
 
     client: str
     request: PaymentOrder
@@ -73,7 +73,7 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class ReadOp:
-    """A value that a client read, and the range that follows from the responses that it had received before."""
+    """A value that a client read, and the range that the client's earlier responses allow for that value."""
 
     client: str
     subject: str
@@ -90,7 +90,10 @@ class ReadOp:
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """A request of `orchestrator.chaos.harness.kinds`, and its outcome. The amount 0 asks for all that is left."""
+    """A transaction ordered by `orchestrator.chaos.harness.kinds`, and its outcome.
+
+    An amount of 0 requests the entire remaining amount.
+    """
 
     kind: str
     payment_id: str
@@ -121,23 +124,23 @@ class CheckoutCall:
     payee_account: str
     amount_minor: int
     limits_minor: tuple[int, int] = (0, 0)
-    """The most for a charge and for a period, if the request asks for a mandate."""
+    """The limits per charge and per period, in minor units, if the request asks for a mandate."""
     link: str = ""
     payer_account: str = ""
     payment_id: str = ""
     mandate_id: str = ""
     sent_s: float = 0.0
-    """When it was first sent."""
+    """The time at which the call was first sent."""
     ended_s: float = 0.0
     outcome: str = UNKNOWN
-    """That of an approval or a charge. For the other actions, the status of the request or the mandate."""
+    """The outcome of an approval or a charge. For other actions, the status of the request or the mandate."""
     reason: str = ""
     is_manual: bool = False
     """Whether an approval only authorizes the amount."""
 
 
 class History:
-    """What all workers were told, in the order of their responses. It only grows."""
+    """An append-only record of the responses that all workers received, in order of arrival."""
 
     def __init__(self) -> None:
         self.attempts: list[Attempt] = []
@@ -161,7 +164,7 @@ class History:
     def wait_for_commits(self, banks: Iterable[str], since_s: float, timeout_s: float) -> float:
         """Wait until every bank has taken part in a new payment that was sent after ``since_s`` and committed.
 
-        Returns when that became true. Raises `CommandError` on timeout.
+        Returns the time at which the last bank did so. Raises `CommandError` on timeout.
         """
         first_commits: dict[str, float] = {}
 
@@ -177,7 +180,7 @@ class History:
 
 
 def new_request(payer_account: str, payee_account: str, amount_minor: int, memo: str = "") -> PaymentOrder:
-    """Return a payment request with a new idempotency key."""
+    """Return a payment order with a new idempotency key."""
     return PaymentOrder(new_payment_id(), payer_account, payee_account, amount_minor, CURRENCY, memo)
 
 
@@ -243,7 +246,7 @@ class Worker:
         return attempt.outcome
 
     def settle(self, request: PaymentOrder, *, is_conflict: bool = False) -> str:
-        """Send a payment until its outcome is known, and return that; `UNKNOWN` only after `close`."""
+        """Send a payment until its outcome is known, and return it. Returns `UNKNOWN` only after `close`."""
         while not self._closed.is_set():
             if (outcome := self.attempt(request, is_conflict=is_conflict)) != UNKNOWN:
                 return outcome
@@ -317,7 +320,7 @@ class DuplicateWorker(Worker):
 
 
 class ReadYourWritesWorker(Worker):
-    """Pays from one account that nobody else uses, so that its own history determines what it must read."""
+    """Pays from an account that no other worker uses, so that its own history determines the expected balance."""
 
     def __init__(
         self,
@@ -362,7 +365,7 @@ class ReadYourWritesWorker(Worker):
 
 
 class Workload:
-    """Runs workers between `start` and `stop`, any number of times, with ``interval_s`` between their steps."""
+    """Runs workers from `start` until `stop`, pausing for ``interval_s`` between steps. It can be restarted."""
 
     def __init__(self, workers: Sequence[Worker], interval_s: float = 0.0) -> None:
         self.workers = workers
@@ -380,7 +383,7 @@ class Workload:
                 self._threads[worker.name].start()
 
     def stop(self, timeout_s: float) -> list[str]:
-        """Start no more payments and wait for the pending ones; return a line for each worker that failed to."""
+        """Stop starting payments, and wait for the pending ones. Return a line for each worker that failed."""
         self._stopping.set()
         deadline_s = time.monotonic() + timeout_s
         for name, thread in self._threads.items():

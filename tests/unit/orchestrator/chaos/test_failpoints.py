@@ -52,12 +52,32 @@ def test_only_a_test_cluster_has_failpoints(tmp_path, monkeypatch, profile):
 @pytest.mark.parametrize(
     ("process", "name", "action", "message"),
     [
-        ("gateway", "bank.vote.after-send", "kill", "gateway never reaches .*; these do: HDFC, SBI"),
+        (
+            "gateway",
+            "bank.vote.after-send",
+            "kill",
+            "gateway never reaches .*; the processes that reach it are: HDFC, SBI",
+        ),
         ("ICICI", "bank.vote.after-send", "kill", "ICICI never reaches"),
-        ("HDFC", "client.payment.before-save", "kill", "these do: shell"),
-        ("HDFC", "bank.vote.after-send", "full", "full is not possible at .*; possible: kill, raise, sleep$"),
-        ("HDFC", "bank.hold.before-commit", "commit-then-error", "possible: kill, raise, sleep, full, io-error"),
-        ("HDFC", "bank.batch.after-commit", "full", "possible: kill, raise, sleep, commit-then-error"),
+        ("HDFC", "client.payment.before-save", "kill", "the processes that reach it are: shell"),
+        (
+            "HDFC",
+            "bank.vote.after-send",
+            "full",
+            "full is not possible at .*; the possible actions are: kill, raise, sleep$",
+        ),
+        (
+            "HDFC",
+            "bank.hold.before-commit",
+            "commit-then-error",
+            "the possible actions are: kill, raise, sleep, full, io-error",
+        ),
+        (
+            "HDFC",
+            "bank.batch.after-commit",
+            "full",
+            "the possible actions are: kill, raise, sleep, commit-then-error",
+        ),
     ],
 )
 def test_an_impossible_crash_is_rejected_with_the_possible_ones(tmp_path, process, name, action, message):
@@ -78,5 +98,5 @@ def test_a_node_may_survive_an_exception_but_not_a_disk_error(tmp_path, monkeypa
 def test_a_misspelled_failpoint_gets_suggestions():
     with pytest.raises(CommandError, match=r"did you mean bank\.vote\.after-send"):
         get_failpoint("bank.votes.after-send")
-    with pytest.raises(CommandError, match="there is no failpoint 'x'; `cluster chaos points` lists all"):
+    with pytest.raises(CommandError, match="there is no failpoint 'x'; run `cluster chaos points` to list all"):
         get_failpoint("x")

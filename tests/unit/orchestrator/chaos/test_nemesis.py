@@ -57,8 +57,8 @@ def test_a_schedule_survives_json_with_its_steps_in_the_order_of_their_times():
         ({"kind": "cut", "target": "HDFC->SBI"}, "the target must be"),
         ({"kind": "cut", "target": None}, "the target must be"),
         ({"kind": "kill", "target": "HDFC", "at_s": -1}, "must not be negative"),
-        ({"kind": "kill", "target": "HDFC", "color": "red"}, "this is not a schedule"),
-        ({"kind": "kill", "target": "HDFC", "at_s": "1"}, "this is not a schedule"),
+        ({"kind": "kill", "target": "HDFC", "color": "red"}, "this is not a valid fault schedule"),
+        ({"kind": "kill", "target": "HDFC", "at_s": "1"}, "this is not a valid fault schedule"),
     ],
 )
 def test_an_impossible_step_is_rejected(step, message):
@@ -68,7 +68,7 @@ def test_an_impossible_step_is_rejected(step, message):
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", "null", '{"seed": "x"}', b"\xff"])
 def test_an_invalid_schedule_is_rejected(text):
-    with pytest.raises(CommandError, match="this is not a schedule"):
+    with pytest.raises(CommandError, match="this is not a valid fault schedule"):
         Schedule.from_json(text)
 
 

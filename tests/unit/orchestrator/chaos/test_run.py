@@ -109,7 +109,7 @@ def test_the_report_has_what_a_replay_needs(tmp_path):
 
 def test_a_run_in_which_nothing_happened_still_has_a_report(tmp_path):
     replace(make_result(tmp_path, GOOD), events=[], stats=compute_stats([], [], 0.2)).write_report(tmp_path)
-    assert "No node was killed" in ReportPage((tmp_path / "index.html").read_text()).text
+    assert "No recovery time was measured" in ReportPage((tmp_path / "index.html").read_text()).text
 
 
 def test_a_failed_run_exits_with_1_and_keeps_its_folder_with_the_history(run, tmp_path, monkeypatch):
@@ -132,7 +132,7 @@ def test_a_failed_run_exits_with_1_and_keeps_its_folder_with_the_history(run, tm
         ("test", ["--every", "0s"], "must be at least 0.1s"),
         ("test", ["--only", "burn"], "there is no kind of fault 'burn'; known kinds: kill,"),
         ("test", ["none.json"], "'none.json' does not exist"),
-        ("test", ["cluster.yaml"], "this is not a schedule"),
+        ("test", ["cluster.yaml"], "this is not a valid fault schedule"),
         ("standard", ["--here"], "chaos runs need a test cluster"),
         ("test", ["--here"], "not serving: run `cluster up` first"),
         ("test", ["--here", "--only", "kill-client"], "needs the clients of a temporary cluster"),

@@ -65,7 +65,7 @@ def test_a_user_is_disabled_enabled_and_given_a_password_that_the_list_does_not_
         ("set alice --merchant Shop --origin https://a.example/", "", "an origin: https://a.example"),
         ("set alice --origin https://a.example", "", "--origin needs --merchant"),
         ("set alice --merchant Shop --no-merchant", "", "either"),
-        ("set alice --no-merchant", "", "the gateway would keep what it has"),
+        ("set alice --no-merchant", "", "the gateway would see no change"),
         ("add frank --role auditor --merchant Shop", PASSWORD, "only a customer"),
         ("passwd frank", PASSWORD, "there is no user frank"),
     ],

@@ -95,7 +95,7 @@ async def test_the_previous_file_undoes_an_apply_that_was_interrupted(apply, adm
 
 
 async def test_a_file_that_everybody_can_change_is_refused(apply, administered):
-    with pytest.raises(CommandError, match="can be changed by everybody"):
+    with pytest.raises(CommandError, match="is writable by all users"):
         await apply(["mallory"], mode=0o606)
     assert await enabled(administered) == NAMES
 

@@ -351,7 +351,7 @@ def test_a_restore_in_a_subfolder_does_not_touch_the_cluster_above(folder, monke
 def test_a_backup_with_an_unknown_bank_is_not_restored(folder):
     backup, _ = save(folder)
     folder.config.write_text(CONFIG[: CONFIG.index("  SBI")])
-    with pytest.raises(CommandError, match="lacks SBI"):
+    with pytest.raises(CommandError, match="databases for SBI, which .* does not list"):
         restore_backup(folder, backup)
 
 
@@ -420,7 +420,7 @@ def run_banks(folder, monkeypatch):
 
 def test_a_backup_of_a_running_cluster_has_every_bank_or_fails(folder, run_banks):
     run_banks(lambda banks: banks[:2])
-    with pytest.raises(CommandError, match="the running ones are HDFC, ICICI:"):
+    with pytest.raises(CommandError, match="the running banks are HDFC, ICICI:"):
         save(folder)
 
 
@@ -462,7 +462,7 @@ def test_a_backup_to_a_mount_point_is_refused_before_anything_is_copied(folder, 
     disk = folder.root / "disk"
     disk.mkdir()
     monkeypatch.setattr(Path, "is_mount", lambda path: path == disk)
-    with pytest.raises(CommandError, match="choose a new folder on it"):
+    with pytest.raises(CommandError, match="choose a new directory inside it"):
         take_backup(load_config(folder.config), disk)
 
 

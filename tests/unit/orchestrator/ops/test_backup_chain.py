@@ -160,7 +160,7 @@ BREAKS = {
         "tuesday/state/HDFC.jsonl.zst was changed after the backup was taken",
     ),
     "a missing file": (lambda _, chain: (chain[1] / "state/SBI.jsonl.zst").unlink(), "SBI.jsonl.zst is missing"),
-    "a missing link": (lambda _, chain: shutil.rmtree(chain[1]), "needs the backup that it .*tuesday is missing"),
+    "a missing link": (lambda _, chain: shutil.rmtree(chain[1]), "requires the previous .*tuesday is missing"),
     "another link": (lambda folder, chain: replace_with_another_backup(folder, chain[1]), "is a different backup"),
     "an edited manifest": (
         lambda _, chain: (path := chain[2] / MANIFEST).write_text(path.read_text().replace("tuesday", "monday")),
@@ -236,7 +236,7 @@ def test_an_interrupted_backup_leaves_the_chain_as_it_was(folder, chain, monkeyp
 def test_a_backup_does_not_continue_a_history_that_a_restore_has_abandoned(folder, chain):
     restore_backup(folder, chain[1])
     pay(folder)
-    with pytest.raises(CommandError, match=r"does not continue .*wednesday: the hash chain of .* without --since"):
+    with pytest.raises(CommandError, match=r"does not match .*wednesday: the hash chain of .* omitting --since"):
         save(folder, "thursday", since="wednesday")
     assert restore_backup(folder, save(folder, "thursday", since="tuesday")).contents.decisions == 3
 
@@ -274,7 +274,7 @@ def test_a_folder_of_backups_stands_for_the_newest_one(folder, chain, monkeypatc
     output = CliRunner().invoke(backup_command, ["--since", "backups"], catch_exceptions=False).output
     assert f"continues {chain[-1]} to 4 transactions" in output
     assert "incremental audit of 1 decision and 2 entries: all new records agree" in output
-    with pytest.raises(CommandError, match=r"no backup in .* to continue"):
+    with pytest.raises(CommandError, match=r"no backup on which to base an incremental backup"):
         find_newest(folder.state)
 
 
@@ -300,4 +300,4 @@ def test_the_checkpoint_of_an_audit_advances_only_while_audits_pass(folder, monk
 def test_a_manifest_is_not_taken_for_a_checkpoint(folder, chain, monkeypatch):
     monkeypatch.chdir(folder.root)
     result = CliRunner().invoke(audit_command, ["--files", "--checkpoint", str(chain[0] / MANIFEST)])
-    assert "backup.json is no audit checkpoint" in str(result.exception)
+    assert "backup.json is not a valid audit checkpoint" in str(result.exception)

@@ -206,10 +206,10 @@ def test_an_exposed_cluster_needs_a_second_approver_and_that_needs_two_people(fo
         (", bypass_proxy: true}\noutgoing_proxy: {url: 'http://127.0.0.1:1'}", "fail", "reached; check the URL"),
         ("}\noutgoing_proxy: {url: 'http://proxy:1', credentials_file: users}", "fail", "cannot be read from"),
         ("}\noutgoing_proxy: {url: 'http://me:hunter2@proxy:1'}", "fail", "must not contain a user or a password"),
-        (", client_secret_file: missing}", "fail", "was not tested; missing, which"),
+        (", client_secret_file: missing}", "fail", "was not tested; cannot read missing, which"),
         (", discovery_url: 'http://id.example/'}", "fail", "must be an https URL"),
         (", fresh_login: assumed}", "warn", "has `fresh_login: assumed`"),
-        (", subject_claim: email, assume_verified: true}", "warn", "whoever can edit their email"),
+        (", subject_claim: email, assume_verified: true}", "warn", "who can edit their own email"),
     ],
 )
 def test_a_provider_that_cannot_be_used_or_has_a_weakened_check_is_reported(folder, settings, status, words):

@@ -7,8 +7,8 @@ from orchestrator.ops.drift import check_drift
 from tests.unit.orchestrator.described import node
 
 UP = {"gateway": "localhost:1000", "HDFC": "localhost:1001", "SBI": "localhost:1002"}
-RESTART = "`cluster down`, then `cluster up` applies cluster.yaml"
-ADD = "`cluster up` starts it while the others keep running"
+RESTART = "run `cluster down` and then `cluster up` to apply cluster.yaml"
+ADD = "run `cluster up` to start it while the other nodes keep running"
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ ADD = "`cluster up` starts it while the others keep running"
         ),
         (
             {**UP, "SBI": "localhost:9"},
-            [f"SBI runs at localhost:9, but cluster.yaml has localhost:1002: {RESTART}"],
+            [f"SBI runs at localhost:9, but its address in cluster.yaml is localhost:1002: {RESTART}"],
         ),
         ({**UP, "AXIS": "localhost:1003"}, [f"AXIS is running, but is not in cluster.yaml: {RESTART}"]),
     ],
@@ -56,4 +56,4 @@ def test_a_bank_that_runs_here_but_is_declared_remote_is_named(tmp_path):
     sbi = {"name": "SBI", "address": "localhost:1002"}
     assert list(check_drift(config, [gateway, {**sbi, "state": "REMOTE"}])) == []
     [line] = check_drift(config, [gateway, {**sbi, "state": "BACKOFF"}])
-    assert line == f"SBI runs here, unlike in cluster.yaml: {RESTART}"
+    assert line == f"SBI runs here, which does not match cluster.yaml: {RESTART}"

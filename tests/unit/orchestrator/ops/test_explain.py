@@ -67,16 +67,16 @@ SENTENCES = [
     ("paid, one is down", Evidence(trace=trace(Outcome.COMMITTED), errors={"HDFC": "it does not respond"}), "It was paid: all of its banks voted yes, and the gateway decided to commit. The records of HDFC could not be read."),
     ("no funds", Evidence(trace=trace(Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)), "It was not paid: ICICI found less than ₹1,000.00 available on alice@ICICI."),
     ("no payee", Evidence(trace=trace(Outcome.DECLINED, Reason.PAYEE_ACCOUNT_NOT_FOUND)), "It was not paid: HDFC has no account bob@HDFC."),
-    ("no vote", Evidence(trace=trace(Outcome.DECLINED, Reason.BANK_UNAVAILABLE)), "It was not paid: not all votes arrived before its deadline."),
+    ("no vote", Evidence(trace=trace(Outcome.DECLINED, Reason.BANK_UNAVAILABLE)), "It was not paid: the gateway did not receive every bank's vote before the deadline."),
     ("own ledger down", Evidence(trace=trace(Outcome.DECLINED, Reason.BANK_UNAVAILABLE), banks=[bank("HDFC", bank_pb2.TRANSACTION_STATE_ABORTED, Reason.BANK_UNAVAILABLE)]), "It was not paid: HDFC voted no, because its own ledger was down, too slow, or not reconciled."),
-    ("in flight", Evidence(trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD)]), "It is in flight: the vote of HDFC is missing."),
+    ("in flight", Evidence(trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD)]), "It is in flight: the gateway is waiting for the vote of HDFC."),
     ("all votes are in", Evidence(trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD), bank("HDFC", HELD)]), "It is in flight: all of its banks voted yes, and the gateway has not decided yet."),
-    ("voted for an earlier attempt", Evidence(trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD), bank("HDFC", HELD, epoch=2)]), "It is in flight: the vote of HDFC is missing."),
+    ("voted for an earlier attempt", Evidence(trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD), bank("HDFC", HELD, epoch=2)]), "It is in flight: the gateway is waiting for the vote of HDFC."),
     ("committed heuristically", Evidence(trace=trace(Outcome.COMMITTED, resolution="eve: sent")), "It was paid: an operator resolved it (eve: sent)."),
     ("aborted heuristically", Evidence(trace=trace(Outcome.DECLINED, Reason.ABORTED_BY_BANK, "eve: lost")), "It was not paid: an operator resolved it (eve: lost)."),
-    ("lost", Evidence(item(OutboxState.COMMITTED), banks=[bank("HDFC", HELD), bank("ICICI", POSTED)], in_doubt_status="it was lost"), "Its outcome is not confirmed; ICICI posted it; HDFC voted yes, without a decision so far; the client's outbox has it as committed; the gateway reports: it was lost."),
-    ("never sent", Evidence(item(OutboxState.NEVER_SENT), errors={"gateway": "it does not respond"}), "Its outcome is not confirmed; the client's outbox has it as never sent; the gateway cannot be queried (it does not respond)."),
-    ("rejected", Evidence(item(OutboxState.REJECTED, "no such bank")), "Its outcome is not confirmed; the client's outbox has it as rejected (no such bank); the gateway reports: no record."),
+    ("lost", Evidence(item(OutboxState.COMMITTED), banks=[bank("HDFC", HELD), bank("ICICI", POSTED)], in_doubt_status="it was lost"), "Its outcome is not confirmed; ICICI posted it; HDFC voted yes, but no decision has arrived yet; the client's outbox lists it as committed; the gateway reports: it was lost."),
+    ("never sent", Evidence(item(OutboxState.NEVER_SENT), errors={"gateway": "it does not respond"}), "Its outcome is not confirmed; the client's outbox lists it as never sent; the gateway cannot be queried (it does not respond)."),
+    ("rejected", Evidence(item(OutboxState.REJECTED, "no such bank")), "Its outcome is not confirmed; the client's outbox lists it as rejected (no such bank); the gateway reports: no record."),
 ]  # fmt: skip
 
 
@@ -89,7 +89,7 @@ def test_one_sentence_explains_the_outcome(evidence, sentence):
 
 @pytest.mark.parametrize("reason", [*Reason][1:], ids=lambda reason: reason.name)
 def test_every_decline_reason_has_a_text(reason):
-    assert "unknown number" not in conclude(Evidence(trace=trace(Outcome.DECLINED, reason)))
+    assert "unknown to this release" not in conclude(Evidence(trace=trace(Outcome.DECLINED, reason)))
 
 
 def test_the_timeline_merges_all_records_of_a_payment():
@@ -128,7 +128,7 @@ def test_the_timeline_shows_each_hold_vote_and_posting_but_no_vote_that_did_not_
 
 @pytest.mark.parametrize("reason", list(Reason)[1:])
 def test_every_reason_has_an_explanation(reason):
-    assert "unknown number" not in conclude(Evidence(trace=trace(Outcome.DECLINED, reason)))
+    assert "unknown to this release" not in conclude(Evidence(trace=trace(Outcome.DECLINED, reason)))
 
 
 def test_a_bank_cannot_control_the_terminal_through_an_explanation():
@@ -159,7 +159,7 @@ def test_the_session_of_a_request_is_found_even_in_a_rotated_audit_log(tmp_path)
     events = audit_log_events(tmp_path, ID, "alice", [0])
     assert [event.text for event in events] == [
         "requested by alice with the certificate client/till, who logged in at 1970-01-01T00:00:01Z from ::1",
-        "requested by alice with the certificate client/till, whose session is in no audit.log here",
+        "requested by alice with the certificate client/till, whose login is not in any audit.log on this host",
     ]
 
 

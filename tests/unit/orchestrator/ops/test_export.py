@@ -34,7 +34,10 @@ def test_an_export_has_only_the_banks_own_files_and_relative_paths(config, tmp_p
 
 
 def test_only_a_remote_bank_with_certificates_can_be_exported(config, tmp_path):
-    with pytest.raises(CommandError, match="no bank or replica 'HDFC' with `runs: elsewhere`; those are: SBI"):
+    with pytest.raises(
+        CommandError,
+        match="no bank or replica 'HDFC' with `runs: elsewhere`; the names with that setting are: SBI",
+    ):
         export_bank(config, "HDFC", tmp_path / "export")
     with pytest.raises(CommandError, match="has no certificates yet"):
         export_bank(config, "SBI", tmp_path / "export")
@@ -47,7 +50,7 @@ def test_a_key_is_never_written_into_a_folder_or_file_that_others_control(config
     keys = shared / "certs" / "bank"
     keys.mkdir(parents=True)
     shared.chmod(0o777)
-    with pytest.raises(CommandError, match="is writable by others"):
+    with pytest.raises(CommandError, match="is writable by other users"):
         export_bank(config, "SBI", shared)
     shared.chmod(0o700)
     with (keys / f".SBI.key.{os.getpid()}.part").open("w+") as planted:

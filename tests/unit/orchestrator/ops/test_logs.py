@@ -166,7 +166,7 @@ def test_a_time_is_absolute_or_relative_to_now(text, since):
     "text", ["", "5", "m", "-5m", "5 minutes", "yesterday", "1.5h", "0001-01-01T00:00:00+05:00"]
 )
 def test_an_invalid_time_is_rejected(text):
-    with pytest.raises(ValueError, match="is not a time; write 90s, 5m"):
+    with pytest.raises(ValueError, match="is not a time; use an age such as 90s, 5m"):
         parse_since(text)
 
 

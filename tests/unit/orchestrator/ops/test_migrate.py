@@ -157,5 +157,5 @@ def test_a_restore_in_a_new_folder_leaves_the_original_database_alone(folder, mi
     migrate("HDFC")
     assert run("backup", "saved").code == 0
     run("init", "rehearsal")
-    assert "still has the data of HDFC" in run("restore", "../saved", folder=folder.root / "rehearsal").stderr
+    assert "still contains the data of HDFC" in run("restore", "../saved", folder=folder.root / "rehearsal").stderr
     assert not (folder.root / "rehearsal/certs").exists()

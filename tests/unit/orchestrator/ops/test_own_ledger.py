@@ -74,7 +74,7 @@ def is_stopped(folder):
 def test_an_audit_of_the_files_says_what_it_does_not_cover(folder, run):
     assert_intact(run)
     scope, summary = run("audit", "--files").stdout.splitlines()
-    assert scope.startswith("SBI has its own ledger: it was not read")
+    assert scope.startswith("SBI has its own ledger: this audit did not read it")
     assert summary.startswith("money OK 40.00 INR, not counting the balances at SBI |")
 
 
@@ -139,7 +139,7 @@ def bank(folder, monkeypatch):
         (DIFFERENT, "differs from the node's records in 1 account"),
         (ReconcileResponse(stopped="it was restored"), "has stopped"),
         (ReconcileResponse(findings=["@suspense has 7"]), "@suspense has 7"),
-        (Unavailable("connection refused"), "not reconciled: connection refused"),
+        (Unavailable("connection refused"), "could not be reconciled: connection refused"),
     ],
 )
 def test_whatever_is_not_known_to_agree_fails_the_audit_and_the_command(folder, bank, run, answer, finding):

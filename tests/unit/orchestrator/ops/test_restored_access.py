@@ -228,7 +228,7 @@ def test_a_restore_of_a_later_backup_than_the_last_one_asks_and_repeats_what_the
     asyncio.run(start(folder))
     assert restore_backup(folder, earlier, "priya").access.uncertain is None
     asyncio.run(start(folder))
-    with pytest.raises(CommandError, match=r"(?s)does not contain the backup.*--uncertain-access"):
+    with pytest.raises(CommandError, match=r"(?s)does not include the backup.*--uncertain-access"):
         restore_backup(folder, later, "priya")
     restore_backup(folder, later, "priya", AccessChoice.KEEP)
     cluster = InProcessCluster(folder.state)

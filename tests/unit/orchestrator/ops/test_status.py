@@ -202,7 +202,7 @@ def test_a_remote_bank_is_reported_before_its_certificate_expires():
 
     late = ends_in(28, state="REMOTE", pid=None)
     assert list_warnings([late]) == [
-        "HDFC: its certificate expires in 28 days, and it has no new one yet: run `cluster certs renew`"
+        "HDFC: its certificate expires in 28 days and has not been renewed yet: run `cluster certs renew`"
     ]
     assert (exit_code([late]), hint([node("gateway"), late])) == (16, "cluster certs renew")
     assert not list_warnings([ends_in(5), ends_in(31, state="REMOTE", pid=None)])
@@ -216,7 +216,7 @@ def test_a_remote_bank_that_was_unavailable_when_the_gateways_key_was_revoked_is
     gateway = knows("gateway", {"gateway": 20, "client/till": 30})
     behind = knows("HDFC", {"gateway": 10}, state="REMOTE", pid=None)
     assert list_warnings([gateway, behind]) == [
-        "HDFC: it still admits a revoked certificate of the gateway or an operator: run `cluster certs renew`"
+        "HDFC: it still accepts a revoked certificate of the gateway or an operator: run `cluster certs renew`"
     ]
     assert (exit_code([gateway, behind]), hint([gateway, behind])) == (16, "cluster certs renew")
     assert not list_warnings([gateway, knows("HDFC", {"gateway": 20}, state="REMOTE", pid=None)])
@@ -309,7 +309,7 @@ def test_the_counters_are_the_leaders_not_the_last_ones_of_a_frozen_leader():
 
 def test_a_replica_whose_token_key_differs_from_the_leaders_is_named():
     [warning] = list_warnings([replica(1, certificate={"token_key": "1"}), replica(2, leads=True), replica(3)])
-    assert warning.startswith("gateway-1: its token.key differs from that of gateway-2")
+    assert warning.startswith("gateway-1: its token.key differs from the token.key of gateway-2")
 
 
 @pytest.mark.parametrize(
@@ -344,7 +344,7 @@ def test_a_bank_to_which_the_gateway_has_no_connection_is_down_although_it_serve
     nodes = linked(is_connected=is_connected, connected_at=90.0)
     assert exit_code(nodes) == 2
     assert list_warnings(nodes) == [
-        "gateway: has no connection to HDFC at localhost:60051, so HDFC cannot be paid"
+        "gateway: has no connection to HDFC at localhost:60051, so payments to and from HDFC fail"
     ]
     assert summarize(nodes).startswith("2 of 2 serving | cannot pay HDFC")
 

@@ -266,7 +266,7 @@ def test_money_cannot_be_checked_without_a_snapshot(monkeypatch):
     gateway = SimpleNamespace(take_snapshot=respond(Unavailable("HDFC is unavailable")))
     monkeypatch.setattr(checker, "connect_gateway", lambda _: nullcontext(gateway))
     monkeypatch.setattr(checker, "_SNAPSHOT_TIMEOUT_S", 0)
-    with pytest.raises(CommandError, match="no consistent snapshot"):
+    with pytest.raises(CommandError, match="could not take a consistent snapshot"):
         checker.check_money(CLUSTER, 1000)
 
 

@@ -18,7 +18,7 @@ def test_the_folder_is_kept_and_named_after_an_exception(tmp_path):
     with pytest.raises(ArithmeticError) as failed, TempCluster(SPEC, tmp_path):
         raise ArithmeticError
     [kept] = tmp_path.iterdir()
-    assert failed.value.__notes__ == [f"the cluster's folder is kept: {kept}"]
+    assert failed.value.__notes__ == [f"the cluster's directory is kept: {kept}"]
     assert (kept / "cluster.yaml").exists()
 
 

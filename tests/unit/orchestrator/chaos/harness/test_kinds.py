@@ -133,7 +133,7 @@ def test_an_account_that_was_closed_with_money_in_it_is_found():
 )
 def test_a_response_that_is_not_on_record_is_found(forged):
     [found] = check_responses([*TOLD, replace(PAID, **forged)], decisions())
-    assert "but the gateway has" in found
+    assert "but the gateway recorded" in found
 
 
 def test_the_expiry_of_a_captured_authorization_is_found():
