@@ -110,10 +110,10 @@ def test_settings_of_release_1_1_are_told_what_to_add_and_a_skipped_case_is_show
         done = command(folder, url, *only, restart="true")
         assert done.return_value == 9
         assert (
-            "NOT RUN  paused-ledger\n    problem:     it needs `commands.pause` and `commands.resume`"
+            "NOT RUN  paused-ledger\n    problem:     this case needs `commands.pause` and `commands.resume`"
             in done.stdout
         )
-        assert "commands.close: a shell command that closes $ACCOUNT" in done.stdout
+        assert "commands.close: a shell command that closes the empty account $ACCOUNT" in done.stdout
         settings = json.loads((file := folder / "conform.yaml").read_text())
         file.write_text(json.dumps(settings | {"not_applicable": ["held-funds"]}))
         output = CliRunner().invoke(conform, [str(folder), *only], standalone_mode=False).output
@@ -163,7 +163,7 @@ def test_a_case_that_cannot_run_is_not_a_pass(folder):
     assert done.return_value == 9
     for part in (
         "needs `commands.freeze`",
-        "`commands.withdraw` has failed",
+        "`commands.withdraw` failed",
         "no call failed",
         "1 passed, 0 failed",
     ):
@@ -226,7 +226,7 @@ def test_the_settings_that_init_writes_are_valid_and_each_mistake_in_them_has_it
         conform.main([str(folder)], standalone_mode=False)
     file = folder / "conform.yaml"
     file.write_text(file.read_text().replace("second: bob", "second: Bob!").replace("commands:", "comands:"))
-    with pytest.raises(ConfigError, match=r"yaml:14: accounts.second: 'Bob!' is not.*\n.*comands: is not a known"):
+    with pytest.raises(ConfigError, match=r"yaml:17: accounts.second: 'Bob!' is not.*\n.*comands: is not a known"):
         conform.main([str(folder)], standalone_mode=False)
     with pytest.raises(CommandError, match="exists"):
         conform.main(["--init", str(folder)], standalone_mode=False)

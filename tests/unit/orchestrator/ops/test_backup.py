@@ -351,7 +351,7 @@ def test_a_restore_in_a_subfolder_does_not_touch_the_cluster_above(folder, monke
 def test_a_backup_with_an_unknown_bank_is_not_restored(folder):
     backup, _ = save(folder)
     folder.config.write_text(CONFIG[: CONFIG.index("  SBI")])
-    with pytest.raises(CommandError, match="databases for SBI, which .* does not list"):
+    with pytest.raises(CommandError, match=r"databases for SBI, which .* does not list"):
         restore_backup(folder, backup)
 
 

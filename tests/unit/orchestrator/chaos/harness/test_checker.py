@@ -231,7 +231,7 @@ def status(in_doubt):
     ("statuses", "timeout_s", "findings"),
     [
         ([Unavailable("down"), status(2), status(0)], 60, []),
-        ([status(2)], 0, ["HDFC still holds 2 in doubt after 0 s"]),
+        ([status(2)], 0, ["HDFC still has 2 transactions in doubt after 0 s"]),
         ([GetStatusResponse()], 0, ["HDFC has no leader"]),
         ([Unavailable("down")], 0, ["HDFC does not report its status: down"]),
     ],
