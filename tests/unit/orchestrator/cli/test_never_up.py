@@ -44,7 +44,7 @@ def test_a_command_that_needs_a_started_cluster_says_so(run, command):
     # No events yet is a valid result.
     assert (code, stdout) == (0 if command == "events" else 1, "")
     [line] = stderr.splitlines()
-    assert "`cluster up` " in line
+    assert "`cluster up`" in line
 
 
 def test_status_shows_every_node_as_stopped(run):
