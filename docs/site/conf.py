@@ -15,6 +15,10 @@ import interbank
 
 ROOT = Path(__file__).parents[2]
 
+# The package imports its classes on first use, and autodoc documents only those that are already there.
+for name in set(interbank.__all__) - {"PaymentRequest"}:  # a deprecated alias
+    setattr(interbank, name, getattr(interbank, name))
+
 project = "Secure Distributed Payment Gateway"
 release = interbank.__version__
 language = "en_GB"

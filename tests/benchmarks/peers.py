@@ -118,7 +118,8 @@ class Contestants:
 
     def describe(self) -> str:
         """Return a sentence about the peers' protocol and the measured round trip."""
-        protocol = f"peers commit single payments by {'last agent' if self._last_agent else 'decision log'}."
+        place = "at the payer's bank" if self._last_agent else "in the coordinator's log"
+        protocol = f"peers record the decision on a single payment {place}."
         if self._distance is None:
             return f"On loopback, the {protocol}"
         return f"At a measured round trip of {self._distance.measure_round_trip_ms():.1f} ms, the {protocol}"
@@ -184,8 +185,9 @@ def main(
         all_rows += rows
         tables.append(format_peers(rows))
     conditions = (
-        f"{machine['cores']} cores shared with the callers, Python {machine['python']}, PostgreSQL {version},"
-        f" fsync of {machine['fsync_ms']:.2f} ms. Medians of {rounds} rounds of {slice_s:g} s."
+        f"The servers and the callers shared {machine['cores']} cores, with Python {machine['python']} and"
+        f" PostgreSQL {version}. An fsync took {machine['fsync_ms']:.2f} ms.\n"
+        f"Each figure is the median of {rounds} alternating rounds of {slice_s:g} s."
     )
     report = "\n\n".join([*tables, "\n".join([conditions, *notes])])
     click.echo(report)
