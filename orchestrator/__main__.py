@@ -1,4 +1,4 @@
-"""``python -m orchestrator`` is the `cluster` command."""
+"""Runs the `cluster` command when the package is started with ``python -m orchestrator``."""
 
 from orchestrator.cli.main import main
 

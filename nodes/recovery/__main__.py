@@ -89,8 +89,8 @@ _PATH = click.Path(path_type=Path)
     "choice",
     type=click.Choice(list(map(str, AccessChoice))),
     help="What to do if part of the gateway's history is missing, so that it is unknown which passwords, API"
-    " keys, mandates and payment requests were revoked during that time. `revoke` revokes all of them, and `keep`"
-    " leaves all of them valid.",
+    " keys, mandates and payment requests were revoked during that time. `revoke` revokes every one that is still"
+    " valid. `keep` leaves them all valid, and accepts the risk that some should have been revoked.",
 )
 @click.option(
     "--declared-users",

@@ -1,1 +1,1 @@
-"""The `cluster` command. `main` imports the module of a subcommand only when that is called."""
+"""The `cluster` command. `main` imports the module of a subcommand only when that subcommand is run."""

@@ -1,4 +1,4 @@
-"""The operator's commands for accounts, `account` and `payment void`. Each change is a transaction."""
+"""`cluster account` and `cluster payment void`: the operator's changes to accounts, each made as a transaction."""
 
 import json
 import sys
@@ -30,26 +30,33 @@ _ADVICE = {
     "payee_account_not_found": "there is no such account",
     "payee_cannot_receive": "the account is frozen or closed",
     "account_not_empty": "void its authorizations and withdraw its balance first",
-    "managed_by_bank": "this bank has its own ledger, so the institution does this there",
-    "bank_unavailable": "when the bank is back, try again under a new --id",
+    "managed_by_bank": "this bank has its own ledger, so the institution must make this change in that ledger",
+    "bank_unavailable": "when the bank is available, try again with a new --id",
 }
 
 
 @click.group(cls=Group)
 def account() -> None:
-    """List, fund, freeze and close accounts."""
+    """List accounts, deposit and withdraw money, and freeze or close accounts."""
 
 
 @account.command("ls")
-@click.option("--bank", type=fold_bank, default="", metavar="BANK", help="Only the accounts at this bank.")
-@click.option("--of", "user", type=fold_user, default="", metavar="USER", help="Only this user's accounts.")
-@click.option("--status", type=click.Choice(["active", "frozen", "closed"]))
+@click.option("--bank", type=fold_bank, default="", metavar="BANK", help="List only the accounts at this bank.")
+@click.option(
+    "--of", "user", type=fold_user, default="", metavar="USER", help="List only the accounts of this user."
+)
+@click.option(
+    "--status", type=click.Choice(["active", "frozen", "closed"]), help="List only the accounts with this status."
+)
 @output_option
 @folder_option
 def account_ls(*, bank: str, user: str, status: str | None, output: str, folder: ClusterFolder) -> None:
-    """List the accounts, with their status and balances.
+    """List accounts with their status and balances.
 
-    Exit code: 0, or 1 if a bank is unavailable.
+    In the table, POSTED is the balance in the ledger, HELD is set aside for payments in progress, RESERVED is set
+    aside for open authorizations, and AVAILABLE is what the owner can spend.
+
+    The exit code is 0, or 1 if a bank is unavailable and its accounts could not be listed.
 
     \b
     Examples:
@@ -79,20 +86,25 @@ def account_ls(*, bank: str, user: str, status: str | None, output: str, folder:
     elif not listed.unavailable_banks:
         click.echo("No accounts.")
     for name in listed.unavailable_banks:
-        click.echo(f"{name} is unavailable, so its accounts are missing", err=True)
+        click.echo(f"{name} is unavailable, so its accounts are missing from this list", err=True)
     sys.exit(FAILED if listed.unavailable_banks else OK)
 
 
 def _transaction_options(command: Any, *, is_id_required: bool = False) -> Any:
-    key = "The idempotency key: any text. Repeating a command with the same key changes nothing more."
+    key = (
+        "An idempotency key for this change, which can be any text. If you repeat the command with the same key,"
+        " it reports the original outcome and does not make the change again."
+    )
     id_option = click.option(
         "--id", "payment_id", type=payment_id_from_key, required=is_id_required, metavar="KEY", help=key
     )
-    reason_option = click.option("--reason", "memo", required=True, help="Why; recorded permanently.")
+    reason_option = click.option(
+        "--reason", "memo", required=True, help="The reason for this change. It is recorded permanently."
+    )
     return id_option(reason_option(by_option(output_option(folder_option(command)))))
 
 
-def _add_change(name: str, kind: Kind, summary: str, example: str) -> None:
+def _add_change(name: str, kind: Kind, summary: str, details: str, example: str) -> None:
     """Add the command ``account NAME``, which orders a transaction of ``kind``."""
 
     def change(*, amount: str = "0", output: str, folder: ClusterFolder, **fields: Any) -> None:
@@ -113,29 +125,77 @@ def _add_change(name: str, kind: Kind, summary: str, example: str) -> None:
     moves_money = kind in FUNDING
     command = _transaction_options(change, is_id_required=moves_money)
     command = click.argument("amount")(command) if moves_money else command
-    text = f"{summary}\n\nExit code: 0, or 3 if it is declined.\n\n\b\nExamples:\n  cluster account {name} "
-    account.command(name, help=f"{text}alice@HDFC {example}")(
-        click.argument("account", type=normalize_account)(command)
+    arguments = "ACCOUNT has the form USER@BANK."
+    if moves_money:
+        arguments += " AMOUNT is in the cluster's currency, such as 100 or 99.50."
+    paragraphs = (
+        summary,
+        f"{arguments} {details}",
+        "The exit code is 0 if the transaction is committed, and 3 if it is declined.",
+        f"\b\nExamples:\n  cluster account {name} alice@HDFC {example}",
     )
+    account.command(name, help="\n\n".join(paragraphs))(click.argument("account", type=normalize_account)(command))
 
 
-_add_change("deposit", Kind.DEPOSIT, "Add money to an account.", "100 --id slip-17 --reason cash")
-_add_change("withdraw", Kind.WITHDRAWAL, "Take money out of an account.", "100 --id slip-18 --reason cash")
-_add_change("freeze", Kind.FREEZE, "Stop an account from paying and receiving.", '--reason "case 12"')
-_add_change("unfreeze", Kind.UNFREEZE, "Let a frozen account pay and receive again.", '--reason "case 12"')
-_add_change("close", Kind.CLOSE, "Close an empty account, permanently.", '--reason "moved abroad"')
+_add_change(
+    "deposit",
+    Kind.DEPOSIT,
+    "Add money to an account.",
+    "The deposit is recorded as a transaction, and the account's owner sees the reason as its memo.",
+    "100 --id slip-17 --reason cash",
+)
+_add_change(
+    "withdraw",
+    Kind.WITHDRAWAL,
+    "Take money out of an account.",
+    "The withdrawal is recorded as a transaction, and the account's owner sees the reason as its memo.",
+    "100 --id slip-18 --reason cash",
+)
+_add_change(
+    "freeze",
+    Kind.FREEZE,
+    "Freeze an account, so that it can neither send nor receive money.",
+    "The account's owner sees that it is frozen, but does not see the reason. Use `cluster account unfreeze` to"
+    " lift the freeze.",
+    '--reason "case 12"',
+)
+_add_change(
+    "unfreeze",
+    Kind.UNFREEZE,
+    "Unfreeze an account, so that it can send and receive money again.",
+    "This command reverses `cluster account freeze`.",
+    '--reason "case 12"',
+)
+_add_change(
+    "close",
+    Kind.CLOSE,
+    "Close an empty account permanently.",
+    "Before you close an account, void its open authorizations and withdraw its balance. A closed account cannot"
+    " be reopened.",
+    '--reason "moved abroad"',
+)
 
 
 @click.command("void")
 @click.argument("name", metavar="ID|KEY")
-@click.option("--of", "user", type=fold_user, default="", metavar="USER", help="The user whose key KEY is.")
+@click.option(
+    "--of",
+    "user",
+    type=fold_user,
+    default="",
+    metavar="USER",
+    help="The user who chose the idempotency key KEY. This option is not needed with a transaction ID.",
+)
 @_transaction_options
 def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **fields: Any) -> None:
-    """End an authorization without its payee, and release the reservation.
+    """Void an authorization on behalf of its payee, and release the reserved money.
 
-    ID is the transaction id of the authorization or of its payment request.
+    Normally only the payee can void an authorization. Use this command if the payee cannot or will not do so.
 
-    Exit code: 0, or 3 if it is declined.
+    Identify the authorization by ID, which is the transaction ID of the authorization or of its payment request.
+    Alternatively, give its idempotency key as KEY, and pass the user who chose that key in `--of`.
+
+    The exit code is 0 if the authorization is voided, and 3 if the void is declined.
 
     \b
     Examples:
@@ -148,7 +208,9 @@ def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **
     try:
         found_id, key = split_name(name)
         if key and not user:
-            raise ValueError("this is not a transaction id; if it is an idempotency key, name its user with --of")
+            raise ValueError(
+                "this is not a transaction ID; if it is an idempotency key, pass the user who chose it in --of"
+            )
         fields |= (
             {"original_id": transaction_id_from_key(key, user)}
             if key

@@ -1,4 +1,4 @@
-"""The command `apply`."""
+"""`cluster apply`: send the users and banks in the configuration files to the running gateway."""
 
 from collections.abc import Sequence
 
@@ -14,22 +14,34 @@ _START_TIMEOUT_S = 30.0
 
 
 @click.command()
-@click.option("--dry-run", is_flag=True, help="Show the changes without making them.")
-@click.option("--start-id", default="", hidden=True, help="Wait for the gateway, which awaits this apply.")
-@click.option("--lifeline-fd", type=int, hidden=True, help="Exit when this pipe is closed.")
+@click.option("--dry-run", is_flag=True, help="Show what would change, without changing anything.")
+@click.option(
+    "--start-id",
+    default="",
+    hidden=True,
+    help="Wait for a gateway that was started with this ID in `--await-apply`.",
+)
+@click.option(
+    "--lifeline-fd", type=int, hidden=True, help="Exit when the pipe with this file descriptor is closed."
+)
 @by_option
 @output_option
 @folder_option
 def apply(
     *, dry_run: bool, start_id: str, lifeline_fd: int | None, actor: str, output: str, folder: ClusterFolder
 ) -> None:
-    """Send the users of users.json, and the banks of cluster.yaml with their caps, to the running gateway.
+    """Load the users in users.json and the banks in cluster.yaml into the running gateway.
 
-    Only what has changed in the files since they were last applied is set, so a user whom `cluster user disable`
-    has locked out stays so. A user who is no longer in the file is disabled. An invalid file changes nothing.
-    The setting `second_approver` is sent too. `cluster up` and the supervisor run this command by themselves.
+    The command also sends each bank's net debit cap and the `second_approver` setting. You rarely need to run it
+    for a local cluster: `cluster up` runs it automatically, and the supervisor runs it whenever users.json is
+    saved.
 
-    Exit code: 0, 1 if the files are refused, or 7 if the gateway does not respond. It is safe to repeat.
+    Only the values that have changed in the files since they were last applied take effect. For example, a user
+    whom you locked out with `cluster user disable` stays disabled. A user who has been removed from users.json is
+    disabled. If either file is invalid, nothing is changed.
+
+    The exit code is 0 on success, 1 if the files are rejected, and 7 if the gateway does not respond. It is safe
+    to run the command again.
 
     \b
     Examples:
@@ -49,7 +61,7 @@ def apply(
             wait_for_gateway(config, _START_TIMEOUT_S)
         applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id)
     except (Unavailable, OutcomeUnknown, SnapshotExpired, TlsError) as cause:  # the third: ABORTED
-        error = click.ClickException(f"{cause}; the files may not be in force, so run `cluster apply` again")
+        error = click.ClickException(f"{cause}; the files may not have been applied, so run `cluster apply` again")
         error.exit_code = OUTCOME_UNKNOWN  # type: ignore[misc]
         raise error from cause
     summary = ["Nothing was changed: this is a dry run."] if dry_run else []
@@ -59,6 +71,6 @@ def apply(
 
 
 def describe_changes(changes: Sequence[tuple[str, str]]) -> list[str]:
-    """Return a line for each of the first changes, and one for the rest."""
+    """Return one line for each of the first 50 changes, and a final line that counts the remaining changes."""
     more = [f"and {len(changes) - _CHANGES_SHOWN:,} more; -o json lists all"] if changes[_CHANGES_SHOWN:] else []
     return [*(f"{name}: {change}" for name, change in changes[:_CHANGES_SHOWN]), *more]

@@ -29,8 +29,9 @@ _uncertain_access_option = click.option(
     "--uncertain-access",
     "choice",
     type=click.Choice(["revoke", "keep"]),
-    help="If part of the gateway's history is missing, whether to revoke all passwords, API keys, mandates and"
-    " payment requests, or to keep them although some may have been withdrawn in that part.",
+    help="What to do if part of the gateway's history is missing, so that it is unknown which passwords, API"
+    " keys, mandates and payment requests were revoked during that time. `revoke` revokes every one that is still"
+    " valid. `keep` leaves them all valid, and accepts the risk that some should have been revoked.",
 )
 
 
@@ -40,23 +41,27 @@ _uncertain_access_option = click.option(
     "--since",
     metavar="PREVIOUS",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Take an incremental backup, with only the records since this backup. If PREVIOUS is a folder of backups,"
-    " the newest one in it is used.",
+    help="Take an incremental backup, which contains only the records added since the backup in PREVIOUS. If"
+    " PREVIOUS is a directory that contains several backups, the newest one is used.",
 )
 @output_option
 @folder_option
 def backup(*, target: Path | None, since: Path | None, output: str, folder: ClusterFolder) -> None:
-    """Back up the databases, cluster.yaml, users.json, the certificates and the shell's outbox to DIR.
+    """Back up the cluster's databases, configuration and keys.
 
-    All databases are from one consistent snapshot, and the backup is audited before the command ends. Payments
-    continue during a backup. Either all nodes must be running, or none. DIR must be new or empty; the default is
-    backups/TIME, next to cluster.yaml.
+    DIR is the directory to write the backup to, and must be new or empty. The default is `backups/TIME` next to
+    cluster.yaml, where TIME is the current time. The backup contains the databases, cluster.yaml, users.json, the
+    certificates and the shell's outbox of payments. It does not contain logs.
 
-    A full backup copies and audits the whole history. An incremental backup copies and audits only the new
-    records. To restore it, you also need every earlier backup back to the last full one, so keep them together.
+    Payments continue during a backup. All databases are copied from one consistent snapshot, and the copy is
+    audited before the command finishes. The nodes must be either all running or all stopped.
 
-    A backup contains keys, webhook secrets and password hashes: protect it like the cluster itself, and keep it
-    on another disk. It does not contain logs.
+    A full backup copies and audits the whole history. An incremental backup (`--since`) copies and audits only the
+    new records. To restore an incremental backup, you also need every earlier backup back to the last full backup,
+    so keep them together.
+
+    A backup contains private keys, webhook secrets and password hashes. Protect it as carefully as the cluster
+    itself, and keep it on another disk.
 
     \b
     Examples:
@@ -83,11 +88,13 @@ def backup(*, target: Path | None, since: Path | None, output: str, folder: Clus
     ]
     if config.deployment and config.deployment.is_operator_copy:
         lines[1] = (
-            "It contains password hashes and webhook secrets, but no keys or logs:"
-            " restore it in the cluster's own folder."
+            "It contains password hashes and webhook secrets, but no keys or logs, so restore it in the cluster's"
+            " own directory."
         )
     elif not relative_users_path(config):
-        lines.append(f"It does not contain {config.users} either, which is outside the cluster's folder.")
+        lines.append(
+            f"It does not contain {config.users} either, because that file is outside the cluster's directory."
+        )
     print_result(
         output,
         "\n".join(lines),
@@ -109,24 +116,31 @@ def backup(*, target: Path | None, since: Path | None, output: str, folder: Clus
 def restore(
     ctx: click.Context, *, source: Path, actor: str, choice: str | None, output: str, folder: ClusterFolder
 ) -> None:
-    """Replace this cluster's databases with those of the backup in DIR. The replaced files are kept.
+    """Restore the cluster's databases from a backup.
 
-    The cluster must be down. Every payment made after the backup is undone, even if its payer was notified of
-    success: clients resend only payments that have no final outcome. If only one node's database is lost, use
-    `cluster recover`, which loses no payment.
+    DIR is the directory of the backup. The cluster must be stopped. The files that the restore replaces are kept,
+    and the command prints their location.
 
-    DIR may be an incremental backup, if the earlier backups of its chain are next to it. The files are compared
-    with the checksums that were recorded when they passed their audit. A backup of release 1.0 or 1.1 has no
-    checksums, and is audited instead.
+    A restore undoes every payment made after the backup, even if the payer was told that it succeeded. Clients do
+    not send those payments again, because they resend only payments that have no final outcome. If only one node's
+    database is lost, use `cluster recover` instead, which loses no payments.
 
-    The current cluster.yaml, users.json and certificates stay, so whatever was revoked stays so. A folder that has
-    never been started gets those of the backup. Later changes of users and API keys, revocations of mandates and
-    cancellations of payment requests are repeated, from the gateway's present database or from its commit log.
-    If neither is complete, the command changes nothing until you pass --uncertain-access. On a new machine,
-    therefore copy the folder commit-log of the stopped cluster first. All sessions end.
+    DIR may be an incremental backup, provided that the earlier backups on which it builds are in the same parent
+    directory. The command verifies the files against the checksums that were recorded when the backup passed its
+    audit. A backup made by release 1.0 or 1.1 has no checksums, so it is audited instead.
 
-    Webhook endpoints and their secrets become those of the backup. A bank with its own ledger does not vote
-    until `cluster reconcile BANK --correct` has undone the later payments there too.
+    The current cluster.yaml, users.json and certificates are kept, so revoked certificates stay revoked. If the
+    cluster in this directory has never been started, these files are also restored from the backup.
+
+    A restore does not bring back access that was withdrawn after the backup. It logs out all users, and reapplies
+    later changes to users and API keys, revocations of mandates, and cancellations of payment requests. The
+    command reads these changes from the gateway's current database or from its commit log. If neither is complete,
+    the command changes nothing until you pass `--uncertain-access`. When you restore on a new machine, therefore,
+    first copy the commit-log directory from the old, stopped cluster.
+
+    Webhook endpoints and their secrets revert to their state in the backup. A bank that has its own ledger
+    declines payments until you run `cluster reconcile BANK --correct`, which undoes the later payments in that
+    ledger too.
 
     \b
     Examples:
@@ -156,8 +170,8 @@ def restore(
             "Certificates that were revoked after the backup are valid again: repeat `cluster certs revoke`."
         )
     lines.append(
-        f"Later changes were repeated for {pluralize(access.changed, 'user')}, and later endings of mandates and"
-        f" payment requests: {access.endings:,}."
+        f"Changes made after the backup were reapplied for {pluralize(access.changed, 'user')}. Revocations of"
+        f" mandates and cancellations or expiries of payment requests that were reapplied: {access.endings:,}."
     )
     if access.reopened_accounts:
         lines.append(
@@ -166,13 +180,17 @@ def restore(
         )
     lines += _access_notes(to_builtins(access))
     lines += (
-        f"{bank} reported records that no database accepts ({escape_unprintable(reason)}), so its ledger is empty."
-        f" Before you start the cluster, run `cluster recover {bank} --reason WHY`, and investigate that bank."
+        f"{bank} reported records that cannot be stored in a database ({escape_unprintable(reason)}), so its"
+        f" ledger is empty. Before you start the cluster, run `cluster recover {bank} --reason WHY`, and"
+        " investigate that bank."
         for bank, reason in unrestored.items()
     )
     lines += map(_reconciliation_note, contents.own_ledgers)
     if ClusterFolder(source).database(API).exists():
-        lines.append("Webhook endpoints are those of the backup: users must repeat later deletions and rotations.")
+        lines.append(
+            "Webhook endpoints have reverted to the backup. Users who have deleted an endpoint or rotated its"
+            " secret since then must do so again."
+        )
     lines += (f"The previous data of {node} is in {place}." for node, place in previous_databases.items())
     config = load_config(folder.config)
     lines += (
@@ -201,15 +219,20 @@ def restore(
 
 @click.command()
 @click.argument("node", type=fold_node, shell_complete=complete_node)
-@click.option("--reason", required=True, help="The reason; recorded permanently, and shown by every audit.")
+@click.option(
+    "--reason",
+    required=True,
+    help="The reason for the recovery. It is recorded permanently, and every later audit shows it.",
+)
 @by_option
 @click.option(
     "--own-ledger/--built-in-ledger",
     default=None,
-    help="Which of them the bank has.  [default: as the records show]",
+    help="Whether the bank being recovered keeps its money in the institution's own ledger or in the built-in"
+    " ledger. By default, this is inferred from the records.",
 )
 @_uncertain_access_option
-@click.option("--dry-run", is_flag=True, help="Show the result without changing anything.")
+@click.option("--dry-run", is_flag=True, help="Show what the recovery would rebuild, without changing anything.")
 @bank_files_option
 @output_option
 @folder_option
@@ -225,20 +248,24 @@ def recover(
     output: str,
     folder: ClusterFolder,
 ) -> None:
-    """Rebuild the database of NODE, the gateway or a bank, after it was lost or replaced by an old copy.
+    """Rebuild a node's database after it has been lost or replaced by an old copy.
 
-    The cluster must be down. An existing database is kept next to the new one. If the
-    existing one is corrupt, move it elsewhere first. If the latest database still exists, put it back instead.
+    NODE is `gateway` or the name of a bank. The cluster must be stopped. If the node still has a database, that
+    database is kept next to the new one. If it is corrupt, move it elsewhere before you run this command. If you
+    still have an up-to-date copy of the database, put that copy back instead of running a recovery.
 
-    A bank's ledger is rebuilt from the gateway's decisions. That needs no other bank's database, so several
-    banks can be recovered one after another. One with its own ledger then needs `cluster reconcile --correct`.
+    A bank's ledger is rebuilt from the gateway's record of decisions. The databases of the other banks are not
+    needed, so you can recover several banks one after another. If the bank has its own ledger, run `cluster
+    reconcile BANK --correct` afterwards.
 
-    The gateway's database is rebuilt by replaying its commit log, and is checked against the latest ledgers of
-    all banks. With an intact log, the result is exact. If the log is damaged, incomplete or missing, the command
-    says how far it can be trusted, and changes nothing until you pass --uncertain-access. It then takes the
-    missing payments from the banks. A payment that all of its banks still hold stays in doubt until
-    `cluster indoubt resolve`. If you have deleted old segments of the log, first copy state/gateway.db from a
-    backup that covers them.
+    The gateway's database is rebuilt by replaying its commit log, and is then checked against the latest ledgers
+    of all banks. If the log is intact, the rebuilt database is identical to the lost one. If you have deleted old
+    segments of the log, first copy state/gateway.db from a backup that covers those segments.
+
+    If the commit log is damaged, incomplete or missing, the command reports how much of it can be trusted, and
+    changes nothing until you pass `--uncertain-access`. It then reconstructs the missing payments from the banks'
+    ledgers. If none of the banks in a payment knows its outcome, the payment stays in doubt until you run `cluster
+    indoubt resolve`.
 
     \b
     Examples:
@@ -281,16 +308,16 @@ def _verification_note(chain: Sequence[Path]) -> str:
     if not chain:
         return "The backup has no checksums, so it was given a full audit."
     checked = f"the full backup {chain[0]} and {pluralize(len(chain) - 1, 'incremental backup')}"
-    return f"The files of {checked if chain[1:] else 'the backup'} are as they were audited."
+    return f"The files of {checked if chain[1:] else 'the backup'} have not changed since they were audited."
 
 
 def _next_step(folder: ClusterFolder) -> str:
     if not folder.read_deployment():
         return "Next: `cluster up`."
     return (
-        "The deployed nodes do not have the new SQLite files or settings yet. While they are stopped, move"
-        " each state/NODE.db into its node's data folder, make the node's user its owner, and delete NODE.db-wal"
-        " there. Export again, start them, and run `cluster apply`."
+        "The deployed nodes do not have the new SQLite files or settings yet. While the nodes are stopped, move"
+        " each state/NODE.db into that node's data directory, make the node's user the owner of the file, and"
+        " delete NODE.db-wal there. Then export the deployment again, start the nodes, and run `cluster apply`."
     )
 
 
@@ -304,8 +331,8 @@ def _delivery_note(bank: str, database: Path) -> str:
 
 def _reconciliation_note(bank: str) -> str:
     return (
-        f"{bank} has its own ledger, which this does not change. Once it is up, it declines payments until you run"
-        f" `cluster reconcile {bank} --correct --reason WHY`."
+        f"{bank} has its own ledger, which this command does not change. After the bank starts, it declines"
+        f" payments until you run `cluster reconcile {bank} --correct --reason WHY`."
     )
 
 
@@ -331,9 +358,10 @@ def _access_notes(result: Mapping[str, Any]) -> Iterator[str]:
         yield uncertain.describe()
         yield (
             "All of them are revoked. Set passwords with `cluster user passwd`, and run `cluster user enable` for"
-            " users who log in at a provider."
+            " users who log in through an OIDC provider."
             if uncertain.is_revoked
-            else "All of them stay in force. Repeat what was withdrawn in that part, which the audit log may show."
+            else "All of them stay in force. Repeat any revocations that were made during the missing part of the"
+            " history; the audit log may list them."
         )
 
 
@@ -351,16 +379,24 @@ def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
 def _lossy_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
     yield from _access_notes(result)
     yield (
-        "A payment of the missing part that was declined before it reached a bank is attempted again if it is"
-        " resent. Tell users not to submit the payments and files of that time again."
+        "If a payment in the missing part of the history was declined before it reached a bank, it will be"
+        " attempted again if it is resent. Tell users not to resubmit the payments and payment files from that"
+        " period."
     )
-    yield "Enrolments and removals of that time are lost too: each bank must check `cluster customer ls`."
-    yield "If a settlement window is lost, what it still owes is in the open one: check `cluster settlement ls`."
+    yield (
+        "Enrolments and removals of customers during that period are also lost: each bank must check `cluster"
+        " customer ls`."
+    )
+    yield (
+        "If a settlement window was lost, its unsettled debts are now in the open window: check `cluster"
+        " settlement ls`."
+    )
     for number, is_settled in result["windows"].items():
         yield (
-            f"Window {number} now stands for the lost windows that were settled."
+            f"Window {number} now replaces the lost windows that had been settled."
             if is_settled
-            else f"Window {number} has a settlement in doubt: resolve that, then settle the window again."
+            else f"Window {number} has a settlement in doubt: resolve that settlement, then settle the window"
+            " again."
         )
 
 
@@ -370,20 +406,32 @@ def _bank_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
     if result["opened"]:
         paid_in = f"{format_amount(result['paid_in_minor'], result['currency'])} {result['currency']}"
         yield (
-            f"Accounts from release 1.0 start with the balances that users.json declared, {paid_in} in total with"
-            " the others: these must be the original opening balances."
+            "Accounts created by release 1.0 start with the opening balances declared in users.json. Together"
+            f" with the other accounts, the total paid in is {paid_in}. Check that users.json still contains the"
+            " original opening balances."
         )
     if result["in_doubt"]:
-        yield f"{result['in_doubt']:,} payments stay in doubt: `cluster up`, then `cluster indoubt ls` shows why."
+        yield (
+            f"{result['in_doubt']:,} payments stay in doubt: run `cluster up`, then `cluster indoubt ls` to see"
+            " why."
+        )
 
 
 @click.command()
 @click.argument("node", type=fold_node, shell_complete=complete_node)
-@click.option("--to", "url", metavar="URL", required=True, help="An empty database, or `supervised`.")
+@click.option(
+    "--to",
+    "url",
+    metavar="URL",
+    required=True,
+    help="The URL of an empty PostgreSQL database, or `supervised` for the PostgreSQL server that `cluster up`"
+    " starts.",
+)
 @click.option(
     "--password-file",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
-    help="A file with its password.  [default: PGPASSWORD or ~/.pgpass]",
+    help="A file that contains the password for the PostgreSQL database. By default, the password is read from"
+    " the PGPASSWORD environment variable or from ~/.pgpass.",
 )
 @bank_files_option
 @output_option
@@ -397,10 +445,12 @@ def migrate(
     output: str,
     folder: ClusterFolder,
 ) -> None:
-    """Move the data of NODE (the gateway, a bank or api) from its SQLite file to a PostgreSQL database.
+    """Move a node's data from its SQLite file to a PostgreSQL database.
 
-    The cluster must be down. The copy takes effect only after an audit of it with the other nodes' databases.
-    Then the file is renamed, and cluster.yaml gets the URL. Users stay logged in.
+    NODE is `gateway`, `api` or the name of a bank. The cluster must be stopped.
+
+    The command copies the data, and audits the copy against the other nodes' databases. Only if the audit passes
+    does it rename the SQLite file and write the new database's URL to cluster.yaml. Users stay logged in.
 
     \b
     Examples:

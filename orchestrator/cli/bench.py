@@ -1,4 +1,4 @@
-"""`cluster bench` and `cluster demo`: show how fast a cluster pays, and that a payment survives a crash."""
+"""`cluster bench` and `cluster demo`: measure performance, and show that a payment survives a crash."""
 
 import json
 import os
@@ -32,35 +32,86 @@ _UP_TIMEOUT_S = 30.0
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--load", "names", type=click.Choice(_LOADS), multiple=True, help="Only this load; may be repeated.")
-@click.option("--for", "for_s", type=Duration(minimum_s=0.1), default="10s", help="How long to measure each load.")
-@click.option("--callers", type=click.IntRange(1, 4000), default=64, help="Number of concurrent callers.")
+@click.option(
+    "--load",
+    "names",
+    type=click.Choice(_LOADS),
+    multiple=True,
+    help="Run only this workload. Repeat this option to run several. By default, every workload that the other"
+    " options allow is run.",
+)
+@click.option(
+    "--for", "for_s", type=Duration(minimum_s=0.1), default="10s", help="How long to measure each workload."
+)
+@click.option(
+    "--callers",
+    type=click.IntRange(1, 4000),
+    default=64,
+    help="The number of concurrent callers in the `unary` workload. The `callers` workload uses twice as many.",
+)
 @click.option(
     "--batch",
     "batches",
     type=click.IntRange(1, 1024),
     multiple=True,
     default=(64, 256, 1024),
-    help="Payments per message; may be repeated.",
+    help="The number of payments in each message of the `batch` workload. Repeat this option to measure several"
+    " batch sizes.",
 )
-@click.option("--banks", type=click.IntRange(2, 200), default=30, help="Number of banks in many-banks.")
-@click.option("--accounts", type=click.IntRange(1001, 10**7), default=100_000, help="Payees in many-accounts.")
+@click.option(
+    "--banks", type=click.IntRange(2, 200), default=30, help="The number of banks in the `many-banks` workload."
+)
+@click.option(
+    "--accounts",
+    type=click.IntRange(1001, 10**7),
+    default=100_000,
+    help="The number of payee accounts in the `many-accounts` workload.",
+)
 @click.option(
     "--history",
     "histories",
     type=click.IntRange(1, 10**8),
     multiple=True,
     default=(200_000,),
-    help="Number of earlier payments in history; may be repeated.",
+    help="The number of payments already on record when the `history` workload starts. Repeat this option to"
+    " measure several sizes.",
 )
-@click.option("--postgres", "replicas", flag_value=1, type=int, help="Run each node on PostgreSQL.")
-@click.option("--replicated", "replicas", flag_value=2, type=int, help="The same, with two replicas of each node.")
-@click.option("--here", is_flag=True, help="Load the running cluster instead, between the accounts of one user.")
-@click.option("-u", "--user", type=fold_user, default="alice", help="With --here: the user who pays.")
+@click.option(
+    "--postgres",
+    "replicas",
+    flag_value=1,
+    type=int,
+    help="Store each node's data in PostgreSQL instead of SQLite.",
+)
+@click.option(
+    "--replicated",
+    "replicas",
+    flag_value=2,
+    type=int,
+    help="Run two replicas of each node, and store their data in PostgreSQL.",
+)
+@click.option(
+    "--here",
+    is_flag=True,
+    help="Measure your running cluster instead of a temporary cluster. The benchmark makes payments between the"
+    " accounts of one user.",
+)
+@click.option(
+    "-u",
+    "--user",
+    type=fold_user,
+    metavar="USER",
+    default="alice",
+    help="The user who makes the payments when you pass `--here`.",
+)
 @scratch_option
 @report_option
 @output_option
-@click.option("-f", "--file", **{**FILE, "help": "With --here: the running cluster's configuration."})
+@click.option(
+    "-f",
+    "--file",
+    **{**FILE, "help": "The configuration file of the running cluster to use when you pass `--here`."},
+)
 def bench(
     *,
     names: tuple[str, ...],
@@ -78,25 +129,30 @@ def bench(
     output: str,
     file: Path,
 ) -> None:
-    """Measure throughput, latency and CPU cost, then audit all records.
+    """Measure throughput, latency and CPU cost under several workloads.
 
-    Each load gets a temporary cluster with the same durability and security as any other. If a cluster fails its
-    audit, its folder is kept and named. The callers share the machine with the nodes, so their cost is shown as
-    well. FSYNCS counts the database commits of all nodes, each of which is one fsync.
+    Each workload runs on its own temporary cluster, which has the same durability and security settings as any
+    other cluster. The cluster's records are audited afterwards. If the audit fails, the cluster's directory is
+    kept and its path is printed.
+
+    The callers that generate the load run on the same machine as the nodes, so the results also show the callers'
+    CPU cost. The FSYNCS column counts the database commits of all nodes, each of which takes one fsync. `-o wide`
+    also shows each replica, and the CPU time of PostgreSQL.
 
     \b
-    Loads (default: all):
-      one           one caller, one payment at a time
-      unary         --callers concurrent callers, each one payment at a time
-      callers       twice as many, sharing one connection of the client library
-      batch         4 callers, each one message of --batch payments at a time
-      hot-accounts  the same, all from two users to two others
-      many-banks    the same, between --banks banks
-      many-accounts the same, to --accounts payees
-      history       the same, with --history earlier payments on record
-    \b
-    The last three loads need SQLite. `-o wide` shows each replica, and the CPU time of PostgreSQL.
-    With --here the user's password, or an API key with the scope pay, comes from CLUSTER_PASSWORD.
+    Workloads:
+      one            One caller sends one payment at a time.
+      unary          Concurrent callers each send one payment at a time.
+      callers        Twice as many callers share one client library connection.
+      batch          Four callers each send one batch of payments at a time.
+      hot-accounts   Like batch, but all payments go from two users to two others.
+      many-banks     Like batch, but between many banks.
+      many-accounts  Like batch, but to many different payees.
+      history        Like batch, but with many earlier payments on record.
+
+    The `many-banks`, `many-accounts` and `history` workloads run only on SQLite. With `--here`, set
+    CLUSTER_PASSWORD to the user's password, or to an API key with the scope `pay`.
+
     \b
     Examples:
       cluster bench
@@ -112,7 +168,8 @@ def bench(
     names = names or (_LOADS_HERE if here else _LOADS_ON_POSTGRES if replicas else _LOADS)
     if replicas and (here or set(names) - set(_LOADS_ON_POSTGRES)):
         raise click.UsageError(
-            f"--postgres and --replicated exclude --here, and all loads but {', '.join(_LOADS_ON_POSTGRES)}"
+            "--postgres and --replicated cannot be combined with --here, and support only these loads:"
+            f" {', '.join(_LOADS_ON_POSTGRES)}"
         )
     loads = [
         replace(load, replicas=replicas or 0)
@@ -159,19 +216,23 @@ def bench(
 @output_option
 @folder_option
 def demo(*, output: str, folder: ClusterFolder) -> None:
-    """Kill a bank between its vote and the decision, and watch the payment complete anyway.
+    """Kill a bank in the middle of a payment, and watch the payment complete anyway.
 
-    Starts the cluster if it is not up. A customer of the first bank in cluster.yaml pays a customer of the
-    second. The first bank votes yes and is killed with -9 before the decision; it restarts, asks the gateway,
-    and posts the payment. At the end the ledgers of all banks are added up. Takes some seconds; exits with 1 if
-    any step fails. If the payer does not have the demo password, theirs is taken from CLUSTER_PASSWORD,
-    which may also contain an API key with the scopes read and pay.
+    The command starts the cluster if it is not running. A customer of the first bank in cluster.yaml then pays a
+    customer of the second bank. The first bank votes to accept the payment, and is killed with SIGKILL before it
+    learns the gateway's decision. It restarts, asks the gateway for the decision, and posts the payment. Finally,
+    the command adds up the ledgers of all banks to show that no money was created or lost.
 
-    If the gateway has replicas, its leader is killed instead, while the first bank holds the money. A follower
-    takes over, and the payment completes exactly once.
+    If the gateway has replicas, the demo kills the gateway's leader instead, while the first bank is holding the
+    money. A follower takes over, and the payment completes exactly once.
 
-    If a bank has `ledger: example`, its customer pays, and its ledger is killed between the two halves of the
-    payment. At the end that ledger is reconciled with the bank's journal.
+    If a bank has `ledger: example` in cluster.yaml, one of its customers pays, and the demo kills the example
+    ledger halfway through the payment. Afterwards, that ledger is reconciled with the bank's journal.
+
+    If you have changed the payer's demo password, set CLUSTER_PASSWORD to the new password, or to an API key with
+    the scopes `read` and `pay`.
+
+    The demo takes a few seconds. The exit code is 1 if any step fails.
 
     \b
     Examples:

@@ -1,7 +1,7 @@
 """`cluster chaos`: inject faults into nodes and links, crash processes at failpoints, and run whole experiments.
 
-A command that injects a fault for a time holds its lease: when the command exits for any reason, the supervisor
-heals the fault.
+A command that injects a temporary fault holds a lease on that fault. If the command exits for any reason, the
+lease ends and the supervisor heals the fault.
 """
 
 import json
@@ -56,16 +56,19 @@ _node_argument = click.argument("node", type=fold_node, shell_complete=complete_
 def chaos() -> None:
     """Inject faults into nodes and the network between them.
 
+    You can kill and pause the nodes of any cluster. Network faults, wrong clocks and crashes at failpoints require
+    `profile: test` in cluster.yaml. `cluster chaos run` injects a whole series of faults into a temporary cluster,
+    and then checks that its records are correct.
+
     \b
     Examples:
-      cluster chaos kill HDFC           SIGKILL; the supervisor restarts it
-      cluster chaos pause gateway       paused until it counts as hung, then killed and restarted
-      cluster chaos pause SBI --hold    paused until it is resumed
+      cluster chaos kill HDFC
+      cluster chaos pause SBI --hold
       cluster chaos resume SBI
       cluster chaos crash gateway --at gateway.decision.before-dispatch
-      cluster chaos cut 'HDFC->gateway' --for 20s     network faults need `profile: test`
-      cluster chaos clock gateway --by 40d            so does a wrong clock
-      cluster chaos run --for 60s --report report     all faults in a new cluster, with a verdict
+      cluster chaos cut 'HDFC->gateway' --for 20s
+      cluster chaos clock gateway --by 40d
+      cluster chaos run --for 60s --report report
     """
 
 
@@ -77,10 +80,11 @@ def chaos() -> None:
 @output_option
 @folder_option
 def kill(*, node: str, output: str, folder: ClusterFolder) -> None:
-    """Kill NODE with SIGKILL; the supervisor restarts it.
+    """Kill a node with SIGKILL, and let the supervisor restart it.
 
-    NODE may also be one replica, postgres for the supervised database, or an example ledger such as HDFC-ledger.
-    A node with replicas means its leader.
+    NODE is the name of a node, or of a single replica such as `gateway-2`. If you give the name of a node that has
+    replicas, its leader is killed. NODE can also be `postgres` for the supervised PostgreSQL server, or the name
+    of an example ledger such as `HDFC-ledger`.
 
     \b
     Examples:
@@ -94,14 +98,21 @@ def kill(*, node: str, output: str, folder: ClusterFolder) -> None:
 
 @chaos.command()
 @_node_argument
-@click.option("--hold", is_flag=True, help="Keep it paused until `chaos resume`, even after it counts as hung.")
-@click.option("--for", "for_s", type=DURATION, help="Resume it after this time, or when this command exits.")
+@click.option(
+    "--hold",
+    is_flag=True,
+    help="Keep the node paused until you run `cluster chaos resume`, even if the supervisor considers it hung.",
+)
+@click.option(
+    "--for", "for_s", type=DURATION, help="Resume the node after this time, or earlier if this command exits."
+)
 @output_option
 @folder_option
 def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: ClusterFolder) -> None:
-    """Pause NODE, like a machine that is swapping or a virtual machine that is being moved.
+    """Pause a node, as if its machine were swapping or being migrated.
 
-    NODE is named as in `chaos kill`.
+    NODE is the name of a node or a replica, as for `cluster chaos kill`. Unless you pass `--hold` or `--for`, the
+    supervisor will soon consider the paused node hung, and will kill and restart it.
 
     \b
     Examples:
@@ -114,7 +125,11 @@ def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: Cl
     node = find_process(folder.control_socket, node)
     if for_s is None:
         send_command(folder.control_socket, {"do": "pause", "node": node, "hold": hold})
-        end = f"`cluster chaos resume {node}` resumes it" if hold else "it will count as hung, and be restarted"
+        end = (
+            f"`cluster chaos resume {node}` resumes it"
+            if hold
+            else "the supervisor will consider it hung, and restart it"
+        )
         print_result(output, f"{node} is paused; {end}", node=node, done="paused", is_held=hold)
         return
     message = f"{node} is paused for {for_s:g} s; Ctrl-C resumes it"
@@ -128,7 +143,10 @@ def pause(*, node: str, hold: bool, for_s: float | None, output: str, folder: Cl
 @output_option
 @folder_option
 def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
-    """Resume NODE after a pause. A node with replicas means all of them.
+    """Resume a node that was paused with `cluster chaos pause`.
+
+    NODE is the name of a node or a replica. If you give the name of a node that has replicas, all of them are
+    resumed.
 
     \b
     Examples:
@@ -148,24 +166,40 @@ def _parse_shift(text: str) -> float:
     match = re.fullmatch(r"([+-]?[0-9]{1,6}(?:\.[0-9]{1,3})?)([smhd])", text)
     shift_s = float(match[1]) * SHIFT_UNITS_S[match[2]] if match else 0.0
     if not 0 < abs(shift_s) <= _SHIFT_MAX_DAYS * SHIFT_UNITS_S["d"]:
-        raise ValueError(f"{text!r} is not a shift of up to {_SHIFT_MAX_DAYS} days; write it like 40d, 90s or -1h")
+        raise ValueError(
+            f"{text!r} is not a clock offset of up to {_SHIFT_MAX_DAYS} days; write it like 40d, 90s or -1h"
+        )
     return shift_s
 
 
 @chaos.command()
 @_node_argument
 @click.option(
-    "--by", "shift_s", type=_parse_shift, metavar="DURATION", required=True, help="Such as 40d; -1h is backwards."
+    "--by",
+    "shift_s",
+    type=_parse_shift,
+    metavar="DURATION",
+    required=True,
+    help="How far to move the clock, such as 90s or 40d. A negative value, such as -1h, moves it backwards.",
 )
-@click.option("--for", "for_s", type=DURATION, default="30s", show_default=True, help="How long the fault lasts.")
+@click.option(
+    "--for",
+    "for_s",
+    type=DURATION,
+    default="30s",
+    show_default=True,
+    help="How long the fault lasts before it is healed automatically.",
+)
 @output_option
 @folder_option
 def clock(*, node: str, shift_s: float, for_s: float, output: str, folder: ClusterFolder) -> None:
-    """Set the clock of NODE forwards or backwards. The cluster must have `profile: test` in cluster.yaml.
+    """Move a node's clock forwards or backwards for a limited time.
 
-    NODE is the gateway, a bank, api, console, or one replica. A node with replicas means its leader. The clock
-    stays wrong if the process restarts. It is corrected after the given time, with `cluster chaos heal`, or when
-    this command exits for any reason.
+    NODE is `gateway`, `api`, `console`, or the name of a bank or a single replica. If you give the name of a node
+    that has replicas, its leader is affected. This command requires `profile: test` in cluster.yaml.
+
+    The clock stays wrong even if the process restarts. It is corrected when the time given in `--for` has passed,
+    when you run `cluster chaos heal`, or when this command exits for any reason.
 
     \b
     Examples:
@@ -213,12 +247,15 @@ def _parse_direction(_: click.Context, __: click.Parameter, value: str) -> tuple
 
 
 def _add_link_command(kind: FaultKind, summary: str, example: str, *options: click.Option) -> None:
-    """Add the command for one kind of network fault. The ``options`` are named as the fields of its `Fault`."""
+    """Add the command for one kind of network fault. Each option is named after the `Fault` field that it sets."""
     help_text = f"""{summary}
 
-    A and B are gateway, client, the name of a bank, or *. A->B is what A sends to B, on every connection between
-    the two, whoever opened it. Quote the arrow, or write A:B. The fault ends after the given time, with
-    `cluster chaos heal`, or when this command exits for any reason.
+    A and B can each be `gateway`, `client`, the name of a bank, or `*` for all of them. `A->B` stands for the data
+    that A sends to B, on every connection between the two, regardless of which side opened the connection. Quote
+    the argument so that your shell does not treat the arrow as a redirection, or write `A:B` instead.
+
+    Network faults require `profile: test` in cluster.yaml. The fault ends when the time given in `--for` has
+    passed, when you run `cluster chaos heal`, or when this command exits for any reason.
 
     \b
     Examples:
@@ -228,7 +265,12 @@ def _add_link_command(kind: FaultKind, summary: str, example: str, *options: cli
     @chaos.command(kind.value, help=help_text, params=list(options))
     @click.argument("direction", metavar="A->B", callback=_parse_direction)
     @click.option(
-        "--for", "for_s", type=DURATION, default="30s", show_default=True, help="How long the fault lasts."
+        "--for",
+        "for_s",
+        type=DURATION,
+        default="30s",
+        show_default=True,
+        help="How long the fault lasts before it is healed automatically.",
     )
     @output_option
     @folder_option
@@ -241,20 +283,30 @@ def _add_link_command(kind: FaultKind, summary: str, example: str, *options: cli
 
 _add_link_command(
     FaultKind.DELAY,
-    "Delay what A sends to B.",
+    "Delay the data that A sends to B.",
     "HDFC:gateway --by 200ms --jitter 50ms",
-    click.Option(["--by", "delay_s"], type=DURATION, default="200ms", show_default=True, help="The delay."),
     click.Option(
-        ["--jitter", "jitter_s"], type=DURATION, default=0.0, help="Additional random delay, up to this."
+        ["--by", "delay_s"],
+        type=DURATION,
+        default="200ms",
+        show_default=True,
+        help="The delay to add to the data that A sends to B.",
+    ),
+    click.Option(
+        ["--jitter", "jitter_s"],
+        type=DURATION,
+        default=0.0,
+        help="The maximum random delay to add on top of the delay given in `--by`. By default, there is no random"
+        " delay.",
     ),
 )
 _add_link_command(
     FaultKind.DROP,
-    "Drop packets from A to B, which TCP then retransmits.",
+    "Drop some of the packets that A sends to B, so that TCP has to retransmit them.",
     "gateway:SBI --rate 20 --for 1m",
     click.Option(
         ["--rate", "loss"], type=click.FloatRange(0, 100, min_open=True), default=10.0, show_default=True,
-        callback=lambda _, __, percent: percent / 100, help="Percentage of packets to drop.",
+        callback=lambda _, __, percent: percent / 100, help="The percentage of packets to drop.",
     ),
 )  # fmt: skip
 _add_link_command(
@@ -263,17 +315,19 @@ _add_link_command(
     "client:gateway --to 4",
     click.Option(
         ["--to", "bytes_per_s"], type=click.FloatRange(1), default=16.0, show_default=True,
-        callback=lambda _, __, kib_per_s: kib_per_s * 1024, help="The limit in KiB per second.",
+        callback=lambda _, __, kib_per_s: kib_per_s * 1024, help="The maximum bandwidth, in KiB per second.",
     ),
 )  # fmt: skip
 _add_link_command(
-    FaultKind.CUT, "Block everything from A to B, but nothing from B to A.", "'HDFC->gateway' --for 20s"
+    FaultKind.CUT, "Block all data from A to B, while data from B to A still arrives.", "'HDFC->gateway' --for 20s"
 )
 _add_link_command(
-    FaultKind.PARTITION, "Block everything between A and B, in both directions.", "'gateway->*' --for 10s"
+    FaultKind.PARTITION, "Block all data between A and B, in both directions.", "'gateway->*' --for 10s"
 )
 _add_link_command(
-    FaultKind.RESET, "Reset each connection in the middle of what A sends to B.", "client:gateway --for 5s"
+    FaultKind.RESET,
+    "Reset each connection while A is in the middle of sending data to B.",
+    "client:gateway --for 5s",
 )
 
 
@@ -281,7 +335,7 @@ _add_link_command(
 @output_option
 @folder_option
 def ls(*, output: str, folder: ClusterFolder) -> None:
-    """Show the active faults, how long each will last, and which nodes are paused.
+    """List the active faults with their remaining time, and the nodes that are paused.
 
     \b
     Examples:
@@ -304,11 +358,13 @@ def ls(*, output: str, folder: ClusterFolder) -> None:
 
 @chaos.command()
 @click.argument("fault_id", metavar="[ID]", required=False)
-@click.option("--all", "is_all", is_flag=True, help="End all faults, and resume paused nodes.")
+@click.option("--all", "is_all", is_flag=True, help="End all active faults, and resume all paused nodes.")
 @output_option
 @folder_option
 def heal(*, fault_id: str | None, is_all: bool, output: str, folder: ClusterFolder) -> None:
-    """End one fault, or all of them, early.
+    """End one fault, or all faults, before their time is up.
+
+    ID identifies the fault, as shown by `cluster chaos ls`. Give either an ID or `--all`.
 
     \b
     Examples:
@@ -327,10 +383,20 @@ def heal(*, fault_id: str | None, is_all: bool, output: str, folder: ClusterFold
 
 
 @chaos.command()
-@click.option("--match", "pattern", default="*", metavar="GLOB", help="Only failpoints whose names match.")
+@click.option(
+    "--match",
+    "pattern",
+    default="*",
+    metavar="GLOB",
+    help="List only the failpoints whose names match this wildcard pattern, such as `bank.*`.",
+)
 @output_option
 def points(*, pattern: str, output: str) -> None:
-    """List the failpoints, which lie between any two steps that have an effect on disk or on another process.
+    """List the failpoints at which `cluster chaos crash` can crash a process.
+
+    A failpoint is a named place in the code where a test can make the process crash, fail or stall. There is a
+    failpoint between any two steps that write to disk or affect another process. With `-o wide`, the list also
+    shows when each failpoint is reached.
 
     \b
     Examples:
@@ -351,19 +417,46 @@ def points(*, pattern: str, output: str) -> None:
 
 @chaos.command()
 @_node_argument
-@click.option("--at", "name", required=True, metavar="FAILPOINT", help="`cluster chaos points` lists all.")
+@click.option(
+    "--at",
+    "name",
+    required=True,
+    metavar="FAILPOINT",
+    help="The name of the failpoint at which to crash. Run `cluster chaos points` to list the failpoints.",
+)
 @click.option(
     "--action",
     type=click.Choice(["kill", "kill-twice", "raise", "sleep", "full", "io-error", "commit-then-error"]),
     default="kill",
     show_default=True,
-    help="What happens there; kill-twice is for a node's start, the last three are for database writes.",
+    help="What happens when the process reaches the failpoint. `kill` kills the process, `raise` raises an"
+    " exception, and `sleep` stalls it. `kill-twice` is for failpoints in a node's start-up, and kills the node"
+    " again on its next start. `full`, `io-error` and `commit-then-error` are for failpoints at database writes,"
+    " and simulate a full disk, an I/O error, and an error reported after a successful commit.",
 )
 @click.option(
-    "--hit", type=click.IntRange(1), default=1, show_default=True, help="Fire the Nth time it is reached."
+    "--hit",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    help="Trigger the failpoint only when the process has reached it this many times.",
 )
-@click.option("--sleep", "sleep_s", type=DURATION, default="2s", show_default=True, help="How long `sleep` lasts.")
-@click.option("--wait", "wait_s", type=DURATION, default="30s", show_default=True, help="How long to wait for it.")
+@click.option(
+    "--sleep",
+    "sleep_s",
+    type=DURATION,
+    default="2s",
+    show_default=True,
+    help="How long the process stalls with `--action sleep`.",
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=DURATION,
+    default="30s",
+    show_default=True,
+    help="How long to wait for the process to reach the failpoint.",
+)
 @output_option
 @folder_option
 def crash(
@@ -377,12 +470,16 @@ def crash(
     output: str,
     folder: ClusterFolder,
 ) -> None:
-    """Crash NODE when it reaches a failpoint, and report how long it takes to serve again.
+    """Crash a process at a failpoint, and report how long it takes to recover.
 
-    NODE is the program to crash: the gateway, a bank, supervisor, shell, up or down. The cluster must have
-    `profile: test` in cluster.yaml. The failpoint fires once, in the first replica that reaches it; if it has not
-    fired within --wait, it is disarmed.
-    Exits with 1 if the failpoint did not fire or the node does not serve again.
+    A failpoint is a named place in the code; `cluster chaos points` lists them. NODE is the process to crash:
+    `gateway`, the name of a bank, `supervisor`, or one of the commands `shell`, `up` and `down`. This command
+    requires `profile: test` in cluster.yaml.
+
+    The failpoint is triggered once, in the first replica that reaches it. If no process reaches it within the time
+    given in `--wait`, it is disarmed.
+
+    The exit code is 0 on success, and 1 if the failpoint was not triggered or the node did not recover.
 
     \b
     Examples:
@@ -412,27 +509,58 @@ def crash(
 @chaos.command()
 @click.argument("schedule_file", metavar="[FILE]", required=False, type=click.Path(path_type=Path, exists=True))
 @click.option(
-    "--for", "for_s", type=Duration(minimum_s=3.0), default="60s", show_default=True, help="The duration."
+    "--for",
+    "for_s",
+    type=Duration(minimum_s=3.0),
+    default="60s",
+    show_default=True,
+    help="How long to keep injecting faults.",
 )
-@click.option("--seed", type=click.IntRange(0), help="Seed of the schedule.  [default: random, and printed]")
+@click.option(
+    "--seed",
+    type=click.IntRange(0),
+    help="The seed from which the random schedule of faults is generated. By default, a random seed is chosen and"
+    " printed, so that you can repeat the run.",
+)
 @click.option(
     "--every",
     "every_s",
     type=Duration(minimum_s=0.1),
     default="3s",
     show_default=True,
-    help="Mean time between faults.",
+    help="The average time between two faults.",
 )
-@click.option("--only", "kinds", multiple=True, metavar="KIND", help="Only this kind of fault; may be repeated.")
-@click.option("--replicated", is_flag=True, help="Run two replicas of each node, on PostgreSQL.")
-@report_option
-@click.option("--here", is_flag=True, help="Use the running test cluster instead, while one user pays.")
 @click.option(
-    "-u", "--user", type=fold_user, default="alice", show_default=True, help="With --here: the user who pays."
+    "--only",
+    "kinds",
+    multiple=True,
+    metavar="KIND",
+    help="Inject only this kind of fault, such as `kill` or `partition`. Repeat this option to allow several"
+    " kinds.",
+)
+@click.option(
+    "--replicated", is_flag=True, help="Run the temporary cluster with two replicas of each node, on PostgreSQL."
+)
+@report_option
+@click.option(
+    "--here", is_flag=True, help="Inject the faults into your running test cluster instead of a temporary cluster."
+)
+@click.option(
+    "-u",
+    "--user",
+    type=fold_user,
+    metavar="USER",
+    default="alice",
+    show_default=True,
+    help="The user who makes the payments when you pass `--here`.",
 )
 @scratch_option
 @output_option
-@click.option("-f", "--file", **{**FILE, "help": "With --here: the running cluster's configuration."})
+@click.option(
+    "-f",
+    "--file",
+    **{**FILE, "help": "The configuration file of the running cluster to use when you pass `--here`."},
+)
 def run(
     *,
     schedule_file: Path | None,
@@ -448,26 +576,30 @@ def run(
     output: str,
     file: Path,
 ) -> None:
-    """Inject a seeded schedule of faults while clients pay, then check the cluster's databases.
+    """Inject random faults while clients make payments, and then check the cluster's databases.
 
-    Starts a temporary cluster whose clients pay each other, spend from one account concurrently, reuse
-    idempotency keys, read their own writes, and pay from outboxes. Nodes, clients and the supervisor are killed,
-    paused, restarted or run out of disk space; links are cut, slowed or reset. After all faults have healed, every
-    acknowledged outcome must be in the databases. FILE, the schedule of an earlier report, replays its faults.
+    The command starts a temporary cluster. Its clients pay each other, spend from one account concurrently, reuse
+    idempotency keys, read back their own payments, and send queued payments from outboxes. Meanwhile, nodes,
+    clients and the supervisor are killed, paused, restarted or run out of disk space, and network links are cut,
+    slowed or reset. After all faults have healed, the command checks that the databases contain every outcome that
+    was reported to a client.
 
-    With --replicated, leaders, followers and the database are killed and paused. No disk fills up.
+    `--report` writes an HTML page with charts, the results as JUnit XML, the history of the clients' calls, and
+    the schedule of faults. To replay the faults of an earlier run, pass the schedule.json from its report as FILE.
 
-    --report writes a page with charts, JUnit XML, the history, and the schedule.
+    With `--replicated`, the faults kill and pause leaders, followers and the PostgreSQL server. Full disks are not
+    simulated in this mode.
 
-    With --here the faults go into the running cluster, which must be a test cluster whose records agree. One of
-    its users pays between their own accounts, with the password or an API key in CLUSTER_PASSWORD. The cluster is
-    stopped for the checks, and started again.
+    With `--here`, the faults are injected into your running cluster, which must have `profile: test` and pass an
+    audit. One user makes payments between their own accounts. Set CLUSTER_PASSWORD to that user's password or API
+    key. The cluster is stopped for the final checks, and then started again.
 
-    \b
-    Kinds of faults: kill restart pause disk-full cut partition delay drop reset kill-all
-      kill-client kill-supervisor (disk-full needs Linux)
-    \b
-    Exit code: 0 if every check passes, 1 if any fails (the cluster's folder is kept).
+    The kinds of fault are `kill`, `restart`, `pause`, `disk-full`, `cut`, `partition`, `delay`, `drop`, `reset`,
+    `kill-all`, `kill-client` and `kill-supervisor`. `disk-full` requires Linux.
+
+    The exit code is 0 if every check passes, and 1 if any check fails. After a failure, the cluster's directory is
+    kept so that you can investigate.
+
     \b
     Examples:
       cluster chaos run --for 60s --report chaos-report
@@ -523,7 +655,7 @@ def run(
             if not result.is_passed:
                 cluster.keep()
                 result.write_report(cluster.folder.root)
-                log(f"the cluster's folder is kept: {cluster.folder.root}")
+                log(f"the cluster's directory is kept: {cluster.folder.root}")
     sys.exit(OK if result.is_passed else FAILED)
 
 

@@ -9,28 +9,41 @@ from orchestrator.output.console import fit_terminal, print_result
 from orchestrator.output.errors import FAILED, INCOMPLETE, OK, sigterm_as_ctrl_c
 
 _WARNING = (
-    "warning: the kit moves money, leaves thousands of transfers and kills the ledger: use only a test ledger"
+    "warning: these tests move money, leave thousands of transfers behind and kill the ledger: use only a test"
+    " ledger"
 )
 
 
 @click.command()
 @click.argument("path", type=click.Path(path_type=Path), default=".")
 @click.option(
-    "--init", is_flag=True, help="Write conform.yaml and test certificates into the folder PATH, and exit."
+    "--init",
+    is_flag=True,
+    help="Write a conform.yaml and test certificates into the directory PATH, and exit without running any tests.",
 )
-@click.option("--only", multiple=True, metavar="CASE", help="Run only this case. Can be repeated.")
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="CASE",
+    help="Run only the test case with this name. Repeat this option to run several cases.",
+)
 @click.option(
     "--junit",
     type=click.Path(path_type=Path, dir_okay=False, writable=True),
     metavar="FILE",
-    help="Also write the results as JUnit XML.",
+    help="Also write the results to this file, in JUnit XML format.",
 )
 @output_option
 def conform(*, path: Path, init: bool, only: tuple[str, ...], junit: Path | None, output: str) -> int:
-    """Test a connector by repeating, racing and killing it. This moves money: use only a test ledger.
+    """Test the connector that links a bank to its own ledger.
 
-    PATH is a file of settings, or a folder with conform.yaml. No cluster is needed. The exit code is 0 if every
-    case has passed, 1 if one has failed, and 9 if none has failed but one was not run.
+    The tests repeat calls, make calls concurrently, and kill the ledger, to check that the connector behaves as
+    the bank's node requires. They move money, so run them only against a test ledger. No cluster is needed.
+
+    PATH is a settings file, or a directory that contains conform.yaml. The default is the current directory.
+
+    The exit code is 0 if every test case passed, 1 if a case failed, and 9 if no case failed but at least one was
+    not run.
 
     \b
     Examples:

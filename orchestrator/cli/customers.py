@@ -1,4 +1,4 @@
-"""The command `customer`, with which a bank manages its own customers."""
+"""`cluster customer`: the commands with which a bank manages its own customers."""
 
 import csv
 import io
@@ -30,9 +30,15 @@ if TYPE_CHECKING:
 _ROUNDED_NUMBER = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+")
 """How Excel saves a number of twelve or more digits."""
 _encoding_option = click.option(
-    "--encoding", default="", metavar="NAME", help="The encoding of a --csv file that is not in UTF-8."
+    "--encoding",
+    default="",
+    metavar="NAME",
+    help="The character encoding of the `--csv` file, such as windows-1252. This option is needed only if the"
+    " file is not in UTF-8.",
 )
-_reason_option = click.option("--reason", default="", help="Why; recorded permanently.")
+_reason_option = click.option(
+    "--reason", default="", help="The reason for this change. It is recorded permanently."
+)
 
 
 def _bank_options(command: Any) -> Any:
@@ -41,14 +47,23 @@ def _bank_options(command: Any) -> Any:
             "--folder",
             type=click.Path(path_type=Path, exists=True, file_okay=False),
             default=".",
-            help="The bank's folder, which has certs/. By default, the working directory.",
+            help="The bank's directory, which contains its certificate and key in certs/. The default is the"
+            " current directory.",
         ),
-        click.option("--bank", type=normalize_bank, metavar="NAME", help="Needed if the folder has several."),
+        click.option(
+            "--bank",
+            type=normalize_bank,
+            metavar="NAME",
+            help="The name of the bank to act as. This option is needed only if the directory contains the"
+            " certificates of several banks.",
+        ),
         click.option(
             "--gateway",
             metavar="HOST:PORT,...",
             envvar="CLUSTER_GATEWAY",
-            help="The gateway, or its replicas; also CLUSTER_GATEWAY. Needed if the folder has no cluster.yaml.",
+            help="The address of the gateway, or the addresses of its replicas separated by commas. You can also"
+            " set this in the CLUSTER_GATEWAY environment variable. The address is required unless the bank's"
+            " directory contains a cluster.yaml.",
         ),
         output_option,
     )
@@ -59,22 +74,28 @@ def _bank_options(command: Any) -> Any:
 
 @click.group(cls=Group)
 def customer() -> None:
-    """As a bank: enrol, list, relink and remove its own customers, who log in at its OpenID provider.
+    """Enrol and manage a bank's customers, acting as that bank.
 
-    These commands use the bank's certificate, and need neither the cluster's folder nor the operator's key.
+    These commands are for a bank's staff. Customers who are enrolled in this way log in through the bank's OpenID
+    Connect provider. The commands authenticate with the bank's certificate, so they need neither the cluster's
+    directory nor the operator's key.
     """
 
 
 @customer.command("enrol")
 @click.argument("name", type=normalize_user, required=False)
 @click.option(
-    "--subject", metavar="SUB", help="The customer's `sub`, or the value of the provider's subject_claim."
+    "--subject",
+    metavar="SUB",
+    help="The subject by which the bank's OpenID Connect provider identifies the customer. This is the value of"
+    " the `sub` claim, or of the claim configured as the provider's `subject_claim`.",
 )
 @click.option(
     "--csv",
     "file",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
-    help="In place of NAME: a file with the header `name,subject`, and a line for each customer.",
+    help="Enrol all customers in this CSV file, instead of a single NAME. The file must have the header"
+    " `name,subject`, followed by one line for each customer.",
 )
 @_encoding_option
 @_reason_option
@@ -89,9 +110,11 @@ def customer_enrol(
     output: str,
     **options: Any,
 ) -> None:
-    """Enrol customers, or admit removed ones again. It is safe to repeat.
+    """Enrol new customers, or reinstate customers whom the bank has removed.
 
-    A name is unique in the whole cluster, and belongs to this bank for good.
+    NAME is the customer's user name. It must be unique in the whole cluster, and belongs to this bank permanently
+    once it is enrolled. Give either NAME and `--subject` for one customer, or `--csv` for many. It is safe to run
+    the command again with the same customers.
 
     \b
     Examples:
@@ -110,16 +133,25 @@ def customer_enrol(
 
 @customer.command("relink")
 @click.argument("name", type=normalize_user, required=False)
-@click.option("--old-subject", metavar="SUB", help="The subject that the customer has now.")
-@click.option("--subject", metavar="SUB", help="The subject with which the customer logs in from now on.")
+@click.option(
+    "--old-subject",
+    metavar="SUB",
+    help="The subject by which the OpenID Connect provider has identified the customer until now.",
+)
+@click.option(
+    "--subject",
+    metavar="SUB",
+    help="The new subject by which the OpenID Connect provider identifies the customer.",
+)
 @click.option(
     "--csv",
     "file",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
-    help="In place of NAME: a file with the header `name,old_subject,subject`, and a line for each customer.",
+    help="Relink all customers in this CSV file, instead of a single NAME. The file must have the header"
+    " `name,old_subject,subject`, followed by one line for each customer.",
 )
 @_encoding_option
-@click.option("--reason", required=True, help="Why; recorded permanently.")
+@click.option("--reason", required=True, help="The reason for this change. It is recorded permanently.")
 @_bank_options
 def customer_relink(
     *,
@@ -132,9 +164,14 @@ def customer_relink(
     output: str,
     **options: Any,
 ) -> None:
-    """Give customers a new subject, and end their sessions and API keys. It is safe to repeat.
+    """Link existing customers to a new identity at the bank's OpenID Connect provider.
 
-    Whoever has the new subject controls the account, so verify that this is the same person.
+    Use this command when a customer's subject (their identifier at the provider) has changed. NAME is the
+    customer's user name. The command logs the customer out everywhere, and revokes their API keys. It is safe to
+    run it again.
+
+    Anyone who can log in with the new subject gains control of the account, so first verify that the subject
+    belongs to the same person.
 
     \b
     Examples:
@@ -169,7 +206,11 @@ def customer_ls(*, output: str, **options: Any) -> None:
 @_reason_option
 @_bank_options
 def customer_remove(*, name: str, reason: str, output: str, **options: Any) -> None:
-    """End a customer's sessions and API keys, and refuse logins. The account can still receive.
+    """Remove a customer, so that they can no longer log in.
+
+    NAME is the customer's user name. The command also logs the customer out everywhere, and revokes their API
+    keys. The customer's account can still receive money. To reinstate the customer, run `cluster customer enrol`
+    again.
 
     \b
     Examples:
@@ -188,7 +229,7 @@ def _connect(*, folder: Path, bank: str | None, gateway: str | None) -> "Custome
     if gateway is None and paths.config.exists():
         gateway = load_config(paths.config).addresses["gateway"]
     if gateway is None or not is_address_list(gateway):
-        raise click.UsageError("give --gateway HOST:PORT, as the bank's script `start` has it")
+        raise click.UsageError("give --gateway HOST:PORT; you can find the address in the bank's `start` script")
     return CustomerClient(gateway, tls)
 
 

@@ -1,4 +1,4 @@
-"""`cluster export`: the files with which nodes run on other hosts, without the supervisor."""
+"""`cluster export`: write the files that run the nodes on other hosts, without the supervisor."""
 
 import re
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from orchestrator.output.console import print_result
 if TYPE_CHECKING:
     from orchestrator.config.cluster_yaml import ClusterConfig
 
-_APPLY = "Then run `cluster apply` here, which gives the gateway its users and banks."
+_APPLY = "Then run `cluster apply` here, to load the users and banks into the gateway."
 
 
 class _ExportGroup(Group):
@@ -29,21 +29,27 @@ class _ExportGroup(Group):
 
 @click.group(cls=_ExportGroup)
 def export() -> None:
-    """Write the files with which the cluster, or one remote bank, runs without the supervisor.
+    """Generate the files that run the cluster, or one remote bank, without the supervisor.
 
-    Demo passwords are refused, unless cluster.yaml has `allow_demo_passwords: true`.
+    An export fails if an enabled user in users.json still has a demo password, unless cluster.yaml contains
+    `allow_demo_passwords: true`.
 
     \b
     Examples:
       cluster export kubernetes --image registry.example.org/interbank:1
-      cluster export SBI          short for `cluster export bank SBI`
+      cluster export SBI          # short for: cluster export bank SBI
     """
 
 
 _target_argument = click.argument(
     "target", metavar="[DIR]", required=False, type=click.Path(path_type=Path, file_okay=False)
 )
-_image_option = click.option("--image", default="interbank", show_default=True, help="Built from the Dockerfile.")
+_image_option = click.option(
+    "--image",
+    default="interbank",
+    show_default=True,
+    help="The name of the container image in which the nodes run. Build this image from the project's Dockerfile.",
+)
 
 
 @export.command()
@@ -52,12 +58,17 @@ _image_option = click.option("--image", default="interbank", show_default=True, 
     "--python",
     default="/opt/interbank/.venv/bin/python",
     show_default=True,
-    help="A Python that has this project, on every host and outside /home.",
+    help="The path of the Python interpreter that runs the nodes. It must exist on every host, have this project"
+    " installed, and be outside /home.",
 )
 @output_option
 @folder_option
 def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFolder) -> None:
-    """Write a unit and its files for each node and replica into DIR (default: ./systemd).
+    """Generate a systemd unit for each node and replica.
+
+    DIR is the output directory, and defaults to ./systemd. It receives a subdirectory for each node or replica,
+    with the unit and the files that the unit needs, including private keys. Copy each subdirectory to the node's
+    host, and run its `install` script there as root.
 
     \b
     Examples:
@@ -65,7 +76,7 @@ def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFol
     """
     from orchestrator.deploy.targets import export_systemd
 
-    advice = "Copy each folder in it to its node's host, and run its `install` there as root."
+    advice = "Copy each of its subdirectories to that node's host, and run its `install` script there as root."
     _deploy(partial(export_systemd, python=python), folder, target or Path("systemd"), output, advice)
 
 
@@ -75,7 +86,10 @@ def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFol
 @output_option
 @folder_option
 def compose(*, target: Path | None, image: str, output: str, folder: ClusterFolder) -> None:
-    """Write a Docker Compose project into DIR (default: ./compose).
+    """Generate a Docker Compose project that runs the cluster.
+
+    DIR is the output directory, and defaults to ./compose. The project contains private keys. After you have
+    started it, run `cluster apply` to load the users and banks into the gateway.
 
     \b
     Examples:
@@ -90,11 +104,19 @@ def compose(*, target: Path | None, image: str, output: str, folder: ClusterFold
 @export.command()
 @_target_argument
 @_image_option
-@click.option("--namespace", default="payments", show_default=True, help="For this cluster alone.")
+@click.option(
+    "--namespace",
+    default="payments",
+    show_default=True,
+    help="The Kubernetes namespace to deploy to. Use a namespace that contains nothing but this cluster.",
+)
 @output_option
 @folder_option
 def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, folder: ClusterFolder) -> None:
-    """Write Kubernetes manifests into DIR (default: ./kubernetes).
+    """Generate Kubernetes manifests that run the cluster.
+
+    DIR is the output directory, and defaults to ./kubernetes. The manifests contain private keys. After you have
+    deployed them, run `cluster apply` to load the users and banks into the gateway.
 
     \b
     Examples:
@@ -103,7 +125,9 @@ def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, 
     from orchestrator.deploy.targets import export_kubernetes
 
     if not re.fullmatch("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", namespace):
-        raise click.UsageError("--namespace must be 1 to 63 characters from a-z and 0-9, with inner hyphens")
+        raise click.UsageError(
+            "--namespace must be 1 to 63 characters from a-z, 0-9 and -, and must not begin or end with a hyphen"
+        )
     advice = "Run `kubectl apply --server-side -f namespace.yaml -f secrets.yaml -f nodes.yaml` there."
     write = partial(export_kubernetes, image=image, namespace=namespace)
     _deploy(write, folder, target or Path("kubernetes"), output, advice)
@@ -114,7 +138,9 @@ def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, 
 @output_option
 @folder_option
 def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
-    """Write the configuration and certificate of an Envoy in front of the gateway into DIR (default: ./envoy).
+    """Generate the configuration and certificate for an Envoy proxy in front of the gateway.
+
+    DIR is the output directory, and defaults to ./envoy. The output includes the proxy's private key.
 
     \b
     Examples:
@@ -124,22 +150,27 @@ def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
 
     target = target or Path("envoy")
     export_envoy(_load_exportable(folder), target)
-    message = f"Wrote {target}, which has a private key. Run `envoy -c envoy.yaml` there, or restart Envoy."
+    message = f"Wrote {target}, which contains a private key. Run `envoy -c envoy.yaml` there, or restart Envoy."
     print_result(output, message, written=str(target))
 
 
 @export.command()
 @_target_argument
 @click.option(
-    "--with-ca-key", is_flag=True, help="Add the authority's key, for `certs renew`, `revoke` and others."
+    "--with-ca-key",
+    is_flag=True,
+    help="Include the private key of the certificate authority, so that commands such as `cluster certs renew`"
+    " and `cluster certs revoke` work in the exported directory. Anyone who has this key can impersonate every"
+    " node.",
 )
 @output_option
 @folder_option
 def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: ClusterFolder) -> None:
-    """Write a folder from which another host can operate the cluster into DIR (default: ./operator).
+    """Generate a directory from which you can operate the cluster on another host.
 
-    DIR receives cluster.yaml, and the operator's certificate and key, but no other key. For `cluster apply` to
-    change users from there, add users.json. Whoever has the authority's key too can impersonate every node.
+    DIR is the output directory, and defaults to ./operator. It receives cluster.yaml and the operator's
+    certificate and private key. No other private key is included unless you pass `--with-ca-key`. If you want to
+    change users by running `cluster apply` in that directory, copy users.json into it as well.
 
     \b
     Examples:
@@ -151,7 +182,7 @@ def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: Clu
     target = target or Path("operator")
     export_operator(load_config(folder.config), target, with_ca_key=with_ca_key)
     keys = "the private keys of the operator and the authority" if with_ca_key else "the operator's private key"
-    message = f"Wrote {target}, which has {keys}. Copy it to your host, and run commands in it."
+    message = f"Wrote {target}, which contains {keys}. Copy it to your host, and run commands in it."
     print_result(output, message, written=str(target))
 
 
@@ -185,7 +216,7 @@ def _deploy(
         notes.append(
             "The cluster still runs here. Once it has stopped, only `cluster up --force` starts it here again."
         )
-    message = "\n".join([f"Wrote {target}, which has private keys. {advice}", _APPLY, *notes])
+    message = "\n".join([f"Wrote {target}, which contains private keys. {advice}", _APPLY, *notes])
     print_result(output, message, written=str(target), notes=notes)
 
 
@@ -195,14 +226,17 @@ def _deploy(
 @output_option
 @folder_option
 def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterFolder) -> None:
-    """Write everything that the remote bank BANK needs into DIR (default: ./BANK).
+    """Generate the files that a bank needs to run on another host.
 
-    DIR receives the bank's certificate and private key, the trusted certificate authorities, and
-    a script, `start`. Copy it to the bank's host, and keep the key private. A running bank reloads the new
-    files. An export never touches the bank's database, and never contains its password or the files of its
-    own ledger.
+    BANK is the name of a bank that has `runs: elsewhere` in cluster.yaml. It can also be a remote replica of a
+    bank or of the gateway, such as SBI-2 or gateway-2. DIR is the output directory, and defaults to ./BANK.
 
-    BANK may also be a remote replica of a bank or of the gateway, such as SBI-2 or gateway-2.
+    DIR receives the bank's certificate and private key, the certificates of the trusted certificate authorities,
+    and a script named `start`. Copy the directory to the bank's host, and keep the key secret. If the bank is
+    already running, it reloads the new files.
+
+    An export never changes the bank's database. It does not contain the database password, or the files that the
+    bank needs to connect to its own ledger.
 
     \b
     Examples:
@@ -238,7 +272,7 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
             message += f"\nIts ledger needs {', '.join(needed)} there, relative to {script.parent}."
     if folder.database(bank).exists() and not settings.database:
         message += (
-            f"\n{folder.database(bank)} is left from when the bank ran here: if it has the bank's ledger, move it"
-            " to state/ there before the first start; otherwise delete it."
+            f"\n{folder.database(bank)} is left from when the bank ran here: if it contains the bank's ledger,"
+            " move it to state/ on the bank's host before the first start; otherwise delete it."
         )
     print_result(output, message, bank=bank, written=str(script.parent), start=str(script))

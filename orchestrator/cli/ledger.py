@@ -39,16 +39,30 @@ _EXISTING_FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 
 
 @click.command()
-@click.option("-w", "--watch", is_flag=True, help="Audit repeatedly until Ctrl-C, even while a node is down.")
-@click.option("--files", is_flag=True, help="Audit the databases of a stopped cluster.")
 @click.option(
-    "--outbox", type=_EXISTING_FILE, help="The client outbox whose outcomes are checked.  [default: the shell's]"
+    "-w",
+    "--watch",
+    is_flag=True,
+    help="Repeat the audit every 5 seconds until you press Ctrl-C. The command keeps running even if a node is"
+    " down.",
+)
+@click.option(
+    "--files",
+    is_flag=True,
+    help="Audit a stopped cluster by reading its databases directly, instead of querying the running nodes.",
+)
+@click.option(
+    "--outbox",
+    type=_EXISTING_FILE,
+    help="The outbox file of a client, in which the client records its payments and their outcomes. The audit"
+    " checks those outcomes against the cluster's records. The default is the outbox of `cluster shell`.",
 )
 @click.option(
     "--checkpoint",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Check only the records that are newer than the checkpoint in this file, and update it if they agree. If"
-    " the file does not exist, a full audit creates it.",
+    help="Run an incremental audit, which checks only the records added since the checkpoint in this file, and"
+    " advances the checkpoint if the audit passes. If the file does not exist, the command runs a full audit and"
+    " creates it.",
 )
 @bank_files_option
 @output_option
@@ -63,20 +77,22 @@ def audit(
     output: str,
     folder: ClusterFolder,
 ) -> None:
-    """Reconcile the gateway's decisions, every bank's ledger, and the outcomes that clients received.
+    """Verify that the gateway's decisions, the banks' ledgers and the outcomes reported to clients all agree.
 
-    All records are read from one consistent snapshot, while payments continue. The audit verifies each node's
-    hash chain, each account against its journal, each payment at the gateway and at its banks, and the total of
-    all money. A bank's own ledger is reconciled as by `cluster reconcile`, except with --files.
+    The audit reads all records from one consistent snapshot, while payments continue. It verifies each node's hash
+    chain, compares each account's balance with its journal, compares the gateway's record of each payment with the
+    banks' records, and checks that no money was created or lost. If a bank has its own ledger, the audit also
+    checks that ledger as `cluster reconcile` does, unless you pass `--files`.
 
-    A full audit reads the whole history. With --checkpoint, the audit is incremental, and its cost depends on the
-    number of new records. Only a full audit notices that an older record was altered, so run one regularly too.
-    The last line says which of the two ran.
+    A full audit reads the whole history. With `--checkpoint`, the audit is incremental, and its cost depends on
+    the number of new records. Only a full audit can detect that an older record was altered, so also run a full
+    audit regularly. The last line of the output states which kind of audit ran.
 
-    A warning names a payment on which a bank has contradicted the gateway, until an operator resolves it, or one
-    whose heuristic decision differs from the outcome that its payer received. Only findings fail the audit.
+    The audit reports inconsistencies as findings, which make it fail. It can also print warnings, which do not. It
+    warns about a payment on which a bank has contradicted the gateway, until an operator resolves that payment. It
+    also warns if an operator resolved a payment with a different outcome from the one that the payer was told.
 
-    Exit code: 0 if all records agree, 8 if there are findings, 1 if the audit could not run.
+    The exit code is 0 if all records agree, 8 if there are findings, and 1 if the audit could not run.
 
     \b
     Examples:
@@ -132,24 +148,40 @@ def audit(
 
 @click.group(cls=Group)
 def payment() -> None:
-    """List payments, and find out what happened to one."""
+    """List payments, investigate what happened to a payment, or void an authorization."""
 
 
 payment.add_command(payment_void)
 
 
 @payment.command("ls")
-@click.option("-n", "count", default=20, show_default=True, type=click.IntRange(1), help="How many to show.")
 @click.option(
-    "--of", "user", type=fold_user, default="", metavar="USER", help="Only payments from or to this user."
+    "-n",
+    "count",
+    metavar="COUNT",
+    default=20,
+    show_default=True,
+    type=click.IntRange(1),
+    help="The maximum number of payments to list.",
+)
+@click.option(
+    "--of",
+    "user",
+    type=fold_user,
+    default="",
+    metavar="USER",
+    help="List only the payments that this user sent or received.",
 )
 @output_option
 @folder_option
 def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> None:
-    """List the latest payments, including declined ones, even while the cluster is down.
+    """List the most recent payments, including those that were declined.
 
-    All kinds are listed. For a settlement, the table shows which bank paid which outside the cluster. A deployed
-    cluster must be running.
+    The list includes every kind of transaction, such as refunds and deposits. For a settlement, it shows which
+    bank paid which other bank outside the cluster.
+
+    This command works even while a local cluster is stopped. A cluster that was deployed with `cluster export`
+    must be running.
 
     \b
     Examples:
@@ -202,9 +234,11 @@ def _parse_name(text: str) -> str:
 @output_option
 @folder_option
 def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
-    """Show the gateway's decision on a payment, and each bank's record of it.
+    """Show the gateway's decision on a payment, and each bank's record of that payment.
 
-    With an idempotency key instead of a transaction id, it shows the payment of every user who has used that key.
+    Identify the payment by its transaction ID (ID), which begins with `txn_`, or by its idempotency key (KEY).
+    Different users can choose the same idempotency key, so the command shows the payment of every user who has
+    used that key.
 
     \b
     Examples:
@@ -253,10 +287,12 @@ def _describe_trace(trace: "PaymentTrace") -> list[str]:
 @output_option
 @folder_option
 def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
-    """Explain why a payment ended as it did, or what it is waiting for.
+    """Explain why a payment succeeded or failed, or what it is still waiting for.
 
-    Shows one timeline from the client's outbox, the gateway, the banks, the audit log, and the supervisor's
-    events. Each time is by the clock of its own node.
+    Identify the payment by its transaction ID (ID), which begins with `txn_`, or by its idempotency key (KEY).
+
+    The command merges the records of the client's outbox, the gateway, the banks, the audit log and the supervisor
+    into one timeline. Each timestamp comes from the clock of the node that recorded the event.
 
     \b
     Examples:
@@ -290,18 +326,23 @@ def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
 
 @click.group(cls=Group)
 def indoubt() -> None:
-    """List, retry and resolve payments that banks have prepared without knowing the decision."""
+    """List and resolve payments whose outcome a bank does not know yet.
+
+    A payment is in doubt at a bank from the moment the bank votes to accept it until the bank learns the gateway's
+    decision. During that time, the bank holds the money. This normally lasts a few milliseconds.
+    """
 
 
 @indoubt.command("ls")
 @output_option
 @folder_option
 def indoubt_ls(*, output: str, folder: ClusterFolder) -> None:
-    """List each bank's in-doubt transactions, their age, and their status at the gateway.
+    """List the transactions that are in doubt at each bank, with their age and their status at the gateway.
 
-    Every payment in flight is in doubt for a few milliseconds, which is normal.
+    A transaction is in doubt while a bank waits for the gateway's decision on it. It is normal for every payment
+    to be in doubt for a few milliseconds.
 
-    Exit code: 0, or 1 if a bank cannot be queried.
+    The exit code is 0, or 1 if a bank could not be queried.
 
     \b
     Examples:
@@ -334,9 +375,10 @@ def indoubt_ls(*, output: str, folder: ClusterFolder) -> None:
 @output_option
 @folder_option
 def indoubt_retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder) -> None:
-    """Make banks, by default all, ask the gateway about their in-doubt transactions now.
+    """Make banks ask the gateway immediately for the outcome of their in-doubt transactions.
 
-    They also do so by themselves every second or two.
+    Each BANK is the name of a bank. By default, all banks ask. Even without this command, each bank asks the
+    gateway automatically every second or two.
 
     \b
     Examples:
@@ -357,20 +399,34 @@ def indoubt_retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder)
 @indoubt.command("resolve")
 @click.argument("bank", type=fold_node, shell_complete=complete_node)
 @click.argument("payment_id", metavar="ID", type=PAYMENT_ID)
-@click.option("--commit/--abort", default=None, help="The outcome; one of the two is required.")
-@click.option("--reason", required=True, help="The reason; recorded permanently, and shown by every audit.")
+@click.option(
+    "--commit/--abort",
+    default=None,
+    help="The outcome to give the payment. `--commit` completes the payment, and `--abort` cancels it. One of the"
+    " two options is required.",
+)
+@click.option(
+    "--reason",
+    required=True,
+    help="The reason for your decision. It is recorded permanently, and every later audit shows it.",
+)
 @by_option
 @output_option
 @folder_option
 def indoubt_resolve(
     *, bank: str, payment_id: str, commit: bool | None, reason: str, actor: str, output: str, folder: ClusterFolder
 ) -> None:
-    """Make a heuristic decision on a payment whose outcome was lost with the gateway's database.
+    """Decide manually the outcome of a payment whose decision was lost with the gateway's database.
 
-    The decision is final for the payer and all banks of the payment. The payer may have received another outcome
-    before, so ask them first. The gateway rejects a decision that contradicts any record, a payment that is in
-    flight or already decided, and any payment while one of its banks is unavailable. It records who decided, and
-    why.
+    BANK is a bank at which the payment is in doubt, and ID is the payment's transaction ID or payment ID. `cluster
+    indoubt ls` shows the bank and the transaction ID.
+
+    This manual decision, known as a heuristic decision, is final for the payer and for every bank involved. The
+    payer may already have been told a different outcome, so ask the payer first. The gateway records who made the
+    decision and why.
+
+    The gateway rejects the decision if it contradicts any existing record, if the payment is still in progress or
+    has already been decided, or if one of the payment's banks is unavailable.
 
     \b
     Examples:

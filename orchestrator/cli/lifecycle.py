@@ -39,20 +39,40 @@ from orchestrator.supervisor.control import (
 if TYPE_CHECKING:
     from orchestrator.config.cluster_yaml import ClusterConfig
 
-_WAIT_DEFAULT = "Default: while a starting node makes progress, and 30s more."
+_WAIT_DEFAULT = (
+    "By default, the command waits as long as a starting node is making progress, and then for another 30 seconds."
+)
 
 
 @click.command()
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False), default=".")
-@click.option("--free-ports", is_flag=True, help="Always pick free ports; safe for tests that run in parallel.")
-@click.option("--replicated", is_flag=True, help="Two replicas of each node, on a PostgreSQL that `up` starts.")
-@click.option("--own-ledger", is_flag=True, help="Keep the money of the first bank in a plain PostgreSQL table.")
-@click.option("--no-web", is_flag=True, help="Leave out the HTTP API and the console.")
+@click.option(
+    "--free-ports",
+    is_flag=True,
+    help="Choose free ports even if the default ports are available. This makes it safe to create clusters in"
+    " tests that run in parallel.",
+)
+@click.option(
+    "--replicated",
+    is_flag=True,
+    help="Configure two replicas of each node, with their data in a PostgreSQL server that `cluster up` starts.",
+)
+@click.option(
+    "--own-ledger",
+    is_flag=True,
+    help="Configure the first bank to keep its money in an example of an institution's own ledger, which is a"
+    " plain PostgreSQL table.",
+)
+@click.option("--no-web", is_flag=True, help="Configure the cluster without the HTTP API and the web console.")
 @output_option
 def init(*, folder: Path, free_ports: bool, replicated: bool, own_ledger: bool, no_web: bool, output: str) -> None:
-    """Write a commented cluster.yaml and a users.json into FOLDER, creating it if necessary.
+    """Create the configuration files for a new cluster.
 
-    If a default port is in use, all nodes get free ports instead.
+    The command writes a commented cluster.yaml, which defines the nodes, and a users.json, which declares the demo
+    users. FOLDER is the directory for these files, and is created if it does not exist. The default is the current
+    directory.
+
+    If any of the default ports is already in use, the command chooses free ports for all nodes instead.
 
     \b
     Examples:
@@ -82,14 +102,41 @@ def init(*, folder: Path, free_ports: bool, replicated: bool, own_ledger: bool, 
 
 @click.command()
 @folder_option
-@click.option("--foreground", is_flag=True, help="Stay in the foreground, show events, and stop on Ctrl-C.")
-@click.option("--json-logs", is_flag=True, help="With --foreground: print requests and events as JSON lines.")
 @click.option(
-    "--wait", "wait_s", type=DURATION, default="30s", help=f"How long to wait for the nodes. {_WAIT_DEFAULT}"
+    "--foreground",
+    is_flag=True,
+    help="Run the cluster in the foreground, print its events, and stop it on Ctrl-C.",
 )
-@click.option("--dry-run", is_flag=True, help="Only validate the configuration, and show what would be started.")
-@click.option("--force", is_flag=True, help="Start here although the cluster was exported, and forget the export.")
-@click.option("--lifeline-fd", type=int, hidden=True, help="Stop the cluster when this pipe is closed.")
+@click.option(
+    "--json-logs",
+    is_flag=True,
+    help="Print the nodes' requests and events as one JSON object per line, as is usual in a container. This"
+    " option requires `--foreground`.",
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=DURATION,
+    default="30s",
+    help=f"How long to wait for the nodes to become ready. {_WAIT_DEFAULT}",
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Validate the configuration and show which processes would be started, without starting them.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Start the cluster on this machine even though it has been exported for deployment elsewhere. Later"
+    " commands then act on the local cluster instead of the deployment.",
+)
+@click.option(
+    "--lifeline-fd",
+    type=int,
+    hidden=True,
+    help="Stop the cluster when the pipe with this file descriptor is closed.",
+)
 @output_option
 def up(
     *,
@@ -102,21 +149,26 @@ def up(
     lifeline_fd: int | None,
     output: str,
 ) -> None:
-    """Start the gateway, the banks, the HTTP API and the console, wait until all are ready, and show their status.
+    """Start the cluster, wait until all nodes are ready, and show their status.
 
-    Missing certificates are created and expiring ones renewed. If the cluster is already up, this also does
-    what `cluster apply` does, starts banks that are new in cluster.yaml, and restarts FATAL nodes.
-    Any other change to cluster.yaml is listed; `down` and `up` apply it.
+    The command starts a supervisor in the background, which runs the gateway, the banks, the HTTP API and the web
+    console, and restarts them if they fail. It also creates any missing certificates, and renews certificates that
+    are about to expire.
 
-    The exit code is that of `cluster status`, or 1 if nothing was started. It ignores unavailable remote banks,
-    and logs that are still catching up, as they do after a restore.
+    If the cluster is already running, the command applies changes to users and banks as `cluster apply` does, and
+    starts any banks that are new in cluster.yaml. It also restarts nodes in the FATAL state, which the supervisor
+    has given up restarting. Other changes to cluster.yaml are only listed. To apply them, run `cluster down` and
+    then `cluster up`.
+
+    The exit code is the same as for `cluster status`, or 1 if nothing could be started. It is not affected by
+    remote banks that are unavailable, or by logs that are still catching up, as they do after a restore.
 
     \b
     Examples:
       cluster up
       cluster up -f shop/cluster.yaml --wait 60s
       cluster up --foreground
-      cluster up --foreground --json-logs     in a container
+      cluster up --foreground --json-logs
     """
     if json_logs and not foreground:
         raise click.UsageError("--json-logs needs --foreground; for a running cluster, use `logs -f -o json`")
@@ -167,8 +219,9 @@ def _taking_back(folder: ClusterFolder, *, force: bool) -> Iterator[None]:
         return
     if not force:
         raise CommandError(
-            f"this cluster was exported for {deployment.target}, so `up` would start a second one with the same"
-            " keys: `cluster status` shows the first; if that does not run, `cluster up --force` starts it here"
+            f"this cluster was exported for {deployment.target}, so `up` would start a second cluster with the"
+            " same keys: check the deployment with `cluster status`; if it is not running, `cluster up --force`"
+            " starts the cluster here"
         )
     marker = folder.deployment_marker.read_bytes()
     folder.deployment_marker.unlink()
@@ -179,7 +232,10 @@ def _taking_back(folder: ClusterFolder, *, force: bool) -> Iterator[None]:
         raise
     finally:
         if not folder.deployment_marker.exists():
-            _warn(f"Commands no longer address {deployment.target}. Export again if the cluster runs there.")
+            _warn(
+                f"Commands no longer act on the {deployment.target} deployment. Export again if the cluster runs"
+                " there."
+            )
 
 
 def _apply(config: "ClusterConfig", starting: list[str]) -> int | None:
@@ -190,7 +246,10 @@ def _apply(config: "ClusterConfig", starting: list[str]) -> int | None:
     try:
         applied = apply_declarations(config, default_actor(), starting=starting)
     except (Unavailable, OutcomeUnknown):
-        _warn("The gateway does not respond. The supervisor applies users.json and cluster.yaml when it does.")
+        _warn(
+            "The gateway does not respond. The supervisor will apply users.json and cluster.yaml as soon as it"
+            " does."
+        )
         return None
     for line in describe_changes(applied.changes):
         click.echo(line, err=True)
@@ -245,7 +304,7 @@ def _show_outcome(config: "ClusterConfig", nodes: Nodes, wait_s: float, output: 
     for drift in check_drift(config, nodes):
         _warn(drift)
     if not is_settled(nodes):
-        click.echo(f"Not all nodes serve after {wait_s:g} s: watch them with `cluster status -w`.", err=True)
+        click.echo(f"Not all nodes are ready after {wait_s:g} s: watch them with `cluster status -w`.", err=True)
     return code
 
 
@@ -275,18 +334,26 @@ def _warn(message: str) -> None:
 
 
 @click.command()
-@click.option("--wipe", is_flag=True, help="Also delete the databases, certificates and logs, after asking.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--wipe",
+    is_flag=True,
+    help="Also delete the cluster's databases, certificates and logs permanently. The command asks for"
+    " confirmation first.",
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation before `--wipe` deletes the data.")
 @output_option
 @folder_option
 @click.pass_context
 def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: ClusterFolder) -> None:
-    """Stop the API and the console, the gateway, the banks, the PostgreSQL that `up` started, and the supervisor.
+    """Stop all of the cluster's processes on this machine.
+
+    The command stops the HTTP API and the web console, the gateway, the banks, the PostgreSQL server if `cluster
+    up` started one, and finally the supervisor. All data is kept unless you pass `--wipe`.
 
     \b
     Examples:
       cluster down
-      cluster down --wipe         also delete the databases, certificates and logs
+      cluster down --wipe
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.lock import cluster_lock
@@ -319,7 +386,10 @@ def down(ctx: click.Context, *, wipe: bool, yes: bool, output: str, folder: Clus
     lines = ["The cluster is down." if was_up else "The cluster was not up."]
     if wipe:
         lines.append(f"All databases, certificates and logs in {folder.root} are deleted.")
-        lines += [f"{url} was left alone: drop it before {name} starts again." for name, url in outside.items()]
+        lines += [
+            f"{url} was not deleted: drop that database before {name} starts again."
+            for name, url in outside.items()
+        ]
     advice = "delete its database there, since this cluster no longer exists" if wipe else "it was not stopped"
     lines += [f"{name} runs elsewhere: {advice}." for name in remote_banks]
     print_result(output, "\n".join(lines), was_up=was_up, is_wiped=wipe)
@@ -333,7 +403,7 @@ def _confirm_wipe(folder: ClusterFolder) -> None:
     except click.Abort:
         if sys.stdin.isatty():
             raise
-        raise CommandError("no confirmation was given; --yes deletes without asking") from None
+        raise CommandError("no confirmation was given; use --yes to delete the data without being asked") from None
 
 
 def _stop_with_progress(folder: ClusterFolder) -> bool:
@@ -349,22 +419,36 @@ def _stop_with_progress(folder: ClusterFolder) -> bool:
 
 @click.command()
 @click.argument("node", type=fold_node, shell_complete=complete_node, required=False)
-@click.option("--rolling", is_flag=True, help="Restart all nodes, each once the previous one is ready.")
 @click.option(
-    "--wait", "wait_s", type=DURATION, default="30s", help=f"How long to wait for each node. {_WAIT_DEFAULT}"
+    "--rolling",
+    is_flag=True,
+    help="Restart all nodes one at a time, waiting for each node to be ready before restarting the next.",
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=DURATION,
+    default="30s",
+    help=f"How long to wait for each node to become ready. {_WAIT_DEFAULT}",
 )
 @output_option
 @folder_option
 def restart(*, node: str | None, rolling: bool, wait_s: float, output: str, folder: ClusterFolder) -> None:
-    """Stop NODE gracefully, start it again, and wait until it is ready. This also starts a FATAL node.
+    """Restart one node, or all nodes one after another.
 
-    The replicas of a node are restarted one at a time, followers first, so that no payment fails.
-    A restart does not read cluster.yaml again: to apply a change, run `cluster down` and `cluster up`.
+    NODE is the name of a node, such as `gateway` or `HDFC`, or of a single replica, such as `HDFC-2`. The command
+    stops it gracefully, starts it again, and waits until it is ready. This also starts a node in the FATAL state,
+    which the supervisor has given up restarting.
+
+    If a node has replicas, they are restarted one at a time, followers first, so that no payment fails.
+
+    A restart does not reload cluster.yaml. To apply a change to that file, run `cluster down` and then `cluster
+    up`.
 
     \b
     Examples:
       cluster restart HDFC
-      cluster restart HDFC-2      only this replica
+      cluster restart HDFC-2
       cluster restart --rolling
     """
     from orchestrator.supervisor.up import restart_nodes

@@ -20,55 +20,55 @@ from orchestrator.output.errors import FAILED, INTERRUPTED, OK, STATUS_UNKNOWN
 
 _COMMANDS_BY_HEADING = {
     "Run a cluster": {
-        "init": ("lifecycle:init", "Write a cluster.yaml and a users.json to start with."),
-        "up": ("lifecycle:up", "Start the gateway and the banks, and wait until all are ready."),
+        "init": ("lifecycle:init", "Create the configuration files for a new cluster."),
+        "up": ("lifecycle:up", "Start the cluster, and wait until all nodes are ready."),
         "down": ("lifecycle:down", "Stop all nodes."),
         "restart": ("lifecycle:restart", "Restart one node, or all of them one after another."),
-        "apply": ("apply:apply", "Give the gateway the users and banks that the files declare."),
+        "apply": ("apply:apply", "Load changes to users and banks into the running gateway."),
     },
     "Make payments": {
-        "shell": ("shell:shell", "Log in, pay, and see balances and history."),
-        "shop": ("shop:shop", "Run an example web shop that takes payments."),
+        "shell": ("shell:shell", "Log in as a user to make payments and view balances."),
+        "shop": ("shop:shop", "Run an example web shop that accepts payments."),
         "demo": ("bench:demo", "Kill a bank during a payment, and watch the payment complete."),
     },
     "Monitor": {
-        "status": ("monitoring:status", "Show the state of every node, and any problem."),
-        "ps": ("monitoring:ps", "Show the processes of the cluster."),
+        "status": ("monitoring:status", "Show the state of every node, and report any problems."),
+        "ps": ("monitoring:ps", "List the cluster's processes and their resource usage."),
         "logs": ("monitoring:logs", "Show the logs of the nodes, merged by time."),
-        "events": ("monitoring:events", "Show when nodes started, exited, hung and were restarted."),
+        "events": ("monitoring:events", "Show when nodes started, exited, hung or were restarted."),
         "metrics": ("monitoring:metrics", "Print or serve metrics for Prometheus."),
         "doctor": ("monitoring:doctor", "Check the machine, the configuration and the nodes for problems."),
     },
     "Manage users and accounts": {
-        "user": ("users:user", "Add, list and disable users, and set their passwords and limits."),
-        "customer": ("customers:customer", "As a bank: enrol, list and remove its own customers."),
+        "user": ("users:user", "Manage users, their passwords and their payment limits."),
+        "customer": ("customers:customer", "Enrol and manage a bank's customers, acting as that bank."),
         "account": ("accounts:account", "List, fund, freeze and close accounts."),
     },
     "Check and settle payments": {
-        "payment": ("ledger:payment", "List payments, show the records of one, and explain its outcome."),
+        "payment": ("ledger:payment", "List payments, and investigate what happened to one of them."),
         "indoubt": ("ledger:indoubt", "List and resolve payments whose outcome a bank does not know."),
-        "settlement": ("settlement:settlement", "Show what the banks owe each other; close and settle windows."),
-        "audit": ("ledger:audit", "Check that all records agree and that no money was made or lost."),
-        "reconcile": ("reconcile:reconcile", "Compare a bank's own ledger with its node, and correct it."),
+        "settlement": ("settlement:settlement", "Show and settle the amounts that the banks owe each other."),
+        "audit": ("ledger:audit", "Verify that all records agree and all money is accounted for."),
+        "reconcile": ("reconcile:reconcile", "Compare a bank's own ledger with its node's records."),
     },
     "Back up and move data": {
         "backup": ("backup:backup", "Back up the databases, configuration and keys."),
-        "restore": ("backup:restore", "Replace the databases with those of a backup."),
-        "recover": ("backup:recover", "Rebuild a lost database from the other nodes."),
+        "restore": ("backup:restore", "Restore the cluster's databases from a backup."),
+        "recover": ("backup:recover", "Rebuild one node's database after it has been lost."),
         "migrate": ("backup:migrate", "Move a node's data from SQLite to PostgreSQL."),
     },
     "Deploy": {
-        "export": ("export:export", "Write files for systemd, Compose, Kubernetes, Envoy or a remote bank."),
-        "certs": ("security:certs", "List, replace and revoke certificates."),
+        "export": ("export:export", "Generate deployment files, such as systemd units or Kubernetes manifests."),
+        "certs": ("security:certs", "List, issue, replace and revoke certificates."),
     },
     "Test": {
-        "sandbox": ("sandbox:sandbox", "Run a disposable cluster for tests in any language."),
+        "sandbox": ("sandbox:sandbox", "Run a disposable cluster for your integration tests."),
         "chaos": ("chaos:chaos", "Inject faults into nodes and the network between them."),
         "bench": ("bench:bench", "Measure throughput, latency and CPU cost."),
-        "conform": ("conform:conform", "Test the connector of a bank's own ledger."),
+        "conform": ("conform:conform", "Test the connector that links a bank to its own ledger."),
     },
 }
-"""Under each heading of ``--help``, maps a command to its ``module:function`` in this package and its summary."""
+"""The commands, grouped by their heading in ``--help``, each with its ``module:function`` and its summary."""
 COMMANDS = {name: entry for commands in _COMMANDS_BY_HEADING.values() for name, entry in commands.items()}
 
 
@@ -96,17 +96,20 @@ class _LazyGroup(click.Group):
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 @click.version_option(__version__, message="cluster %(version)s")
 def cluster() -> None:
-    """Run a cluster of a payment gateway and banks on this machine.
+    """Run and manage a cluster that consists of a payment gateway and several banks.
+
+    The file cluster.yaml defines the cluster. Run `cluster COMMAND --help` for a description of each command and
+    its options. Options that take a duration accept values such as 500ms, 30s, 5m or 1h.
 
     \b
-    Start with:
+    To get started, start the cluster and open the payment shell:
       cluster up
       cluster shell
     """
 
 
 def main() -> None:
-    """Run the command in ``sys.argv`` and exit. Only a bug shows a traceback."""
+    """Run the command in ``sys.argv`` and exit. A traceback is shown only if the error is a bug."""
     _repair_standard_streams()
     # click drops colors when output is piped, but ignores NO_COLOR.
     color = False if os.environ.get("NO_COLOR") else None

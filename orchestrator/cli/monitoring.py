@@ -43,25 +43,29 @@ _TIMEOUT_S = 5.0
 
 
 @click.command()
-@click.option("-w", "--watch", is_flag=True, help="Update every second, until Ctrl-C.")
+@click.option("-w", "--watch", is_flag=True, help="Refresh the status every second until you press Ctrl-C.")
 @output_option
 @folder_option
 def status(*, watch: bool, output: str, folder: ClusterFolder) -> None:
-    """Show every node: its state, health, resource usage, and any problem.
+    """Show the state, health and resource usage of every node, and report any problems.
 
-    A bank's net position is what the other banks owe it (+) or what it owes them (-). The last
-    line has the result of the gateway's latest check that the ledgers balance, which runs every
-    few seconds. A narrow terminal shows fewer columns; `-o wide` shows all. Replicas are
-    marked leader or follower, and a node is not down while a leader serves.
+    A bank's net position is the amount that the other banks owe it (+), or that it owes them (-). The last line
+    shows the result of the gateway's latest check that the ledgers balance. This check runs every few seconds. A
+    narrow terminal shows fewer columns, and `-o wide` shows all of them.
+
+    Each replica is marked as a leader or a follower. A node with replicas is not considered down as long as it has
+    a leader that is serving requests.
+
+    The exit code is 0 if there is no problem. It is 64 if the status could not be determined, in which case the
+    reason is printed to standard error. Otherwise, the exit code is the sum of the following values:
 
     \b
-    Exit code: 0 if there is no problem, otherwise the sum of
-      1  the gateway is down, or refuses work
-      2  a bank is down, or the gateway has no connection to it
-      4  a transaction has been in doubt for more than 10 s
-      8  the ledgers do not balance
-     16  something needs an operator: see the lines marked !
-    or 64 if the status could not be determined: stderr has the reason
+       1  The gateway is down, or is rejecting requests.
+       2  A bank is down, or the gateway has no connection to it.
+       4  A transaction has been in doubt for more than 10 seconds.
+       8  The ledgers do not balance.
+      16  Something needs an operator's attention. See the lines marked with !.
+
     \b
     Examples:
       cluster status
@@ -102,12 +106,15 @@ def _watch_on_terminal(folder: ClusterFolder, *, is_wide: bool) -> NoReturn:
 @output_option
 @folder_option
 def ps(*, output: str, folder: ClusterFolder) -> None:
-    """Show the processes of this cluster: the supervisor, the nodes, and helpers such as the health checker.
+    """List the cluster's processes and their resource usage.
+
+    The list includes the supervisor, the nodes, and helper processes such as the health checker. With `-o wide`,
+    it also shows the command line of each process.
 
     \b
     Examples:
       cluster ps
-      cluster ps -o wide            with command lines
+      cluster ps -o wide
     """
     response = send_command(folder.control_socket, {"do": "status"})
     supervisor_pid = response["supervisor"]["pid"]
@@ -164,11 +171,39 @@ def _parse_pattern(text: str) -> re.Pattern[str]:
 
 @click.command()
 @click.argument("nodes", shell_complete=complete_node, nargs=-1, metavar="[NODE...]")
-@click.option("-f", "--follow", is_flag=True, help="Continue with new lines, until Ctrl-C.")
-@click.option("-n", "count", default=50, show_default=True, type=click.IntRange(0), help="How many lines to show.")
-@click.option("--since", type=parse_since, metavar="TIME", help="Only newer lines: 90s, 5m, 2h, or a time.")
-@click.option("--grep", "pattern", type=_parse_pattern, metavar="RE", help="Only lines that match.")
-@click.option("--payment", "payment_id", type=PAYMENT_ID, metavar="ID", help="Only lines about this payment.")
+@click.option(
+    "-f", "--follow", is_flag=True, help="Keep printing new log lines as they are written, until you press Ctrl-C."
+)
+@click.option(
+    "-n",
+    "count",
+    metavar="COUNT",
+    default=50,
+    show_default=True,
+    type=click.IntRange(0),
+    help="The number of recent log lines to show.",
+)
+@click.option(
+    "--since",
+    type=parse_since,
+    metavar="TIME",
+    help="Show only the lines written since this time. Give an age, such as 90s, 5m, 2h or 1d, or a timestamp,"
+    " such as 2026-01-31T10:00:00Z.",
+)
+@click.option(
+    "--grep",
+    "pattern",
+    type=_parse_pattern,
+    metavar="RE",
+    help="Show only the lines that match this regular expression.",
+)
+@click.option(
+    "--payment",
+    "payment_id",
+    type=PAYMENT_ID,
+    metavar="ID",
+    help="Show only the lines about the payment with this transaction ID or payment ID.",
+)
 @output_option
 @long_folder_option
 @exit_with_reader()
@@ -183,12 +218,15 @@ def logs(
     output: str,
     folder: ClusterFolder,
 ) -> None:
-    """Show the logs of all nodes, or of some, merged by time.
+    """Show the logs of the nodes, merged in chronological order.
+
+    Each NODE is the name of a node, such as `gateway` or `HDFC`, or of a single replica. By default, the logs of
+    all nodes are shown.
 
     \b
     Examples:
-      cluster logs                        the last 50 lines of all nodes
-      cluster logs HDFC -f                one bank or replica, and what it writes from now on
+      cluster logs
+      cluster logs HDFC -f
       cluster logs --since 5m --grep DECLINED
       cluster logs --payment 01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d -o json
     """
@@ -232,15 +270,26 @@ def _find_replicas(folder: ClusterFolder, node: str) -> list[str]:
 
 
 @click.command()
-@click.option("-f", "--follow", is_flag=True, help="Continue with new events, until Ctrl-C.")
 @click.option(
-    "-n", "count", default=50, show_default=True, type=click.IntRange(0, 1000), help="How many events to show."
+    "-f", "--follow", is_flag=True, help="Keep printing new events as they occur, until you press Ctrl-C."
+)
+@click.option(
+    "-n",
+    "count",
+    metavar="COUNT",
+    default=50,
+    show_default=True,
+    type=click.IntRange(0, 1000),
+    help="The number of recent events to show.",
 )
 @output_option
 @long_folder_option
 @exit_with_reader()
 def events(*, follow: bool, count: int, output: str, folder: ClusterFolder) -> None:
-    """Show what happened to the nodes: starts, exits and their reasons, restarts, hangs and injected faults.
+    """Show when nodes started, exited, hung or were restarted.
+
+    The supervisor records these events, together with the reason for each exit and any faults injected with
+    `cluster chaos`.
 
     \b
     Examples:
@@ -267,15 +316,20 @@ def events(*, follow: bool, count: int, output: str, folder: ClusterFolder) -> N
 
 @click.command()
 @click.option(
-    "--listen", metavar="HOST:PORT", help="Serve the metrics at this address, under /metrics, until Ctrl-C."
+    "--listen",
+    metavar="HOST:PORT",
+    help="Instead of printing the metrics once, serve them at the path /metrics on this address until you press"
+    " Ctrl-C.",
 )
 @folder_option
 def metrics(*, listen: str | None, folder: ClusterFolder) -> None:
-    """Print metrics in Prometheus' text format: payments, latencies, money, and the state of each node.
+    """Print the cluster's metrics in the Prometheus text format.
 
-    With --listen, serve them instead. Each scrape reads current values, even while the cluster is
-    down. Anyone who can reach the address can read them. They contain no user names, but they do
-    show what each bank owes.
+    The metrics cover payments, latencies, amounts of money, and the state of each node.
+
+    With `--listen`, the command serves the metrics over HTTP instead. Each scrape reads the current values, and
+    works even while the cluster is down. Anyone who can reach the address can read the metrics. They contain no
+    user names, but they do reveal how much each bank owes.
 
     \b
     Examples:
@@ -307,10 +361,13 @@ def metrics(*, listen: str | None, folder: ClusterFolder) -> None:
 @output_option
 @folder_option
 def doctor(*, output: str, folder: ClusterFolder) -> None:
-    """Check the machine, the configuration, users, certificates, ports, login providers, and nodes or databases.
+    """Check the machine, the configuration and the nodes for problems.
 
-    \b
-    Exit code: 1 if a check fails; warnings do not count.
+    The checks also cover users, certificates, ports and OpenID Connect providers. If the cluster is stopped, the
+    command checks the nodes' databases instead of the running nodes.
+
+    The exit code is 1 if any check fails, and 0 otherwise. Warnings do not affect the exit code.
+
     \b
     Examples:
       cluster doctor

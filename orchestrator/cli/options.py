@@ -41,12 +41,12 @@ _NETWORK_COMMANDS = (
     "backup",
     "certs",
 )
-"""These need only the operator's certificate and the nodes' addresses."""
+"""These commands need only the operator's certificate and the nodes' addresses."""
 _SUPERVISOR_COMMANDS = ("ps", "logs", "events", "restart", "chaos", "down")
 
 
 class Duration(click.ParamType[float]):
-    """Seconds, written as ``500ms``, ``30s``, ``5m`` or ``1h``, and at least ``minimum_s``."""
+    """A duration such as ``500ms``, ``30s``, ``5m`` or ``1h``, converted to seconds and at least ``minimum_s``."""
 
     name = "duration"
 
@@ -70,17 +70,17 @@ def _parse_payment_id(text: str) -> str:
     if parse_transaction_id(text):
         return text
     if not is_payment_id(text.lower()):
-        raise ValueError(f"{text!r} is not a payment id: it {TRANSACTION_ID_RULE}, or a UUID")
+        raise ValueError(f"{text!r} is not a payment ID: it {TRANSACTION_ID_RULE}, or a UUID")
     return text.lower()
 
 
 PAYMENT_ID = _parse_payment_id
-"""A transaction id, or a UUID, which is converted to lower case."""
+"""The type of an argument that is a transaction ID or a UUID. A UUID is converted to lower case."""
 DURATION = Duration()
 
 
 class Group(click.Group):
-    """A group whose help shows the whole first sentence of each command, which click would truncate."""
+    """A command group whose help shows each command's summary in full, where click would truncate it."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list of commands."""
@@ -105,17 +105,20 @@ def complete_node(ctx: click.Context, _: click.Parameter, incomplete: str) -> li
 
 
 def require_folder(file: Path) -> ClusterFolder:
-    """Return the folder of the cluster.yaml ``file``. Raises `CommandError` if it is missing or another user's."""
+    """Return the cluster directory that contains ``file``, which is a cluster.yaml.
+
+    Raises `CommandError` if the file is missing, or if the cluster belongs to another user.
+    """
     folder = ClusterFolder(file.parent, file.name)
     if not file.is_file() and folder.database("gateway").exists():
         raise CommandError(
-            f"{file} is missing, but a cluster's databases are in its folder: correct the name, or put the file"
-            " back; every backup has a copy"
+            f"{file} is missing, but its directory contains a cluster's databases: correct the file name, or put"
+            " the file back; every backup contains a copy"
         )
     if not file.is_file():
         raise CommandError(
-            f"{file} does not exist; run this in the cluster's folder or give --file; "
-            "`cluster init` creates a new one"
+            f"{file} does not exist; run this command in the cluster's directory or pass --file; `cluster init`"
+            " creates a new cluster"
         )
     for directory in (folder.state, folder.certs, folder.logs):
         # The unused certs/ and logs/ of a checkout belong to whoever cloned it, until `up` takes them over.
@@ -126,19 +129,19 @@ def require_folder(file: Path) -> ClusterFolder:
 
 
 def _open_folder(ctx: click.Context, _: click.Parameter, file: Path) -> ClusterFolder:
-    """Return the folder, unless the command would address a cluster that does not run there."""
+    """Return the cluster directory, unless the command needs a local cluster and this one was exported."""
     folder, command = require_folder(file), ctx.find_root().invoked_subcommand
     if (deployment := folder.read_deployment()) is None:
         return folder
     if deployment.is_operator_copy and command not in _NETWORK_COMMANDS:
         raise CommandError(
-            f"`cluster {command}` needs the cluster's own folder, but {folder.root} has only the operator's"
-            f" certificate; these work here: {', '.join(_NETWORK_COMMANDS)}"
+            f"`cluster {command}` must be run in the cluster's own directory, but {folder.root} contains only the"
+            f" operator's certificate; these commands work here: {', '.join(_NETWORK_COMMANDS)}"
         )
     if command in _SUPERVISOR_COMMANDS:
         raise CommandError(
-            f"`cluster {command}` needs the supervisor, but this cluster was exported for {deployment.target}: use"
-            f" its tools, or delete {folder.deployment_marker} if nothing runs there"
+            f"`cluster {command}` needs the supervisor, but this cluster was exported for {deployment.target}:"
+            f" use that platform's tools, or delete {folder.deployment_marker} if the deployment is not running"
         )
     return folder
 
@@ -158,7 +161,7 @@ def _require_owner(directory: Path) -> None:
         except KeyError:
             name = f"'#{uid}'"
         raise CommandError(
-            f"{directory.parent} is the cluster of user {name}: run this command as `sudo -u {name} ...`"
+            f"the cluster in {directory.parent} belongs to user {name}: run this command as `sudo -u {name} ...`"
         )
 
 
@@ -191,7 +194,7 @@ def _read_password(_: click.Context, __: click.Parameter, file: Path | None) -> 
 
 
 def decode_password(content: bytes, source: str) -> str:
-    """Return the first line of a password file or pipe. Raises `CommandError`, which names the ``source``."""
+    """Return the first line of a password file or pipe. Raises a `CommandError` that mentions ``source``."""
     try:
         return decode_text(content).partition("\n")[0]
     except UnicodeError as error:
@@ -206,7 +209,7 @@ def _create_folder(_: click.Context, __: click.Parameter, folder: Path | None) -
 
 
 def default_actor() -> str:
-    """Return the name under which an action is recorded if the command was given none."""
+    """Return the name to record as the author of an action when ``--by`` is not given."""
     with suppress(KeyError, OSError):  # in a container, the user may have no name
         if is_user_name(name := fold_user(getpass.getuser())):
             return name
@@ -215,19 +218,24 @@ def default_actor() -> str:
 
 FILE: dict[str, Any] = {
     "default": find_config,
-    "show_default": "cluster.yaml here or above, else beside ./cluster",
+    "show_default": (
+        "the nearest cluster.yaml in or above the current directory, otherwise the one next to ./cluster"
+    ),
     "type": click.Path(path_type=Path, resolve_path=True),
     "envvar": "CLUSTER_FILE",
     "metavar": "FILE",
-    "help": "The cluster's configuration; the cluster's data is in the same folder.",
+    "help": (
+        "The path of the cluster's configuration file. The cluster keeps its data in the same directory. You can"
+        " also set the path in the CLUSTER_FILE environment variable."
+    ),
 }
-"""The settings of every option that names cluster.yaml."""
+"""The settings shared by every option that takes the path of cluster.yaml."""
 
 folder_option = click.option("-f", "--file", "folder", callback=_open_folder, **FILE)
-"""``--file FILE``; the command receives its `ClusterFolder` as ``folder``."""
+"""The option ``--file FILE``. The command receives the `ClusterFolder` as ``folder``."""
 
 long_folder_option = click.option("--file", "folder", callback=_open_folder, **FILE)
-"""The same for commands whose ``-f`` means ``--follow``."""
+"""Like `folder_option`, but without the short form, for commands in which ``-f`` means ``--follow``."""
 
 bank_files_option = click.option(
     "--bank",
@@ -236,9 +244,10 @@ bank_files_option = click.option(
     multiple=True,
     type=(fold_bank, click.Path(path_type=Path, exists=True, dir_okay=False)),
     metavar="NAME FILE",
-    help="The database of a remote bank, copied from its host.",
+    help="The name of a bank that runs on another host, and the path of a copy of its database file. Repeat this"
+    " option for each remote bank.",
 )
-"""``--bank NAME FILE``, repeatable."""
+"""The option ``--bank NAME FILE``, which can be repeated."""
 
 password_option = click.option(
     "--password-file",
@@ -247,25 +256,26 @@ password_option = click.option(
     callback=_read_password,
     help="Read the password from the first line of this file.",
 )
-"""``--password-file FILE``; the command receives the password in it, or None."""
+"""The option ``--password-file FILE``. The command receives the password from that file, or None."""
 
 report_option = click.option(
     "--report",
     type=click.Path(path_type=Path, file_okay=False, writable=True),
     callback=_create_folder,
     metavar="DIR",
-    help="Also write a page with charts, and all figures, to this folder.",
+    help="Also write a report to this directory. The report contains an HTML page with charts, and all of the"
+    " measurements.",
 )
-"""``--report DIR``, created if necessary."""
+"""The option ``--report DIR``. The directory is created if it does not exist."""
 
 scratch_option = click.option(
     "--scratch",
     type=click.Path(path_type=Path, exists=True, file_okay=False, writable=True),
     default="/var/tmp",  # noqa: S108 - made by mkdtemp below it
     show_default=True,
-    help="Where to put the temporary clusters.",
+    help="The directory in which temporary clusters are created.",
 )
-"""``--scratch DIR``."""
+"""The option ``--scratch DIR``."""
 
 by_option = click.option(
     "--by",
@@ -273,12 +283,18 @@ by_option = click.option(
     metavar="NAME",
     type=fold_user,
     default=default_actor,
-    show_default="your user name",
-    help="The name that is recorded as the person who decided this.",
+    show_default="your operating system user name",
+    help="The name to record as the person responsible for this action.",
 )
-"""``--by NAME``; the command receives it as ``actor``."""
+"""The option ``--by NAME``. The command receives the name as ``actor``."""
 
 output_option = click.option(
-    "-o", "--output", type=click.Choice(["table", "wide", "json"]), default="table", show_default=True
+    "-o",
+    "--output",
+    type=click.Choice(["table", "wide", "json"]),
+    default="table",
+    show_default=True,
+    help="The output format. `table` is for people to read, `wide` adds more details if the command has any, and"
+    " `json` is for scripts.",
 )
-"""``-o table|wide|json``."""
+"""The option ``-o table|wide|json``."""

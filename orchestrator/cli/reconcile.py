@@ -1,4 +1,4 @@
-"""The command `reconcile`, for a bank with its own ledger."""
+"""`cluster reconcile`: compare a bank's own ledger with the records of its node, and correct the ledger."""
 
 import json
 import sys
@@ -19,26 +19,39 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("bank", type=fold_bank, shell_complete=complete_node)
-@click.option("--correct", is_flag=True, help="Order transfers that remove the differences, and resume the node.")
-@click.option("--reason", help="With --correct: why; recorded in the bank's audit log.")
+@click.option(
+    "--correct",
+    is_flag=True,
+    help="Make transfers in the bank's own ledger that remove the differences, and then let the bank accept"
+    " payments again. This option requires `--reason`.",
+)
+@click.option(
+    "--reason", help="The reason for the correction made with `--correct`. It is recorded in the bank's audit log."
+)
 @by_option
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--yes", is_flag=True, help="Make the corrections without asking for confirmation.")
 @output_option
 @folder_option
 def reconcile(
     *, bank: str, correct: bool, reason: str | None, actor: str, yes: bool, output: str, folder: ClusterFolder
 ) -> None:
-    """Compare the own ledger of BANK with the records of its node, account by account.
+    """Compare a bank's own ledger with the records of its node, account by account.
 
-    It compares what the node's transfers have done to each account with what its journal says, while payments
-    continue. It does not cover the institution's other business.
+    BANK is the name of a bank that keeps its money in the institution's own ledger instead of the built-in ledger.
+    For each account, the command compares the net effect of the transfers that the node has made in that ledger
+    with the node's journal. Payments continue during the comparison. The institution's other business is not
+    compared.
 
-    After a restore or a recovery of the node, or a restore of the ledger, the node declines payments until
-    --correct has made the ledger agree with it. That moves the money of the institution's customers, so it shows
-    the corrections and asks first. A bank on a host of its own must approve them too. If a customer's account
-    refuses one, @unapplied takes its place, and the institution settles that with the customer.
+    After you restore or recover the node's database, or the institution restores its ledger, the bank declines
+    payments until you run this command with `--correct`, which changes the ledger to match the node's records.
+    Corrections move customers' money, so the command shows them and asks for confirmation first. If the bank runs
+    on its own host, its staff must also approve the corrections there.
 
-    Exit code: 0 if the ledger agrees and the node works, 1 otherwise.
+    If the ledger rejects a correction to a customer's account, the correction is made to the account `@unapplied`
+    instead. The institution must then settle that amount with the customer.
+
+    The exit code is 0 if the ledger matches the node's records and the bank is accepting payments, and 1
+    otherwise.
 
     \b
     Examples:
@@ -51,7 +64,7 @@ def reconcile(
     from orchestrator.ops.audit import require_known_banks
 
     if correct != bool(reason):
-        raise click.UsageError("--correct and --reason need each other")
+        raise click.UsageError("--correct and --reason must be used together")
     config = load_config(folder.config)
     require_known_banks(config, [bank])
     currency = config.currency
@@ -87,4 +100,6 @@ def _ask(question: str) -> None:
     except click.Abort:
         if sys.stdin.isatty():
             raise
-        raise CommandError("no confirmation was given; --yes corrects without asking") from None
+        raise CommandError(
+            "no confirmation was given; use --yes to make the corrections without being asked"
+        ) from None

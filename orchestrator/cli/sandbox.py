@@ -10,9 +10,14 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
 
 _output_option = click.option(
-    "-o", "--output", type=click.Choice(["table", "wide", "json"]), default="json", show_default=True
+    "-o",
+    "--output",
+    type=click.Choice(["table", "wide", "json"]),
+    default="json",
+    show_default=True,
+    help="The output format. `json` is for test code to read, and `table` and `wide` are for people.",
 )
-"""Programs are the usual readers here, so the default differs from that of the other commands."""
+"""The output of these commands is usually read by programs, so it defaults to JSON, unlike other commands."""
 
 
 def _print_fields(output: str, fields: Mapping[str, object]) -> None:
@@ -35,13 +40,13 @@ def _parse_owner(_: click.Context, __: click.Parameter, pid: int | None) -> int 
     import psutil
 
     if pid is not None and not psutil.pid_exists(pid):
-        raise click.BadParameter(f"there is no process {pid}; pass the process id of your test")
+        raise click.BadParameter(f"there is no process {pid}; pass the process ID of your test")
     return pid
 
 
 @click.group(cls=Group)
 def sandbox() -> None:
-    """Run a disposable cluster for tests that are written in any language.
+    """Run a disposable cluster for your integration tests, which can be written in any language.
 
     \b
     Examples:
@@ -59,13 +64,15 @@ def sandbox() -> None:
     multiple=True,
     callback=_parse_origins,
     metavar="ORIGIN",
-    help="An origin of your shop, such as http://localhost:3000, to which customers may return. Repeatable.",
+    help="The origin of your shop, such as `http://localhost:3000`, to which customers may be redirected after"
+    " they approve a payment. Repeat this option for each origin.",
 )
 @click.option(
     "--owner-pid",
     type=click.IntRange(1),
     callback=_parse_owner,
-    help="Remove the sandbox when this process exits.",
+    help="Remove the sandbox automatically when the process with this ID exits. Pass the process ID of your test"
+    " runner.",
 )
 @click.option(
     "--for",
@@ -73,14 +80,18 @@ def sandbox() -> None:
     type=DURATION,
     default="1h",
     show_default=True,
-    help="Remove the sandbox after this time.",
+    help="Remove the sandbox automatically after this time.",
 )
 @_output_option
 def up(*, origins: tuple[str, ...], owner_pid: int | None, lifetime_s: float, output: str) -> None:
-    """Start a cluster in a temporary folder, and print its addresses, CA file and merchant's API key as JSON.
+    """Start a sandbox cluster in a temporary directory, and print its connection details as JSON.
 
-    The cluster has the demo users and free ports. Its webhooks may reach this machine, and `cluster chaos` can
-    inject every kind of fault. Other commands address the sandbox if you set CLUSTER_FILE to its cluster_file.
+    The output contains the cluster's addresses, the path of its CA certificate, and an API key for the demo
+    merchant. The sandbox has the demo users, and listens on free ports. It allows webhooks to this machine, and
+    `cluster chaos` can inject every kind of fault into it.
+
+    To run other commands against the sandbox, set the CLUSTER_FILE environment variable to the value of
+    `cluster_file` in the output.
 
     \b
     Examples:
@@ -96,14 +107,21 @@ def up(*, origins: tuple[str, ...], owner_pid: int | None, lifetime_s: float, ou
 
 @sandbox.command()
 @click.argument("link")
-@click.option("--account", default="alice@ICICI", show_default=True, help="The demo customer's account that pays.")
+@click.option(
+    "--account",
+    default="alice@ICICI",
+    show_default=True,
+    help="The account from which to pay, in the form USER@BANK. It must belong to one of the demo customers.",
+)
 @_output_option
 @folder_option
 def approve(*, link: str, account: str, output: str, folder: ClusterFolder) -> None:
-    """Approve the payment request at LINK as a test customer, and print the transaction as JSON.
+    """Approve a payment request as a demo customer, and print the resulting transaction as JSON.
 
-    The customer also grants any mandate that the request asks for. The exit code is 0 even if the payment is
-    declined, so read its outcome.
+    LINK is the URL of the payment request, which a real customer would open in a browser. If the request asks for
+    a mandate (permission to make later charges), the customer grants it too.
+
+    The exit code is 0 even if the payment is declined, so check the `outcome` field in the output.
 
     \b
     Examples:
@@ -120,7 +138,10 @@ def approve(*, link: str, account: str, output: str, folder: ClusterFolder) -> N
 @_output_option
 @folder_option
 def down(*, output: str, folder: ClusterFolder) -> None:
-    """Stop a sandbox and delete its folder. The command refuses any cluster that is not a sandbox.
+    """Stop a sandbox and delete its directory.
+
+    Select the sandbox with `--file` or the CLUSTER_FILE environment variable. The command refuses to delete a
+    cluster that is not a sandbox.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""The command `certs`."""
+"""`cluster certs`: list, issue, replace and revoke the cluster's certificates."""
 
 import json
 from collections.abc import Sequence
@@ -26,25 +26,32 @@ if TYPE_CHECKING:
 
 _DEFAULT_OVERLAP_S = 3600.0
 _wait_option = click.option(
-    "--wait", "wait_s", type=DURATION, default="15s", show_default=True, help="How long to wait for each step."
+    "--wait",
+    "wait_s",
+    type=DURATION,
+    default="15s",
+    show_default=True,
+    help="How long to wait for the running nodes to pick up each step of the change.",
 )
 
 
 @click.group(cls=Group)
 def certs() -> None:
-    """List the cluster's certificates, and issue, replace or revoke them while it runs."""
+    """List, issue, replace and revoke certificates, even while the cluster is running."""
 
 
 @certs.command("ls")
 @output_option
 @folder_option
 def list_(*, output: str, folder: ClusterFolder) -> None:
-    """List every certificate with its expiry, and anything wrong with it.
+    """List every certificate with its expiry date and any problems.
+
+    With `-o wide`, the list also shows the identity and the serial number of each certificate.
 
     \b
     Examples:
       cluster certs ls
-      cluster certs ls -o wide      with identities and serial numbers
+      cluster certs ls -o wide
       cluster certs ls -o json
     """
     from orchestrator.config.cluster_yaml import load_config
@@ -80,18 +87,31 @@ def list_(*, output: str, folder: ClusterFolder) -> None:
 @certs.command()
 @click.argument("names", shell_complete=complete_node, metavar="[NODE]...", nargs=-1)
 @click.option(
-    "--ca", "is_authority", is_flag=True, help="Replace the certificate authority, and with it all certificates."
+    "--ca",
+    "is_authority",
+    is_flag=True,
+    help="Replace the certificate authority, and reissue all certificates from the new authority.",
 )
-@click.option("--tokens", "is_token_key", is_flag=True, help="Replace the key that signs tokens.")
+@click.option(
+    "--tokens",
+    "is_token_key",
+    is_flag=True,
+    help="Replace the key with which the gateway signs access tokens, instead of replacing certificates.",
+)
 @click.option(
     "--overlap",
     "overlap_s",
     type=DURATION,
     show_default="1h",
-    help="With --tokens: how long existing sessions stay valid; 0s ends them immediately.",
+    help="How long existing sessions stay valid after `--tokens` replaces the signing key. `0s` logs out all"
+    " users immediately.",
 )
 @click.option(
-    "--revoke", "revokes_older", is_flag=True, help="Then revoke the older certificates, once no node uses them."
+    "--revoke",
+    "revokes_older",
+    is_flag=True,
+    help="Also revoke the previous certificates, as soon as no node uses them any more. Use this option if a key"
+    " may have been stolen.",
 )
 @_wait_option
 @output_option
@@ -107,19 +127,23 @@ def rotate(
     output: str,
     folder: ClusterFolder,
 ) -> None:
-    """Replace the certificates and keys of each NODE, or of all, while payments continue.
+    """Replace certificates and their private keys without interrupting payments.
 
-    The command waits until each node presents its new certificate. A deployed or remote process makes its new
-    key itself, and gets the certificate over the network. With --ca, both the old and the new authority are
-    trusted until every certificate is signed by the new one. To complete an interrupted rotation, run the same
-    command again. A new authority or token key reaches other hosts only with `cluster export`.
+    Each NODE is the name of a node whose certificate you want to replace. By default, all certificates are
+    replaced. The command waits until each node presents its new certificate. A process on another host generates
+    its new key itself, and receives the certificate over the network. If a rotation is interrupted, run the same
+    command again to complete it.
+
+    With `--ca`, the nodes trust both the old and the new certificate authority until every certificate has been
+    reissued by the new one. A new certificate authority or token signing key is not sent over the network. To
+    deliver it to other hosts, run `cluster export` again.
 
     \b
     Examples:
       cluster certs rotate HDFC
       cluster certs rotate
       cluster certs rotate --ca
-      cluster certs rotate gateway --revoke     its key may have been stolen
+      cluster certs rotate gateway --revoke
       cluster certs rotate --tokens
       cluster certs rotate --tokens --overlap 0s
     """
@@ -136,7 +160,9 @@ def rotate(
         load_zone()  # the result has a local time
     config = load_config(folder.config)
     if config.is_operator_copy and (is_authority or is_token_key):
-        raise CommandError("--ca and --tokens change files that only the cluster's own folder has: run this there")
+        raise CommandError(
+            "--ca and --tokens change files that exist only in the cluster's own directory: run this command there"
+        )
     with cluster_lock(folder.state):
         rollout = _rollout(config, wait_s, is_resumable=is_authority)
         if is_authority:
@@ -153,17 +179,21 @@ def rotate(
             message = f"once delivered: {step.message}" if undelivered else step.message
             print_result(output, message, certificate=step.certificate, serial=step.serial, step=message)
     if undelivered:
-        raise CommandError(f"the change is made here, but is not in force: {delivery_hint(undelivered)}")
+        raise CommandError(
+            f"the change was made in this directory, but is not in effect yet: {delivery_hint(undelivered)}"
+        )
 
 
 @certs.command()
 @output_option
 @folder_option
 def renew(*, output: str, folder: ClusterFolder) -> None:
-    """Replace certificates that are unusable or expire within 30 days; the supervisor does so twice a day.
+    """Renew the certificates that are unusable or expire within 30 days.
 
-    Deployed and remote processes are renewed over the network, and get any revocation that they lack. To renew
-    every certificate now, the operator's too, run `cluster certs rotate`.
+    While the supervisor is running, it does this automatically twice a day. Processes on other hosts receive their
+    new certificates over the network, together with any revocations that they have missed.
+
+    To replace every certificate immediately, including the operator's, run `cluster certs rotate` instead.
 
     \b
     Examples:
@@ -200,9 +230,13 @@ def renew(*, output: str, folder: ClusterFolder) -> None:
 @click.argument("directory", metavar="[DIR]", default=".", type=click.Path(path_type=Path, file_okay=False))
 @output_option
 def request(*, name: str, directory: Path, output: str) -> None:
-    """Create NAME.key and the signing request NAME.csr in DIR, on the host that will use the key.
+    """Create a private key and a certificate signing request.
 
-    It needs no cluster's folder. Keep the key there, and send the request to whoever runs `cluster certs sign`.
+    NAME is the name of the node or client that needs a certificate. The command writes NAME.key and NAME.csr to
+    DIR, which defaults to the current directory.
+
+    Run this command on the host that will use the key. It does not need a cluster directory. Keep the key on that
+    host, and send the .csr file to the cluster's operator, who signs it with `cluster certs sign`.
 
     \b
     Examples:
@@ -222,10 +256,15 @@ def request(*, name: str, directory: Path, output: str) -> None:
 @output_option
 @folder_option
 def sign(*, name: str, source: Path, output: str, folder: ClusterFolder) -> None:
-    """Issue the certificate of NAME for the key in a signing request, and write it beside REQUEST.
+    """Sign a certificate signing request, and write the certificate next to it.
 
-    Make sure that the request is from NAME: whoever has its key becomes NAME. The folder then drops its own key
-    for NAME, except for the operator and the shell, and exports have none. A revoked NAME is readmitted.
+    NAME is the name of the node or client that the certificate will identify. REQUEST is the .csr file that its
+    owner created, for example with `cluster certs request`. Make sure that the request really comes from that
+    owner, because anyone who has the matching private key will be able to act as NAME.
+
+    After signing, the command deletes the private key that the cluster directory held for NAME, and later exports
+    contain no key for NAME. The keys of `operator` and `shell` are exceptions, and are kept. If NAME was locked
+    out with `cluster certs revoke`, the new certificate restores its access.
 
     \b
     Examples:
@@ -243,7 +282,10 @@ def sign(*, name: str, source: Path, output: str, folder: ClusterFolder) -> None
     [leaf] = select_leaves(config, [name])
     is_local = any(each.is_local and each.node == leaf.name for each in config.members + config.web_members)
     if is_local and is_held(folder.supervisor_lock):
-        raise CommandError(f"{leaf.name} runs here, with the folder's key: `cluster certs rotate` replaces that")
+        raise CommandError(
+            f"{leaf.name} runs on this machine, with the key in the cluster's directory: use `cluster certs"
+            " rotate` to replace that key"
+        )
     with cluster_lock(folder.state):
         if folder.has_certificates:
             survey(config)
@@ -263,9 +305,13 @@ def sign(*, name: str, source: Path, output: str, folder: ClusterFolder) -> None
 @output_option
 @folder_option
 def browser(*, target: Path, output: str, folder: ClusterFolder) -> None:
-    """Write a certificate of the authority that is valid only for the API and the console, for browsers to trust.
+    """Write a CA certificate that browsers can safely trust for the HTTP API and the web console.
 
-    Write it again after a change of their host names, and after `cluster certs rotate --ca`.
+    Import this file into a browser instead of the cluster's main CA certificate. It is valid only for the host
+    names of the API and the console, so it cannot be used to impersonate other websites. FILE is the output file,
+    and defaults to browser-ca.crt.
+
+    Run the command again after you change those host names, and after `cluster certs rotate --ca`.
 
     \b
     Examples:
@@ -282,7 +328,7 @@ def browser(*, target: Path, output: str, folder: ClusterFolder) -> None:
     certificate, names = create_browser_authority(config, require_signing_ca(config))
     atomic_write(target, certificate_pem(certificate), mode=0o644)
     message = (
-        f"Wrote {target}. A browser that trusts it does so only for {', '.join(names)}, and names below them."
+        f"Wrote {target}. A browser that imports it trusts it only for {', '.join(names)}, and their subdomains."
     )
     print_result(output, message, written=str(target), names=names)
 
@@ -293,20 +339,24 @@ def browser(*, target: Path, output: str, folder: ClusterFolder) -> None:
 @output_option
 @folder_option
 def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> None:
-    """Revoke every certificate that was ever issued to NAME: a bank, a client, the proxy, the API or the console.
+    """Revoke every certificate that has ever been issued to a bank, a client or another process.
 
-    Its connections end within a second. It stays locked out, even after restarts, until `cluster certs rotate
-    NAME` issues a new certificate. The cluster cannot work without the gateway and the operator, so revoke their
-    older certificates with `cluster certs rotate NAME --revoke` instead.
+    NAME identifies a bank, a client, the Envoy proxy, the HTTP API or the web console. For a client certificate
+    that was issued by hand, write `client/NAME`. The holder's connections are closed within a second. It stays
+    locked out, even after a restart, until you issue a new certificate with `cluster certs rotate NAME`.
 
-    Deployed and remote processes get a signed list over the network. The command names those that have confirmed
-    it, and fails if one that can be reached has not. One that is down learns of it from the others.
+    You cannot lock out the gateway or the operator, because the cluster cannot work without them. To revoke their
+    older certificates, run `cluster certs rotate NAME --revoke` instead.
+
+    Processes on other hosts receive a signed revocation list over the network. The command lists the processes
+    that have confirmed it, and fails if a reachable process has not. A process that is down receives the list from
+    the other processes when it starts again.
 
     \b
     Examples:
       cluster certs revoke HDFC
       cluster certs revoke shell
-      cluster certs revoke client/till     one that was issued by hand
+      cluster certs revoke client/till
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.lock import cluster_lock
@@ -329,7 +379,7 @@ def revoke(*, name: str, wait_s: float, output: str, folder: ClusterFolder) -> N
     leaves = list_leaves(config)
     command = "sign" if any(leaf.identity == identity and leaf.has_own_key for leaf in leaves) else "rotate"
     warnings = "".join(
-        f"{leaf.name} has a revoked key too, and is still admitted: run `cluster certs revoke {leaf.name}`\n"
+        f"{leaf.name} also uses a revoked key, but still has access: run `cluster certs revoke {leaf.name}`\n"
         for leaf in leaves
         if has_revoked_key(leaf) and not is_leaf_revoked(leaf)
     )
@@ -352,9 +402,10 @@ def _rollout(config: "ClusterConfig", wait_s: float, *, is_resumable: bool = Fal
 
 
 def _list_in_use(config: "ClusterConfig") -> "tuple[list[CertificateStatus], dict[str, str | None]]":
-    """Return the folder's certificates and those of deployed or remote processes, and the serials in use by name.
+    """Return the status of all local and remote certificates, and the serial number that each process presents.
 
-    A process that answers stands in for the folder's copy, which it may have renewed long ago.
+    If a remote process responds, its certificate is listed instead of the local copy, which may be long out of
+    date.
     """
     from orchestrator.ops.certificates import ask_processes
     from orchestrator.pki.certificates import REVOKED, certificate_status, list_certificates, list_leaves

@@ -1,4 +1,4 @@
-"""The `settlement` commands: the banks' positions, and settlement windows."""
+"""`cluster settlement`: show what the banks owe each other, and close and settle settlement windows."""
 
 import json
 import sys
@@ -26,19 +26,28 @@ class _SettlementGroup(Group):
 
 @click.group(cls=_SettlementGroup)
 def settlement() -> None:
-    """Show what the banks owe each other, and close and settle windows. The default command is `positions`."""
+    """Show and settle the amounts that the banks owe each other.
+
+    A payment between two banks leaves the payer's bank in debt to the payee's bank. These debts accumulate in the
+    open settlement window. You close the window, the banks pay each other outside the cluster, and you then mark
+    the window as settled.
+
+    Without a subcommand, this command runs `cluster settlement positions`.
+    """
 
 
 @settlement.command()
 @output_option
 @folder_option
 def positions(*, output: str, folder: ClusterFolder) -> None:
-    """Show the unsettled position of each bank: + is what the others owe it, - is what it owes them.
+    """Show the net amount that each bank owes or is owed, and that has not been settled yet.
 
-    The positions are those of the banks' clearing accounts at one consistent snapshot, so they sum to zero.
-    With more than ten banks, `-o wide` shows who owes whom.
+    A positive position is the amount that the other banks owe this bank, and a negative position is the amount
+    that this bank owes them. The positions are read from the banks' clearing accounts in one consistent snapshot,
+    so they should sum to zero. If there are more than ten banks, use `-o wide` to see the amount between each pair
+    of banks.
 
-    Exit code: 0, or 8 if the positions do not sum to zero.
+    The exit code is 0, or 8 if the positions do not sum to zero.
 
     \b
     Examples:
@@ -59,7 +68,15 @@ def positions(*, output: str, folder: ClusterFolder) -> None:
 
 
 @settlement.command()
-@click.option("-n", "count", default=20, show_default=True, type=_NUMBER, help="How many to show.")
+@click.option(
+    "-n",
+    "count",
+    metavar="COUNT",
+    default=20,
+    show_default=True,
+    type=_NUMBER,
+    help="The maximum number of settlement windows to list.",
+)
 @output_option
 @folder_option
 def ls(*, count: int, output: str, folder: ClusterFolder) -> None:
@@ -82,7 +99,10 @@ def ls(*, count: int, output: str, folder: ClusterFolder) -> None:
 @output_option
 @folder_option
 def show(*, number: int | None, output: str, folder: ClusterFolder) -> None:
-    """Show the report of a window, by default the open one: each bank's totals, and who pays whom.
+    """Show the report of a settlement window.
+
+    The report contains each bank's totals, and the amounts that the banks must pay each other. WINDOW is the
+    number of the window, as shown by `cluster settlement ls`. The default is the open window.
 
     \b
     Examples:
@@ -98,9 +118,12 @@ def show(*, number: int | None, output: str, folder: ClusterFolder) -> None:
 @output_option
 @folder_option
 def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder) -> None:
-    """Close the open window and show its report. Payments continue in the next window.
+    """Close the open settlement window, and show its report.
 
-    With the window's number the command is safe to repeat, because a closed window is only shown.
+    Payments are not interrupted. New payments go into the next window.
+
+    WINDOW is the number of the open window. It is optional, but it makes the command safe to repeat: if that
+    window is already closed, the command only shows its report, and does not close the next window.
 
     \b
     Examples:
@@ -125,17 +148,24 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
 
 @settlement.command()
 @click.argument("number", metavar="WINDOW", type=_NUMBER)
-@click.option("--reference", required=True, help="Identifies the banks' transfers; recorded permanently.")
+@click.option(
+    "--reference",
+    required=True,
+    help="A reference that identifies the transfers with which the banks paid each other outside the cluster. It"
+    " is recorded permanently.",
+)
 @by_option
 @output_option
 @folder_option
 def settle(*, number: int, reference: str, actor: str, output: str, folder: ClusterFolder) -> None:
-    """Confirm that the banks have paid the debts of a closed window outside the cluster.
+    """Record that the banks have paid the debts of a closed settlement window outside the cluster.
 
-    Their positions go down by these debts. Windows are settled in order. The command is safe to repeat, and
-    continues where it was interrupted.
+    WINDOW is the number of the window, as shown by `cluster settlement ls`. Windows must be settled in order.
+    Settling a window removes its debts from the banks' positions.
 
-    Exit code: 0 if the window is settled, otherwise 1.
+    It is safe to repeat the command. If it was interrupted, it continues where it stopped.
+
+    The exit code is 0 if the window is settled, and 1 otherwise.
 
     \b
     Examples:

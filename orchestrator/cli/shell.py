@@ -1,4 +1,4 @@
-"""`cluster shell`: log in, pay, and look at accounts."""
+"""`cluster shell`: log in as a user to make payments and view balances and history."""
 
 import io
 import os
@@ -24,16 +24,41 @@ if TYPE_CHECKING:
 
 @click.command()
 @folder_option
-@click.option("-u", "--user", type=fold_user, default="", help="Log in as this user first.")
-@click.option("-e", "--execute", "lines", multiple=True, help="Run this line; may be repeated.")
-@click.option("--keep-going", is_flag=True, help="Run each line as it arrives, also after one that failed.")
-@click.option("--force", is_flag=True, help="Pay again what a run that ended early has paid without an id.")
+@click.option(
+    "-u",
+    "--user",
+    type=fold_user,
+    metavar="USER",
+    default="",
+    help="Log in as this user before running any commands.",
+)
+@click.option(
+    "-e",
+    "--execute",
+    "lines",
+    multiple=True,
+    help="Run this shell command instead of starting an interactive shell. Repeat this option to run several"
+    " commands in order.",
+)
+@click.option(
+    "--keep-going",
+    is_flag=True,
+    help="Run each line of a script as soon as it is read, and continue even if a line fails. By default, the"
+    " shell checks the whole script first, and stops at the first failure.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Make every payment in the script, even if an earlier, unfinished run of the script has already made it."
+    " Payments that have an idempotency key (`id KEY`) are still made only once.",
+)
 @click.option(
     "--wait",
     "wait_s",
     type=DURATION,
-    show_default="5s, or 2.5 times a longer payment_timeout",
-    help="How long to try to send a payment before leaving it queued; ignored in an interactive shell.",
+    show_default="5s, or 2.5 times the cluster's payment timeout if that is longer",
+    help="How long a script keeps trying to send a payment before it leaves the payment queued in the outbox. An"
+    " interactive shell ignores this option.",
 )
 @password_option
 @click.option(
@@ -42,7 +67,9 @@ if TYPE_CHECKING:
     type=click.Choice(["table", "wide", "json", "csv", "camt053", "camt053.08"]),
     default="table",
     show_default=True,
-    help="With csv or camt053, statements go to stdout and other results to stderr.",
+    help="The output format. `table` and `wide` are for people to read, and `json` is for scripts. `csv`,"
+    " `camt053` and `camt053.08` are formats for account statements. With these three, statements are written to"
+    " standard output, and all other results to standard error.",
 )
 def shell(
     *,
@@ -55,24 +82,38 @@ def shell(
     output: str,
     folder: ClusterFolder,
 ) -> None:
-    """Log in, pay, and see balances and history: interactively, with -e "...", or from a pipe.
+    """Log in as a user to make payments and view balances and history.
 
-    The shell asks for the password; without a terminal it comes from --password-file or CLUSTER_PASSWORD.
-    An API key is accepted in place of the password in all three, which is how a user with a passkey logs in.
-    While the gateway is unavailable, payments are saved, and sent when it is back. `pay ... id KEY` pays
-    once, however often it is run: use it in every script. A script is checked before its first line runs.
-    If it ends early, running it again does not repeat the lines that were paid.
+    The shell reads commands interactively, from `-e` options, or from a pipe. Type `help` in the shell to list its
+    commands.
+
+    The shell prompts for the user's password. If there is no terminal, provide the password with `--password-file`
+    or in the CLUSTER_PASSWORD environment variable. In each case you can give an API key instead of the password,
+    which is how a user who has a passkey logs in.
+
+    While the gateway is unavailable, the shell queues payments in a local outbox, and sends them when the gateway
+    is available again.
+
+    In a script, give every payment an idempotency key by adding `id KEY` to the `pay` command. The payment is then
+    made only once, however often the script runs. The shell checks a script for mistakes before it runs the first
+    line. If a script stops early and you run it again, payments that were already made are not repeated.
+
+    A non-interactive shell exits with 0 if every line succeeded. Otherwise, the exit code describes the first line
+    that failed, according to that line's state when the shell exits:
 
     \b
-    Exit code of a non-interactive shell, for the first line that failed, by its state at the end:
-      1  it could not be executed
-      2  it is not a valid command
-      3  the payment was declined, or some of a file's
-      4  the payment is queued, and the next shell will send it: do not pay again
-      5  all lines are done, but a run that ended early had paid some, which were not paid again
-      6  the line repeats one that was declined, whose outcome had not been shown
-      7  a refund, authorize, capture, void or charge got no response: repeat it with the same id;
-         or approve got none, or pay-file stopped: run it again
+      1  The line could not be executed.
+      2  The line is not a valid command.
+      3  The payment, or at least one payment in a file, was declined.
+      4  The payment is queued, and the next shell will send it. Do not pay again.
+      5  All lines are done, but an earlier, unfinished run had already paid some
+         of them. They were not paid again.
+      6  The line repeats a payment from an earlier run. That payment was
+         declined, but its outcome had not been shown.
+      7  The outcome is unknown. Repeat a refund, authorize, capture, void or
+         charge command with the same idempotency key. Repeat an approve or
+         pay-file command unchanged.
+
     \b
     Examples:
       cluster shell

@@ -1,4 +1,4 @@
-"""`cluster shop`: run the example shop beside the cluster."""
+"""`cluster shop`: run the example web shop against the local cluster."""
 
 import os
 import secrets
@@ -13,8 +13,9 @@ from orchestrator.output.console import print_result
 
 _PROGRAM = Path(__file__).parents[1] / "example" / "shop.py"
 _NO_WEBHOOKS = (
-    "note: webhooks may not go to this machine, so the shop learns of a payment only when the order is opened."
-    " To allow them, write `webhooks: {allow: [127.0.0.1/32]}` under `api` in cluster.yaml; then `down` and `up`."
+    "note: webhooks to this machine are not allowed, so the shop learns of a payment only when someone opens the"
+    " order's page. To allow them, add `webhooks: {allow: [127.0.0.1/32]}` under `api` in cluster.yaml, then run"
+    " `cluster down` and `cluster up`."
 )
 
 
@@ -25,24 +26,35 @@ def _print_source(ctx: click.Context, _: click.Parameter, is_wanted: bool) -> No
 
 
 @click.command()
-@click.option("--port", type=click.IntRange(1024, 65535), default=8000, show_default=True, help="Of 127.0.0.1.")
+@click.option(
+    "--port",
+    type=click.IntRange(1024, 65535),
+    default=8000,
+    show_default=True,
+    help="The port on 127.0.0.1 at which the shop accepts connections.",
+)
 @click.option(
     "--source",
     is_flag=True,
     is_eager=True,
     expose_value=False,
     callback=_print_source,
-    help="Print the shop's one file, to begin your own from it, and exit.",
+    help="Print the shop's source code and exit. The shop is a single Python file, which you can use as the"
+    " starting point for your own.",
 )
 @output_option
 @folder_option
 def shop(*, port: int, output: str, folder: ClusterFolder) -> None:
-    """Run the example shop, with a purchase, a refund and a subscription, until Ctrl-C.
+    """Run an example web shop that demonstrates purchases, refunds and subscriptions.
 
-    The cluster must be up. The command logs in as the demo merchant `shop`, and gives the shop an API key and a
-    webhook endpoint. If that user does not have the demo password, set CLUSTER_PASSWORD; the shop does not get it.
-    CLUSTER_PASSWORD may instead contain an API key with the scopes requests, refunds, charge and webhooks, which
-    the shop then uses. Orders are kept in state/shop.sqlite.
+    The cluster must be running. The shop runs until you press Ctrl-C, and stores its orders in state/shop.sqlite.
+
+    The command logs in as the demo merchant `shop`, and creates an API key and a webhook endpoint for the shop. If
+    you have changed that user's demo password, set CLUSTER_PASSWORD to the new password. The password is not
+    passed on to the shop.
+
+    Alternatively, set CLUSTER_PASSWORD to an API key with the scopes `requests`, `refunds`, `charge` and
+    `webhooks`. The shop then uses that key.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""The command `user`, which changes users at the gateway."""
+"""`cluster user`: list, add and change the users that the gateway stores."""
 
 import json
 import sys
@@ -34,45 +34,56 @@ _accounts_option = click.option(
     "accounts",
     multiple=True,
     metavar="BANK[=AMOUNT]",
-    help="Open an account, with an opening balance of 0 by default. Repeatable.",
+    help="Open an account for the user at this bank, optionally with an opening balance, as in `SBI=500`. The"
+    " default balance is 0. Repeat this option to open accounts at several banks.",
 )
 
 
 _subject_option = click.option(
     "--subject",
     metavar="SUB",
-    help="An operator or auditor logs in as this subject at `staff_oidc`, without a password.",
+    help="Let an operator or auditor log in through the OpenID Connect provider configured as `staff_oidc`,"
+    " instead of with a password. SUB is the subject by which that provider identifies the user.",
 )
 
 
 def _merchant_options(command: Any) -> Any:
     name_option = click.option(
-        "--merchant", metavar="TEXT", help="Make the customer a merchant, whom payers see by this name."
+        "--merchant",
+        metavar="TEXT",
+        help="Make the customer a merchant, who can send payment requests. TEXT is the merchant's name as payers"
+        " see it.",
     )
     origins_option = click.option(
         "--origin",
         "origins",
         multiple=True,
         metavar="URL",
-        help="With --merchant: a site to which payers may return, such as https://shop.example. Repeatable.",
+        help="The origin of a website to which payers may be redirected after they approve a payment, such as"
+        " `https://shop.example`. This option requires `--merchant`. Repeat it for each origin.",
     )
     return name_option(origins_option(command))
 
 
 def _change_options(command: Any) -> Any:
-    reason_option = click.option("--reason", default="", help="Why; recorded permanently.")
+    reason_option = click.option(
+        "--reason", default="", help="The reason for this change. It is recorded permanently."
+    )
     return _name_argument(reason_option(by_option(output_option(folder_option(command)))))
 
 
 @click.group(cls=Group)
 def user() -> None:
-    """List and change users. A change is in force on all replicas when the command returns.
+    """Manage users, their passwords and their payment limits.
 
-    The gateway's database has the users, and users.json is left as it is, except for a demo password. While the
-    cluster is down, the commands edit users.json instead, and `cluster up` applies it.
+    Users are stored in the gateway's database. When one of these commands returns, its change is in effect on all
+    replicas. The commands do not modify users.json while the cluster is running, except for a user who has a demo
+    password in that file. While the cluster is stopped, they edit users.json instead, and the next `cluster up`
+    applies the change.
 
-    A password is prompted for, read from --password-file, or piped in. It is never taken from the command line,
-    where others could see it, nor from CLUSTER_PASSWORD, which is the one that you log in with.
+    A command that needs a new password prompts for it, or reads it from `--password-file` or from a pipe. You
+    cannot pass a password on the command line, where other users could see it. CLUSTER_PASSWORD is not used
+    either, because that variable contains the password with which you log in.
     """
 
 
@@ -83,12 +94,14 @@ def user() -> None:
 def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
     """List the users, their roles, and the banks at which they have accounts.
 
-    With PREFIX, only those whose names start with it. While the cluster is down, this lists users.json.
+    If you give a PREFIX, only users whose names start with it are listed. With `-o wide`, the list also shows each
+    user's payment limits, number of passkeys and merchant origins. While the cluster is stopped, the command lists
+    the users in users.json.
 
     \b
     Examples:
       cluster user ls
-      cluster user ls ali -o wide     with the limits, the number of passkeys, and a merchant's origins
+      cluster user ls ali -o wide
     """
     from nodes.core.limits import UserLimits
     from nodes.core.registry import Merchant
@@ -155,7 +168,14 @@ def user_ls(*, prefix: str, output: str, folder: ClusterFolder) -> None:
 
 
 @user.command("add")
-@click.option("--role", type=_ROLE, default="customer", show_default=True)
+@click.option(
+    "--role",
+    type=_ROLE,
+    default="customer",
+    show_default=True,
+    help="The role of the new user. A customer has accounts and makes payments, an operator administers the"
+    " cluster, and an auditor has read-only access to its records.",
+)
 @_accounts_option
 @_merchant_options
 @_subject_option
@@ -172,6 +192,10 @@ def user_add(
     **options: Any,
 ) -> None:
     """Add a user, and open the user's accounts.
+
+    NAME is the name with which the user logs in. It is permanent, and can never be given to another user. Unless
+    you pass `--subject`, the command prompts for the user's password, or reads it from `--password-file` or from a
+    pipe.
 
     \b
     Examples:
@@ -196,7 +220,10 @@ def user_add(
 @user.command("disable")
 @_change_options
 def user_disable(**options: Any) -> None:
-    """End a user's sessions and API keys, and refuse logins. The accounts can still receive.
+    """Disable a user, so that they can no longer log in.
+
+    NAME is the name of the user. The command also logs the user out everywhere, and revokes their API keys. The
+    user's accounts can still receive money. To prevent that, use `cluster account freeze`.
 
     \b
     Examples:
@@ -208,7 +235,9 @@ def user_disable(**options: Any) -> None:
 @user.command("enable")
 @_change_options
 def user_enable(**options: Any) -> None:
-    """Let a disabled user log in again.
+    """Enable a disabled user, so that they can log in again.
+
+    NAME is the name of the user. API keys that were revoked when the user was disabled stay revoked.
 
     \b
     Examples:
@@ -218,15 +247,31 @@ def user_enable(**options: Any) -> None:
 
 
 @user.command("passwd")
-@click.option("--keep-mandates", is_flag=True, help="Do not revoke the mandates that the user has granted.")
-@click.option("--remove-passkeys", is_flag=True, help="Also remove all passkeys, for a user who has lost them.")
+@click.option(
+    "--keep-mandates",
+    is_flag=True,
+    help="Do not revoke the mandates with which the user has allowed merchants to charge them. Use this option if"
+    " the password was forgotten rather than stolen.",
+)
+@click.option(
+    "--remove-passkeys",
+    is_flag=True,
+    help="Also remove all of the user's passkeys. Use this option if the user has lost access to them.",
+)
 @password_option
 @_change_options
 def user_passwd(*, keep_mandates: bool, remove_passkeys: bool, password: str | None, **options: Any) -> None:
-    """Set a user's password, end the user's sessions and API keys, and revoke the mandates that the user granted.
+    """Set a new password for a user.
 
-    While the cluster is down, mandates cannot be revoked, so a cluster that has run before needs --keep-mandates.
-    A user who has a passkey can have a password again only with --remove-passkeys, which needs a running cluster.
+    NAME is the name of the user. The command prompts for the new password, or reads it from `--password-file` or
+    from a pipe.
+
+    In case the old password was stolen, the command also logs the user out everywhere, revokes their API keys, and
+    revokes the mandates with which they have allowed merchants to charge them. Mandates cannot be revoked while
+    the cluster is stopped, so you must then pass `--keep-mandates`, unless the cluster has never been started.
+
+    A user who has a passkey cannot also have a password. To give such a user a password, pass `--remove-passkeys`,
+    which requires a running cluster.
 
     \b
     Examples:
@@ -251,17 +296,21 @@ def user_passwd(*, keep_mandates: bool, remove_passkeys: bool, password: str | N
 
 @user.command("secure")
 @_name_argument
-@click.option("--reason", required=True, help="Why; recorded permanently.")
+@click.option("--reason", required=True, help="The reason for this change. It is recorded permanently.")
 @by_option
 @output_option
 @folder_option
 def user_secure(*, name: str, reason: str, actor: str, output: str, folder: ClusterFolder) -> None:
-    """Secure a compromised account: revoke everything that a thief may have left behind.
+    """Secure a compromised account by revoking all access that an attacker may have gained.
 
-    This removes the password and any passkeys, or disables a user who logs in at a provider. It ends the sessions,
-    API keys and webhook endpoints, revokes the mandates that the user has granted, and cancels the user's open
-    payment requests. It then lists the authorizations that are still open. The cluster must be running. If the
-    command is interrupted, repeat it.
+    NAME is the name of the user. The command removes the user's password and passkeys. If the user logs in through
+    an OpenID Connect provider, it disables the user instead.
+
+    The command also logs the user out everywhere, revokes their API keys, permanently disables their webhook
+    endpoints, revokes the mandates that they have granted, and cancels their open payment requests. Finally, it
+    lists the user's open authorizations, so that you can void any that the user does not recognize.
+
+    The cluster must be running. If the command is interrupted, run it again.
 
     \b
     Examples:
@@ -282,7 +331,7 @@ def user_secure(*, name: str, reason: str, actor: str, output: str, folder: Clus
         else "removed the password and any passkeys",
         f"sessions ended: {report.ended_sessions}",
         f"API keys ended: {', '.join(report.ended_api_key_ids) or 0}",
-        "any webhook endpoints receive nothing more, and cannot be enabled again",
+        "any webhook endpoints are disabled, and cannot be enabled again",
         *([describe_revoked(mandate) for mandate in report.revoked_mandates] or ["mandates revoked: 0"]),
         f"payment requests cancelled: {report.cancelled_requests}",
     ]
@@ -315,15 +364,36 @@ def user_secure(*, name: str, reason: str, actor: str, output: str, folder: Clus
 
 
 @user.command("set")
-@click.option("--role", type=_ROLE, help="This ends the user's sessions and API keys.")
-@click.option("--per-payment", metavar="AMOUNT|none", help="The most that one payment may be.")
-@click.option("--per-day", metavar="AMOUNT|none", help="The most that the user may pay in a calendar day.")
+@click.option(
+    "--role",
+    type=_ROLE,
+    help="The user's new role. Changing the role logs the user out everywhere, and revokes their API keys.",
+)
+@click.option(
+    "--per-payment",
+    metavar="AMOUNT|none",
+    help="The maximum amount of a single payment by this user. `none` removes the limit.",
+)
+@click.option(
+    "--per-day",
+    metavar="AMOUNT|none",
+    help="The maximum total amount that this user may pay in one calendar day. `none` removes the limit.",
+)
 @_accounts_option
 @_merchant_options
-@click.option("--no-merchant", is_flag=True, help="The user is no longer a merchant.")
+@click.option(
+    "--no-merchant",
+    is_flag=True,
+    help="Remove the user's merchant status, so that they can no longer send payment requests.",
+)
 @_subject_option
-@click.option("--no-subject", is_flag=True, help="Undo --subject. Then give the user a password with `passwd`.")
-@click.option("--end-sessions", is_flag=True, help="Log the user out everywhere.")
+@click.option(
+    "--no-subject",
+    is_flag=True,
+    help="Stop the user from logging in through the OpenID Connect provider. Afterwards, give the user a password"
+    " with `cluster user passwd`.",
+)
+@click.option("--end-sessions", is_flag=True, help="Log the user out of all of their sessions.")
 @_change_options
 def user_set(
     *,
@@ -339,9 +409,13 @@ def user_set(
     end_sessions: bool,
     **options: Any,
 ) -> None:
-    """Change a user's role, limits, merchant or subject, open further accounts, or end the sessions.
+    """Change a user's role, payment limits or other settings, or open more accounts for the user.
 
-    --merchant replaces the name and all origins. While the cluster is down, only the merchant can be changed.
+    NAME is the name of the user. Settings for which you pass no option stay as they are, with one exception:
+    `--merchant` replaces the merchant's name and all of its origins, so repeat every `--origin` that you want to
+    keep.
+
+    While the cluster is stopped, you can change only the merchant settings.
 
     \b
     Examples:
@@ -379,7 +453,10 @@ def user_set(
 @output_option
 @folder_option
 def user_keys(*, name: str, output: str, folder: ClusterFolder) -> None:
-    """List a user's API keys. The cluster must be running.
+    """List a user's API keys.
+
+    NAME is the name of the user. The list shows each key's ID, status, scopes, daily limit, expiry and last use,
+    but never the secret key itself. The cluster must be running.
 
     \b
     Examples:
@@ -400,7 +477,11 @@ def user_keys(*, name: str, output: str, folder: ClusterFolder) -> None:
 def user_revoke_key(
     *, name: str, key_id: str, reason: str, actor: str, output: str, folder: ClusterFolder
 ) -> None:
-    """Revoke one of a user's API keys, with its streams and webhook endpoints. The cluster must be running.
+    """Revoke one of a user's API keys.
+
+    NAME is the name of the user, and ID is the key's ID as shown by `cluster user keys`. Streams that were opened
+    with the key are closed, and webhook endpoints that were created or changed with it are suspended. The cluster
+    must be running.
 
     \b
     Examples:
@@ -420,7 +501,10 @@ def user_revoke_key(
 @output_option
 @folder_option
 def user_mandates(*, name: str, output: str, folder: ClusterFolder) -> None:
-    """List the mandates that a user has granted or received. The cluster must be running.
+    """List the mandates that a user has granted or received.
+
+    A mandate is a payer's permission for a merchant to charge the payer's account without asking each time. NAME
+    is the name of the user. The cluster must be running.
 
     \b
     Examples:
@@ -447,7 +531,10 @@ def user_mandates(*, name: str, output: str, folder: ClusterFolder) -> None:
 def user_revoke_mandate(
     *, name: str, mandate_id: str, reason: str, actor: str, output: str, folder: ClusterFolder
 ) -> None:
-    """Revoke a mandate that a user has granted or received. The cluster must be running.
+    """Revoke a mandate, so that the merchant can no longer use it to charge the payer.
+
+    NAME is the user who granted or received the mandate, and ID is the mandate's ID as shown by `cluster user
+    mandates`. The cluster must be running.
 
     \b
     Examples:
@@ -466,7 +553,10 @@ def user_revoke_mandate(
 @password_option
 @output_option
 def hash_password(*, password: str | None, output: str) -> None:
-    """Print the hash of a password, for a program that writes users.json.
+    """Print the hash of a password, for use as `password_hash` in users.json.
+
+    Use this command in scripts that generate users.json. It prompts for the password, or reads it from
+    `--password-file` or from a pipe.
 
     \b
     Examples:
@@ -498,7 +588,9 @@ def _parse_accounts(config: "ClusterConfig", texts: Collection[str]) -> dict[str
                 raise ValueError(f"{text!r} must be one of {', '.join(config.banks)}, and given only once")
             opening[bank] = parse_amount(amount if has_amount else "0", config.currency)
             if opening[bank] and config.banks[bank].ledger:
-                raise ValueError(f"{bank} has its own ledger: leave out the amount, and fund the account there")
+                raise ValueError(
+                    f"{bank} has its own ledger: leave out the amount, and fund the account in that ledger"
+                )
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--account") from None
     return opening

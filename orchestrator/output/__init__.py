@@ -1,1 +1,1 @@
-"""What all commands share: errors and exit codes, values as text, local time, tables, HTML, and pipes."""
+"""Output helpers that all commands share: errors, exit codes, value formats, local time, tables and HTML."""

@@ -1,4 +1,4 @@
-"""API keys as the shell and `cluster user keys` print them."""
+"""Formatting of API keys for the shell and `cluster user keys`."""
 
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -12,7 +12,7 @@ from orchestrator.output.local_time import format_local
 
 
 def render_api_keys(keys: Sequence[ApiKey]) -> list[str]:
-    """Return the lines of a table, with local times."""
+    """Return the lines of a table that lists the keys. Times are shown in the local time zone."""
     rows = [
         (
             key.id,

@@ -1,6 +1,7 @@
-"""Tables, progress and results. A terminal gets them from rich; a pipe gets plain text, one row per line.
+"""Printing of tables, progress messages and results.
 
-rich is imported only when there is a terminal to draw on. Text is never interpreted as markup or escapes.
+On a terminal, tables and progress are drawn with the rich library, which is imported only in that case. Output to
+a pipe is plain text, with one row per line. Text is never interpreted as markup or as escape sequences.
 """
 
 import json
@@ -31,7 +32,7 @@ _LAST_COLUMN_MIN = 16
 
 
 def print_result(output: str, message: str, **fields: object) -> None:
-    """Report what a command did: ``message`` on stderr, or with ``-o json`` the ``fields`` on stdout."""
+    """Print the result of a command: ``message`` on stderr, or with ``-o json``, ``fields`` as JSON on stdout."""
     if output == "json":
         click.echo(json.dumps(fields, ensure_ascii=False))
     else:
@@ -56,7 +57,10 @@ def render_table(rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def render_long_table(rows: Iterable[Sequence[str]]) -> Iterator[str]:
-    """Like `render_table`, but many rows wait in a temporary file until the widths of the columns are known."""
+    """Yield the lines of a table like `render_table`, without keeping a long table in memory.
+
+    The rows are buffered in a temporary file until the widths of the columns are known.
+    """
     remaining = iter(rows)
     first_rows = list(islice(remaining, _RICH_ROWS_MAX + 1))
     if len(first_rows) <= _RICH_ROWS_MAX:
@@ -113,9 +117,10 @@ def _render_with_rich(rows: Sequence[Sequence[str]], numeric: Sequence[bool]) ->
 
 
 def fit_terminal(lines: Iterable[str]) -> list[str]:
-    """Wrap lines to the width of the terminal and indent their continuations. Lines for a pipe stay whole.
+    """Wrap lines to the width of the terminal, and indent the continuation lines. Piped output is not wrapped.
 
-    If the terminal wrapped them, the end of a long memo could pass for a row: a payment that nobody made.
+    If the terminal did the wrapping, the end of a long memo could look like a row of its own, and so like a
+    payment that was never made.
     """
     if not sys.stdout.isatty():
         return list(lines)
@@ -136,10 +141,10 @@ def fit_terminal(lines: Iterable[str]) -> list[str]:
 
 
 class Progress:
-    """Shows on stderr what a command is waiting for, once the wait has lasted ``delay_s``.
+    """A context manager that shows on stderr what a command is waiting for, after ``delay_s`` seconds.
 
-    A terminal gets one line that is redrawn, with a bar if the ``total`` number of steps is known. A pipe gets a
-    line for each new message. Use it as a context manager.
+    On a terminal, it redraws a single line, which includes a progress bar if the ``total`` number of steps is
+    known. If stderr is a pipe, it prints one line for each new message.
     """
 
     def __init__(self, total: int | None = None, *, delay_s: float = 1.0) -> None:

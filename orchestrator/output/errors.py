@@ -1,4 +1,4 @@
-"""How a command ends: its exit codes, its error, and termination by a signal."""
+"""The exit codes of commands, the exception for expected errors, and the handling of SIGTERM."""
 
 import signal
 import threading
@@ -14,14 +14,18 @@ DECLINED = 3
 QUEUED = 4
 """Non-interactive `cluster shell`: a payment is waiting in the outbox."""
 ALREADY_PAID = 5
-"""Non-interactive `cluster shell`: a line repeated a payment of a run that ended early. It had been paid."""
+"""Non-interactive `cluster shell`: a line was skipped, because an earlier, unfinished run had already paid it."""
 ALREADY_FAILED = 6
-"""The same, but it had not been paid."""
+"""Non-interactive `cluster shell`: a line repeated a payment of an earlier, unfinished run, which had failed."""
 OUTCOME_UNKNOWN = 7
-"""Non-interactive `cluster shell`: a refund, authorization, capture or void got no response, and is not queued.
-Or `pay-file` stopped before every payment had an outcome."""
+"""A request was sent, but its outcome is unknown.
+
+A non-interactive `cluster shell` exits with this code if a refund, authorization, capture, void, charge or
+approval received no response, or if `pay-file` stopped before every payment had an outcome. These requests are not
+queued. `cluster apply` exits with it if the gateway does not respond.
+"""
 AUDIT_FAILED = 8
-"""`cluster audit`, and one bit of `cluster status`: records disagree, or money was created or lost."""
+"""`cluster audit` found that records disagree or money is unaccounted for. Also a bit of `cluster status`."""
 INCOMPLETE = 9
 """`cluster conform`: no case has failed, but one was not run."""
 STATUS_UNKNOWN = 64
@@ -30,7 +34,7 @@ INTERRUPTED = 130
 
 
 class CommandError(Exception):
-    """A command failed. The message is shown to the user: it gives the cause and the remedy."""
+    """A command failed. The message is shown to the user, and states the cause and what to do about it."""
 
 
 @contextmanager

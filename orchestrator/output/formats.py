@@ -1,4 +1,4 @@
-"""Counts, times and durations as people read and write them."""
+"""Formatting and parsing of counts, times and durations."""
 
 import re
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ _UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 
 def pluralize(count: int, singular: str, plural: str = "") -> str:
-    """Return ``1 payment``, ``2,000 payments``, or with an irregular ``plural``, ``3 entries``."""
+    """Return a count with its noun, such as ``1 payment``. Pass ``plural`` for an irregular plural form."""
     return f"{count:,} {singular if count == 1 else plural or singular + 's'}"
 
 
@@ -24,7 +24,7 @@ def format_time(seconds: float) -> str:
 
 
 def parse_duration(text: object) -> float:
-    """Return the seconds in ``500ms``, ``30s``, ``5m`` or ``1h``. Raises ValueError for anything else."""
+    """Convert a duration such as ``500ms``, ``30s``, ``5m`` or ``1h`` to seconds. Raises ValueError if invalid."""
     match = _DURATION.fullmatch(text) if isinstance(text, str) else None
     if match is None:
         raise ValueError(f"{text!r} is not a duration; write 500ms, 30s, 5m or 1h")

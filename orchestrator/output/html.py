@@ -1,4 +1,4 @@
-"""What the console and the HTML reports share: the settings of Jinja, the colors, and the charts (uPlot)."""
+"""The Jinja settings, colours and uPlot charts that the web console and the HTML reports share."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ STATIC_FOLDER = Path(__file__).parent / "static"
 
 
 def template_environment(*packages: str) -> jinja2.Environment:
-    """Return an environment with the chart macros and each package's ``templates``. It escapes all text."""
+    """Return a Jinja environment that escapes all text and loads the chart macros and the packages' templates."""
     environment = jinja2.Environment(
         loader=jinja2.ChoiceLoader(
             [jinja2.PackageLoader(package) for package in (*packages, "orchestrator.output")]

@@ -1,7 +1,7 @@
-"""Local time: the machine's time zone, or the one in ``TZ``.
+"""Conversion to and from local time, which is the machine's time zone or the zone in the ``TZ`` variable.
 
-The C library does the conversions, but it takes any ``TZ`` that it cannot read for UTC. `load_zone` checks the
-value first, and supplies the zone from the tzdata package where the system has no zone database.
+The C library performs the conversions, but it silently falls back to UTC if it cannot read ``TZ``. `load_zone`
+therefore validates the value first. If the system has no time zone database, it uses the tzdata package.
 """
 
 import os
@@ -67,7 +67,8 @@ def _resolve(value: str) -> str:
                 return f":{path}"
     if re.fullmatch(r"(UTC|GMT)[+-]0?[1-9][0-9:]*", name, re.IGNORECASE):
         raise CommandError(
-            f"TZ={value!r} is ambiguous, since + means west in POSIX; write a name such as Asia/Kolkata"
+            f"TZ={value!r} is ambiguous, because in POSIX a + means west of Greenwich; write a name such as"
+            " Asia/Kolkata"
         )
     if not name or _POSIX_ZONE.fullmatch(name):
         return name

@@ -1,4 +1,4 @@
-"""Mandates in words, for the shell, `cluster user mandates` and the console."""
+"""Readable descriptions of mandates, for the shell, `cluster user mandates` and the web console."""
 
 from collections.abc import Sequence
 
@@ -19,7 +19,7 @@ def describe_period(period: str) -> str:
 
 
 def describe_terms(terms: MandateTerms, currency: str) -> str:
-    """Return the limits and the end of a mandate, as part of a sentence."""
+    """Return a phrase that describes the limits and the expiry of a mandate, for use within a sentence."""
     charge, total = (format_money(minor, currency) for minor in (terms.per_charge_minor, terms.per_period_minor))
     end = f"until {format_local(terms.ends_at)} unless it is revoked" if terms.ends_at else "until it is revoked"
     return f"up to {charge} at a time and {total} each {describe_period(terms.period)}, {end}"

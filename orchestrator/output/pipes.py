@@ -1,4 +1,4 @@
-"""Ending a command that follows something when the reader of its output leaves, as in ``logs -f | head -1``."""
+"""Stops a long-running command when the reader of its output exits, as in ``cluster logs -f | head -1``."""
 
 import fcntl
 import os

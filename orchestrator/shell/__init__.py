@@ -1,5 +1,6 @@
-"""The shell: one command language for interactive use, for -e and for pipes.
+"""The payment shell, which accepts the same commands interactively, from ``-e`` options and from a pipe.
 
-`parser` turns a line into a command. `commands` runs it on a `session`, prints what `rendering` makes of the
-result, and tracks the exit code. `outbox_worker` sends payments in the background, and `repl` is the prompt.
+`parser` turns a line into a command. `commands` runs that command in a `session`, prints the result as formatted
+by `rendering`, and tracks the exit code. `outbox_worker` sends payments in the background, and `repl` implements
+the interactive prompt.
 """

@@ -1,7 +1,8 @@
-"""The shell's commands `approve`, `request` and `mandate`. `charge` is sent like a refund, by `commands`.
+"""The shell's commands `approve`, `request` and `mandate`. `commands` handles `charge` like a refund.
 
-`approve` needs no id and no record of unfinished lines, because a request is paid at most once. It approves only
-what a person has confirmed, or what the line itself states. A script's next line is never taken for an answer.
+`approve` needs neither an idempotency key nor a record of unfinished lines, because a payment request can be paid
+only once. It approves a request only if a person has confirmed it, or if the line itself states the request's
+terms. The next line of a script is never read as a confirmation.
 """
 
 from collections.abc import Callable, Sequence
@@ -39,7 +40,11 @@ class ApprovalUnknown(CommandError):
 def approve(
     session: ShellSession, command: parser.Approve, prompt: Callable[[str], str] | None
 ) -> tuple[Output, int]:
-    """Return the outcome and the exit code. ``prompt`` asks a person, if any. Raises `ApprovalUnknown`."""
+    """Approve a payment request, and return the output and the exit code.
+
+    ``prompt`` asks the user for confirmation, and is None in a script. Raises `ApprovalUnknown` if the outcome of
+    the approval is not known.
+    """
     asked = session.query(lambda client: client.checkout(command.link, as_payer=True))
     if asked.payment is not None:
         if asked.payment.outcome == "pending":
@@ -50,7 +55,7 @@ def approve(
     if asked.status != "open":
         raise CommandError(_CLOSED.get(asked.status, "this request is no longer open"))
     if asked.is_for_another_payer:
-        raise CommandError(f"this request is for another payer than {session.user}")
+        raise CommandError(f"this request is for a different payer, not {session.user}")
     account = f"{session.user}@{command.from_bank}"
     click.echo("\n".join(_describe_checkout(asked, account)), err=True)
     if not _is_confirmed(asked, command, prompt):
@@ -85,7 +90,11 @@ def _is_confirmed(asked: Checkout, command: parser.Approve, prompt: Callable[[st
     if (accepted, command.grants_mandate) == (asked.amount_minor, asked.mandate is not None):
         return True
     words = [f"accept {asked.amount}"] * bool(asked.amount_minor) + ["--mandate"] * bool(asked.mandate)
-    why = "the request is not what this line accepts" if command.is_answered else "there is nobody to ask"
+    why = (
+        "the request does not match what this line accepts"
+        if command.is_answered
+        else "a script cannot be asked for confirmation"
+    )
     raise CommandError(f"not approved, because {why}; to approve it, end the line with `{' '.join(words)}`")
 
 
@@ -106,7 +115,7 @@ def _describe_checkout(asked: Checkout, account: str) -> list[str]:
 
 
 def review_mandates(session: ShellSession, prompt: Callable[[str], str] | None) -> None:
-    """After a change of the password, list the mandates that it has not ended, and offer to revoke each."""
+    """List the user's mandates that are still active after a password change, and offer to revoke each one."""
     mandates = session.query(lambda client: list(client.mandates()))
     for mandate in mandates:
         if mandate.status != "active" or mandate.payer_account.partition("@")[0] != session.user:
@@ -195,7 +204,11 @@ def _render_request(request: PaymentRequestView) -> Output:
         ("Mandate", request.mandate_id),
     ]
     link = [request.url] if request.status == "open" else []  # outside the table, whose cells may wrap
-    replay = ["No new request was created: this one already had that key."] if request.replayed else []
+    replay = (
+        ["No new request was created, because this request already exists with the same idempotency key."]
+        if request.replayed
+        else []
+    )
     lines = render_table([row for row in rows if row[1]]) + replay + link
     return Output(lines, {"payment_request": json_fields(request)})
 
@@ -212,7 +225,7 @@ def _render_requests(requests: Sequence[PaymentRequestView], *, has_more: bool) 
         for each in requests
     ]
     lines = render_table([("TIME", "ID", "AMOUNT", "STATUS", "FOR"), *rows]) if rows else ["No requests."]
-    more = ["There are older ones: `request ls -n COUNT` shows them."] if has_more else []
+    more = ["There are older requests: use `request ls -n COUNT` to show more."] if has_more else []
     return Output(lines + more, {"payment_requests": [*map(json_fields, requests)]})
 
 
@@ -242,7 +255,11 @@ def _describe_status(request: PaymentRequestView) -> str:
 
 
 def render_event(user: str, event: Event) -> Output:
-    """Render an event for `watch`. An approval has up to three, and only its payment is shown as a payment."""
+    """Render an event for `watch`.
+
+    One approval causes up to three events: for the request, the payment and the mandate. Only the payment's event
+    is rendered as a payment.
+    """
     if request := event.payment_request:
         fields = {"payment_request": json_fields(request)}
         cells = request.transaction_id, f"request for {_describe_amount(request)}: {_describe_status(request)}"

@@ -1,9 +1,13 @@
 """Execution of the shell's commands: dispatch, output, confirmation prompts and the exit code.
 
-A script that ended early is usually run again. So it is checked before its first line runs, and `UnfinishedLines`
-keeps the ids of its lines until all have succeeded. Also, in any shell, a payment is *acknowledged* in the outbox
-only once its outcome has been printed for the `pay` that requested it, and until then the same `pay` without an id
-reports it instead of paying. Notices and listings in other shells do not count: a script has not seen them.
+A script that stops early is usually run again, and must not pay twice when it is. The shell therefore checks a
+script before it runs the first line, and `UnfinishedLines` keeps the payment IDs of the script's lines until all
+lines have succeeded.
+
+In addition, every shell marks a payment as *acknowledged* in the outbox only after it has printed the outcome for
+the `pay` command that requested the payment. Until then, an identical `pay` command without an idempotency key
+reports that payment instead of paying again. A notice or a listing in another shell does not acknowledge the
+payment, because the script that requested it has not seen that output.
 """
 
 import json
@@ -163,8 +167,9 @@ def _require_banks(known: Collection[str], *banks: str) -> None:
 class Interpreter:
     """Runs lines in a session and prints the results.
 
-    ``prompt`` asks the user a question. Without it, the lines that follow a menu number are the answers.
-    ``is_forced`` has the effect of ``--force`` in each line that orders one transaction and has no id.
+    ``prompt`` asks the user a question. If it is None, the lines that follow a menu number are read as the
+    answers. ``is_forced`` applies ``--force`` to every line that starts a single transaction and has no
+    idempotency key.
     """
 
     def __init__(
@@ -195,12 +200,12 @@ class Interpreter:
 
     @property
     def exit_code(self) -> int:
-        """The exit code of the first line that failed. A payment counts with its latest state."""
+        """The exit code of the first line that failed, judged by the latest state of that line's payment."""
         failures = [code for code in self._exit_codes.values() if code != OK]
         return min(failures, key=lambda code: code == ALREADY_PAID, default=OK)
 
     def check_script(self, lines: Sequence[str], banks: Collection[str]) -> bool:
-        """Return whether a script may run. Otherwise print one error with all of its invalid lines."""
+        """Return whether a script is valid. If it is not, print one error that lists all of its invalid lines."""
         numbered = enumerate(lines, 1)
         self._remaining = (line for _, line in numbered)
         user, follows_payment, errors = self._session.user, False, list[tuple[int, str]]()
@@ -272,14 +277,15 @@ class Interpreter:
             return self._print_error(error, FAILED)
 
     def send_pending(self) -> None:
-        """Send the pending payments after a script's last line, and say so if an API key holds them back."""
+        """Send the pending payments after a script's last line, and report any that the API key cannot send."""
         if self._session.finish() and self._session.api_key_id:
             _print_waiting(self._session.pending.items, self._session.wait_reason)
 
     def end_script(self) -> None:
-        """Print as JSON the outcomes of payments that were shown as pending, and finish a run that succeeded.
+        """Print the final outcomes of payments that were reported as pending, and finish a successful run.
 
-        This comes last, because a program that reads one object per command would take them for the next result.
+        The outcomes are printed only for JSON output. They come last, because a program that reads one JSON object
+        per command would otherwise mistake an outcome for the result of its next command.
         """
         for item in self._late_outcomes:
             if self._is_json:
@@ -419,7 +425,10 @@ class Interpreter:
         return code
 
     def _refuse_added_id(self, command: parser.Order) -> None:
-        """Whoever corrects a script may also give its lines ids, which would turn paid lines into new ones."""
+        """Reject a new idempotency key on a line that an earlier run already sent without one.
+
+        A user who corrects a script may also add keys to its lines, which would turn paid lines into new payments.
+        """
         if not command.key or self._is_forced or self._is_interactive:
             return
         own_id, ids = (
@@ -429,8 +438,9 @@ class Interpreter:
         earlier_id = "" if own_id in ids else next(filter(self._session.was_requested, ids), "")
         if earlier_id and not self._session.was_requested(own_id):
             raise CommandError(
-                f"id {quote(command.key)} is new, but a run that ended early requested the same as {earlier_id}."
-                f" If this line repeats that one, write `id {earlier_id}`; otherwise give it another memo"
+                f"id {quote(command.key)} is new, but an earlier, unfinished run already requested an identical"
+                f" transaction as {earlier_id}. If this line repeats that transaction, write `id {earlier_id}`;"
+                " otherwise give the line a different memo"
             )
 
     def _find_earlier(self, command: parser.Pay, fingerprint: str) -> tuple[str, OutboxItem | None]:

@@ -33,20 +33,21 @@ from interbank.outbox_sender import BACKOFF
 UNREACHABLE = (Unavailable, OutcomeUnknown)
 
 _ROUND_MARGIN = 1.2
-"""A caller waits this many times as long as any single call for a round with neither an error nor a result."""
+"""How long a caller waits for a round to produce a result or an error, as a multiple of one call's deadline."""
 _RECHECK_TIMEOUT_S = 1.0
 """How long it waits after an earlier error: enough to notice that the gateway is back, but short if it hangs."""
 
 
 class PendingPayments:
-    """A user's payments that are not final, so that each outcome is reported once, whichever shell sent it.
+    """Tracks a user's pending payments, so that each outcome is reported once, whichever shell sent the payment.
 
-    The *current* payment is the one that a `pay` command is making. That command reports it.
+    The *current* payment is the payment that a `pay` command is making at the moment. That command reports its
+    outcome.
     """
 
     def __init__(self, outbox: Outbox) -> None:
         self.on_final: Callable[[OutboxItem], None] = lambda _: None
-        """Called, usually on the worker's thread, for each payment other than the current that became final."""
+        """Called when any payment except the current one becomes final, usually on the worker's thread."""
         self.is_current_saved = False
         self._outbox = outbox
         self._user = ""
@@ -119,10 +120,10 @@ class PendingPayments:
 
 
 class OutboxWorker:
-    """The thread that sends one user's payments. It continues if a waiting caller is interrupted.
+    """The thread that sends one user's payments. It continues even if a caller that waits for it is interrupted.
 
-    Both functions are called on that thread. ``ping`` makes a read-only call with the user's credentials.
-    ``renew_session`` logs in without prompting, and returns whether it succeeded.
+    ``ping`` makes a read-only call with the user's credentials. ``renew_session`` logs in without prompting, and
+    returns whether it succeeded. Both functions are called on the worker's thread.
     """
 
     def __init__(  # noqa: PLR0913 - keyword arguments
@@ -138,10 +139,10 @@ class OutboxWorker:
     ) -> None:
         self.user = user
         self.error = ""
-        """Why payments are waiting. Empty while they are being sent."""
+        """The reason why payments are waiting, or an empty string while they are being sent."""
         self.needs_login = False
         self.newest_id = ""
-        """The id of the last `pay` command's payment, unless that payment was already queued."""
+        """The payment ID of the last `pay` command, or an empty string if that payment was already queued."""
         self._sender = OutboxSender(outbox, client, user, self._on_report, is_new=self._is_new)
         self._ping = ping
         self._pending: PendingPayments | None = pending

@@ -1,7 +1,7 @@
-"""The shell's command language. A line is a command, or a `ParseError` that shows the correct form.
+"""The shell's command language. `parse` turns a line into a command, or raises `ParseError`.
 
-Words are separated by any kind of space. A quote at the start of a word makes one word of everything up to the
-closing quote. No other character is special, so backslashes, apostrophes and # are kept as typed.
+Words are separated by any kind of whitespace. If a word starts with a quote, it extends to the closing quote. No
+other character is special, so backslashes, apostrophes and # are kept as typed.
 """
 
 import re
@@ -35,57 +35,149 @@ from orchestrator.output.local_time import from_local
 from orchestrator.output.mandates import PERIODS
 
 HELP = """\
-login [USER]                                 asks for a password or an API key
-balance [BANK]                               your balance at one bank, or at all
-pay USER@BANK AMOUNT from BANK [memo "..."]  pay from your account at a bank
-pay ... id KEY                               pay once, however often it is run
-pay ... --force                              pay even if it looks like a repeat
-pay-file FILE [id KEY]                       pay a pain.001, or a CSV named KEY
-pay-file ... [--dry-run] [--report PATH]     only check it; where outcomes go
-pay-file ... --encoding windows-1252         for a CSV that is not in UTF-8
-pay-file ... --force                         pay even if it repeats a file
-refund ID [AMOUNT]                           return a payment, or a part of it
-authorize USER@BANK AMOUNT from BANK         reserve money; add: for 3d
-capture ID [AMOUNT]                          take what was authorized for you
-void ID                                      release what was authorized for you
-refund, capture, void REQUEST ...            by your request's ID or KEY
-refund, capture, void ... of PAYER           only if that user is the payer
-refund, authorize, ... [memo "..."] id KEY   once, however often it is run
-refund, authorize, ... --force               even if it looks like a repeat
-approve URL from BANK                        show a merchant's request, and ask
-approve ... [accept AMOUNT] [--mandate]      in a script: approve exactly this
-mandate ls | revoke ID                       who may charge whom; end one
-charge MANDATE AMOUNT [memo "..."] [id KEY]  merchants: take money under one
-request create AMOUNT to BANK [memo "..."]   merchants: get a link for a payer
-request create ... [for 3d] [from PAYER]     how long it is open, and to whom
-request create ... [ref TEXT] [id KEY]       an end-to-end id; create it once
-request create ... --manual                  authorize now, and capture later
-request create ... mandate AMOUNT per month  also a mandate, per day ... year
-request create ... per anchored_month        counted from the day of approval
-request create ... [each AMOUNT] [until DAY] its most per charge; its last day
-request ls [STATUS] [-n COUNT]               open, paid, cancelled or expired
-request show ID | cancel ID                  one request, by its ID or KEY
-history [-n COUNT]                           your payments, newest first
-history ... [kind refund,capture]            only these kinds
-history ... [outcome declined] [with USER]   ... one outcome; one other party
-history ... [ref TEXT] [during 2026-12]      ... an end-to-end id; some days
-history ... [request ID] [under MANDATE]     ... one order; one mandate
-payment ID                                   one payment, by its ID or your KEY
-statement [2026-12 | 2026-12-31]             your accounts in a month or a day
-statement 2026-04-01..2027-03-31             ... or in a range of days or months
-statement ... [at BANK] [in ZONE]            one account; days in a time zone
-statement ... --format csv | camt053         for a program; also camt053.08
-outbox ls | send | cancel ID                 payments made on this machine
-watch [--for 10s]                            show new payments as they arrive
-balance, history, statement ... of USER      of another user, for auditors
-key create NAME SCOPE,... [for 90d]          a new API key; asks your password
-key create NAME pay limit AMOUNT             one that may pay so much a day
-key ls | revoke ID                           your API keys; end one for good
-password                                     change it; ends sessions and keys
-sessions                                     your active sessions
-logout [everywhere]                          end this session, or all of yours
-menu                                         the menu; its numbers work, too
-help, quit"""
+Replace the words in capitals with your own values. Parts in [brackets] are
+optional. Put quotes around text that contains spaces.
+
+Logging in
+  login [USER]
+      Log in. The shell asks for your password or an API key.
+  logout [everywhere]
+      Log out of this session, or with `everywhere`, out of all your sessions.
+  sessions
+      List your active sessions.
+  password
+      Change your password. This also ends your other sessions, and revokes
+      your API keys.
+
+Making payments
+  pay USER@BANK AMOUNT from BANK [memo "..."] [id KEY] [--force]
+      Pay another account from your account at a bank.
+      Example: pay bob@HDFC 1000 from ICICI memo "rent"
+        id KEY     Set an idempotency key of your choice. The payment is made
+                   only once, however often you run the command with this key.
+        --force    Pay even if this looks like a repeat of an earlier payment.
+  pay-file FILE [id KEY] [OPTIONS]
+      Make all payments in a CSV or ISO 20022 pain.001 file. A CSV file needs
+      `id KEY`, which identifies the file so that it is never paid twice.
+        --dry-run        Check the file without paying anything.
+        --report PATH    Write the report of outcomes to PATH. By default, the
+                         report is written next to the file.
+        --encoding NAME  Read a CSV file that is not in UTF-8, for example
+                         with --encoding windows-1252.
+        --force          Pay even if the file repeats an earlier file.
+  outbox ls
+      List the recent and queued payments that you made on this machine.
+      Payments are queued while the gateway or a bank is unavailable.
+  outbox send
+      Try to send your queued payments now.
+  outbox cancel ID
+      Cancel a queued payment that has never been sent.
+
+Viewing your accounts
+  balance [BANK]
+      Show your balance at one bank, or at all of your banks.
+  history [OPTIONS]
+      List your transactions, newest first. You can combine these options:
+        -n COUNT             Show up to COUNT transactions instead of 20.
+        kind refund,capture  Show only these kinds of transaction.
+        outcome declined     Show only transactions with this outcome.
+        with USER            Show only transactions with this user.
+        ref TEXT             Show only transactions with this end-to-end ID.
+        during 2026-12       Show only this month, day or range of dates.
+        request ID           Show only the transactions of a payment request.
+        under MANDATE        Show only the transactions under a mandate.
+  payment ID
+      Show one payment. ID is its transaction ID or your idempotency key.
+  statement [PERIOD] [OPTIONS]
+      Show a statement for each of your accounts. PERIOD is a month (2026-12),
+      a day (2026-12-31) or a range of months or days (2026-04-01..2027-03-31).
+      The default is the current month.
+        at BANK          Show only your account at this bank.
+        in ZONE          Use this time zone instead of the cluster's.
+        --format FORMAT  Print the statement as csv, camt053 or camt053.08.
+  watch [--for 10s]
+      Show new payments as they arrive, for the given time or until Ctrl-C.
+
+  Auditors can add `of USER` to balance, history and statement to view another
+  user's accounts.
+
+Refunds and authorizations
+  refund ID [AMOUNT]
+      Refund a payment that you received. Without AMOUNT, everything that has
+      not been refunded yet is returned to the payer.
+  authorize USER@BANK AMOUNT from BANK [for 3d]
+      Reserve money in your account for a payee to capture later. The
+      reservation expires after 7 days, or after the time given with `for`.
+  capture ID [AMOUNT]
+      Collect all or part of the money that a payer has authorized for you.
+      Any remainder is released to the payer.
+  void ID
+      Release the money that a payer has authorized for you, without
+      collecting any of it.
+
+  ID is the transaction ID of the payment or authorization. A merchant can
+  also give the ID or idempotency key of the payment request. With `of PAYER`,
+  refund, capture and void take effect only if that user is the payer. Like
+  pay, all four commands accept memo "...", id KEY and --force.
+
+Payment requests and mandates
+  A payment request is a link with which a merchant asks to be paid. It can
+  also ask for a mandate, which lets the merchant charge the payer later.
+
+  approve URL from BANK [accept AMOUNT] [--mandate]
+      Show the payment request at URL, and pay it if you confirm. A script
+      cannot be asked to confirm, so it must state the expected amount with
+      `accept AMOUNT`, and agree to any mandate with --mandate.
+  mandate ls
+      List the mandates that you have granted or received.
+  mandate revoke ID
+      Revoke a mandate, so that no more charges can be made under it.
+
+For merchants
+  request create AMOUNT to BANK [OPTIONS]
+      Create a payment request for your account at BANK, and print its link.
+        memo "..."    Describe to the payer what the request is for.
+        for 3d        Keep the request open for this long instead of an hour.
+        from PAYER    Allow only this user to pay the request.
+        ref TEXT      Attach an end-to-end ID, such as an invoice number.
+        id KEY        Set an idempotency key, so that the request is created
+                      only once, however often you run the command.
+        --manual      Only authorize the amount when the payer approves, so
+                      that you can capture it later.
+        mandate AMOUNT per PERIOD
+                      Also ask for a mandate to charge up to AMOUNT in each
+                      calendar day, week, month, quarter or year. To count the
+                      periods from the day of approval, write anchored_ before
+                      the period, as in `per anchored_month`.
+        each AMOUNT   Limit each charge under the mandate to this amount.
+        until DAY     Set the last day on which the mandate is valid.
+  request ls [STATUS] [-n COUNT]
+      List your payment requests. STATUS is open, paid, cancelled or expired.
+  request show ID
+      Show one payment request. ID is its transaction ID or idempotency key.
+  request cancel ID
+      Cancel a payment request that has not been paid.
+  charge MANDATE AMOUNT [memo "..."] [id KEY]
+      Charge a payer under the mandate whose ID is MANDATE.
+
+API keys
+  key create NAME SCOPE,... [limit AMOUNT] [for 90d]
+      Create an API key. The shell asks for your password. The scopes are read,
+      requests, refunds, charge, webhooks and pay. A key with the scope pay
+      needs `limit AMOUNT`, which is the most that it may pay in one day.
+      With `for`, the key expires after the given time.
+  key ls
+      List your API keys.
+  key revoke ID
+      Revoke an API key permanently.
+
+Other commands
+  menu
+      Show the numbered menu. Type a number to be prompted for the details.
+  help
+      Show this list of commands.
+  quit
+      Leave the shell."""
 
 MENU = """\
 1  login
@@ -148,14 +240,14 @@ class Simple(Enum):
 
 @dataclass(frozen=True)
 class LogIn:
-    """Log in. An empty ``user`` is prompted for."""
+    """Log in. If ``user`` is empty, the shell prompts for it."""
 
     user: str = ""
 
 
 @dataclass(frozen=True)
 class Pay:
-    """Make a payment. ``amount`` is as typed. Without an idempotency ``key``, it gets a new id."""
+    """Make a payment. ``amount`` is the text as typed. If ``key`` is empty, a new payment ID is generated."""
 
     payee_account: str
     amount: str
@@ -167,7 +259,11 @@ class Pay:
 
 @dataclass(frozen=True)
 class PayFile:
-    """Pay a pain.001, or a CSV named ``key``. Without a path for the ``report``, it goes beside the file."""
+    """Make the payments in a pain.001 or CSV file.
+
+    ``key`` identifies a CSV file. ``report`` is the path of the report, which by default is written next to the
+    file.
+    """
 
     path: str
     key: str = ""
@@ -197,10 +293,11 @@ class Authorize:
 
 @dataclass(frozen=True)
 class FollowUp:
-    """Refund, capture or void a transaction, or the payment of a request. No ``amount`` means all of it.
+    """Refund, capture or void a transaction, or charge a mandate.
 
-    ``original`` is a transaction id, or the user's own key.
-    For the verb charge, ``original`` is the id of a mandate.
+    ``original`` is a transaction ID or the user's own idempotency key. It can also identify a payment request,
+    which stands for that request's payment. If ``verb`` is ``charge``, ``original`` is the ID of a mandate. If
+    ``amount`` is None, the command applies to the whole remaining amount.
     """
 
     verb: str
@@ -223,7 +320,7 @@ class Approve:
 
     @property
     def is_answered(self) -> bool:
-        """Whether the line itself says what it approves, so that nobody is asked."""
+        """Whether the line states what it approves, so that the user does not have to be asked to confirm."""
         return self.accepted is not None or self.grants_mandate
 
 
@@ -239,7 +336,7 @@ class AskedMandate:
 
 @dataclass(frozen=True)
 class CreateRequest:
-    """Ask for money into the account at ``bank``. Only a request with a ``mandate`` may have no ``amount``."""
+    """Create a payment request for the account at ``bank``. ``amount`` may be None only with a ``mandate``."""
 
     amount: str | None
     bank: str
@@ -292,14 +389,14 @@ class RevokeMandate:
 
 @dataclass(frozen=True)
 class CancelPayment:
-    """Cancel a payment that was never sent. Here and below, ``key`` is its id or its idempotency key."""
+    """Cancel a payment that was never sent. ``key`` is its transaction ID or its idempotency key."""
 
     key: str
 
 
 @dataclass(frozen=True)
 class ShowBalance:
-    """Show the balance at one bank, or at all. Here and below, an empty ``user`` is the logged-in user."""
+    """Show the balance at one bank, or at all banks. An empty ``user`` means the logged-in user."""
 
     bank: str
     user: str = ""
@@ -307,7 +404,7 @@ class ShowBalance:
 
 @dataclass(frozen=True)
 class ShowHistory:
-    """Show the newest payments."""
+    """Show the newest payments. An empty ``user`` means the logged-in user."""
 
     count: int = 20
     user: str = ""
@@ -316,7 +413,7 @@ class ShowHistory:
 
 @dataclass(frozen=True)
 class ShowPayment:
-    """Show one payment."""
+    """Show one payment. ``key`` is its transaction ID or its idempotency key."""
 
     key: str
     user: str = ""
@@ -324,7 +421,7 @@ class ShowPayment:
 
 @dataclass(frozen=True)
 class ShowStatement:
-    """Show a statement for each account. Without dates, it is for this month."""
+    """Show a statement for each account. Without dates, the statement covers the current month."""
 
     first: str = ""
     last: str = ""
@@ -336,7 +433,7 @@ class ShowStatement:
 
 @dataclass(frozen=True)
 class Watch:
-    """Show new payments as they arrive. 0 ``seconds`` means until interrupted."""
+    """Show new payments as they arrive, for ``seconds``, or until interrupted if ``seconds`` is 0."""
 
     seconds: float
 
@@ -371,7 +468,7 @@ class MenuChoice:
 
 
 Order = Pay | Authorize | FollowUp
-"""The commands that order one transaction."""
+"""The commands that start a single transaction."""
 CheckoutCommand = CreateRequest | ShowRequest | CancelRequest | ListRequests | ListMandates | RevokeMandate
 Command = (
     Simple
@@ -411,14 +508,14 @@ def parse(line: str) -> Command | None:
     name, arguments = words[0].lower(), words[1:]
     if name.isascii() and name.isdigit() and not arguments:
         if not 1 <= _parse_number(name) <= len(MENU.splitlines()):
-            raise ParseError(f"there is no {name[:40]} in the menu; `menu` shows it")
+            raise ParseError(f"there is no {name[:40]} in the menu; type `menu` to see the choices")
         return MenuChoice(int(name))
     if name in _SIMPLE:
         if arguments:
             raise ParseError("this command takes no arguments")  # not quoted: they may be a password
         return _SIMPLE[name]
     if name not in _PARSERS:
-        raise ParseError(f"there is no command {words[0][:40]!r}; `help` lists all")
+        raise ParseError(f"there is no command {words[0][:40]!r}; `help` lists all commands")
     return _PARSERS[name](arguments)
 
 
@@ -441,8 +538,9 @@ def _find_closing_quote(line: str, start: int) -> int:
                 return index
             if line[index] not in _APOSTROPHES:
                 raise ParseError(
-                    f"the quote {line[index]} in column {index + 1} closes a text, but no space follows it; a"
-                    """ backslash escapes nothing, so write quotes inside others: memo 'the "May" rent'"""
+                    f"the quote {line[index]} in column {index + 1} ends the quoted text, but no space follows"
+                    " it; a backslash does not escape a quote, so nest one kind of quote inside another: memo"
+                    " 'the \"May\" rent'"
                 )
     raise ParseError(
         f'a closing quote is missing for the {line[start]} in column {start + 1}; write: memo "bob\'s rent"'
@@ -469,8 +567,8 @@ def _refuse_api_key(text: str) -> None:
     """Keep a key out of the history, error messages, memos and the gateway's log of user names."""
     if contains_api_key(text):
         raise ParseError(
-            "an API key is secret, and never part of a command: write `login USER`, and give the key in place of"
-            " the password; `key revoke` takes the key's id"
+            "an API key is secret, and must never be part of a command: write `login USER`, and enter the key"
+            " when asked for the password; to revoke a key, pass its ID to `key revoke`"
         )
 
 
@@ -643,7 +741,7 @@ def _parse_asked_mandate(options: dict[str, str]) -> AskedMandate | None:
     if not options.keys() & {"mandate", "per", "each", "until"}:
         return None
     if "mandate" not in options or options.get("per") not in PERIODS:
-        usage = "write: mandate 1000 per month, and then perhaps each 500 until 2027-12"
+        usage = "write: mandate 1000 per month, optionally followed by: each 500 until 2027-12"
         raise ParseError(f"{usage}; the periods are {', '.join(PERIODS)}")
     usage = "write: until 2027-12-31, or until 2027-12"
     ends_at = _midnight(_parse_days(options["until"], usage)[1], days_later=1) if "until" in options else None
@@ -687,7 +785,7 @@ def _parse_options(words: list[str], names: tuple[str, ...], after: str) -> dict
         value = "" if name in _FLAGS else next(remaining, None)
         if value is None or value in _FLAGS:
             example = f'{name} "May rent"' if name in ("memo", "id") else _OPTIONS[name]
-            raise ParseError(f"`{name}` needs a text after it; write: {example}")
+            raise ParseError(f"`{name}` needs a value after it; write: {example}")
         options[name], previous = value, name
     return options
 
@@ -764,7 +862,7 @@ def _parse_days(text: str, usage: str) -> tuple[str, str]:
     try:
         first = date(year, month, int(match[3] or 1))
     except ValueError as error:
-        raise ParseError(f"the calendar has no {text}; {usage}") from error
+        raise ParseError(f"{text} is not a valid date; {usage}") from error
     return str(first), str(first if match[3] else first.replace(day=monthrange(year, month)[1]))
 
 
@@ -789,11 +887,12 @@ def _parse_api_key(words: list[str]) -> Command:
         case ["create", name, listed, *rest]:
             scopes = tuple(listed.lower().split(","))
             if not SCOPES.keys() >= set(scopes):
-                raise ParseError(f"the scopes {SCOPES_RULE}, with commas and without spaces between them")
+                raise ParseError(f"the scopes {SCOPES_RULE}, separated by commas without spaces")
             options = _parse_options(rest, ("limit", "for"), "the scopes")
             if ("pay" in scopes) != ("limit" in options):
                 raise ParseError(
-                    "the scope pay, and no other, needs a daily limit; write: key create till pay limit 500"
+                    "a key with the scope pay needs a daily limit, and other keys cannot have one; write: key"
+                    " create till pay limit 500"
                 )
             duration = _parse_duration(options["for"]) if "for" in options else None
             return CreateKey(name, scopes, options.get("limit"), duration)

@@ -1,4 +1,4 @@
-"""The shell's `pay-file`. It needs no outbox: running it again continues where it stopped."""
+"""The shell's `pay-file` command. It needs no outbox, because running it again resumes where it stopped."""
 
 import os
 from collections.abc import Callable
@@ -20,11 +20,15 @@ from orchestrator.shell.parser import PayFile
 from orchestrator.shell.rendering import Output
 from orchestrator.shell.session import ShellSession
 
-_RUN_AGAIN = "Run the same command again: it continues, and pays nothing twice."
+_RUN_AGAIN = "Run the same command again: it resumes where it stopped, and pays nothing twice."
 
 
 def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], str] | None) -> tuple[Output, int]:
-    """Return the summary and the exit code. With ``prompt``, ask first. An error precedes any payment."""
+    """Make the payments in a file, and return the summary and the exit code.
+
+    If ``prompt`` is given, the user is asked for confirmation first. An error is raised only before any payment is
+    made.
+    """
     source = Path(command.path).expanduser()
     try:
         file = read_payment_file(
@@ -38,7 +42,10 @@ def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], st
         count = pluralize(file.count, "payment")
         click.echo(f"'{escape_unprintable(file.name)}': {count}, {total} in total.", err=True)
         if file.ignored:
-            click.echo(f"Not used, and not passed on to the payees: {', '.join(file.ignored)}.", err=True)
+            click.echo(
+                f"These fields are ignored, and are not passed on to the payees: {', '.join(file.ignored)}.",
+                err=True,
+            )
         report = None if command.is_dry_run else _report_path(command, is_csv=file.format == "csv")
         if report is None or prompt:
             checked = session.pay_file(file, dry_run=True, force=command.is_forced)

@@ -1,6 +1,6 @@
-"""The shell's results, each as lines for people and as a JSON object for programs.
+"""Formatting of the shell's results, both as lines of text for people and as JSON objects for programs.
 
-JSON has amounts in minor units and times in UTC. Text has local times.
+In JSON, amounts are in minor units and times are in UTC. In text, times are in the local time zone.
 """
 
 import re
@@ -104,7 +104,7 @@ def render_login(user: str, info: SessionInfo | KeyLogin | None, pending: Sequen
     if info is None:
         lines = [
             "The gateway is unavailable; `cluster status` shows why.",
-            f"Payments of {user} are saved here, and sent when it is back.",
+            f"Payments of {user} are saved on this machine, and will be sent when the gateway is back.",
         ]
         return Output(lines, {"user": user, "gateway": "unavailable"})
     waiting = {"waiting": [*map(_item_fields, pending)]}
@@ -121,14 +121,14 @@ def render_logout(user: str, pending: Sequence[OutboxItem], api_key_id: str = ""
     line = f"Logged out {user}."
     fields = {"user": user, "logged_out": True, "waiting": [*map(_item_fields, pending)]}
     if api_key_id:
-        line += f" This does not end the API key {api_key_id}: to end it, revoke it in the console."
+        line += f" The API key {api_key_id} is still valid. You can revoke it in the console."
         fields["api_key_id"] = api_key_id
     return Output([line, *describe_pending(pending, f"are sent when {user} logs in again")], fields)
 
 
 def render_password_change(user: str) -> Output:
     """Render `password`."""
-    line = f"{user} has a new password. All other sessions have ended. So have any API keys."
+    line = f"{user} has a new password. All other sessions have ended, and any API keys have been revoked."
     return Output([line], {"user": user, "password_changed": True})
 
 
@@ -163,7 +163,7 @@ def render_history(user: str, payments: Sequence[PaymentView], *, has_more: bool
     rows = [_history_row(view, user) for view in payments]
     lines = render_table([header, *rows]) if rows else ["No payments."]
     if has_more:
-        lines.append("There are older ones: `history -n COUNT` and `statement` show them.")
+        lines.append("There are older payments: use `history -n COUNT` or `statement` to show more.")
     return Output(lines, {"payments": [*map(json_fields, payments)]})
 
 
@@ -203,8 +203,8 @@ def render_transaction(result: PaymentView, *, is_repeat: bool = False) -> Outpu
 
 def _describe_repeat(kind: str, requested_at: datetime) -> str:
     return (
-        f"No new {kind} was made: this one was requested at {format_local(requested_at)}, by a run that did not"
-        " end with success. To make another, add --force to the line."
+        f"No new {kind} was made: this one was requested at {format_local(requested_at)} by an earlier run that"
+        " did not finish successfully. To make another, add --force to the line."
     )
 
 
@@ -259,7 +259,7 @@ def describe_interrupted(item: OutboxItem) -> str:
 
 
 def describe_conflict(key: str, known: OutboxItem) -> str:
-    """Describe the payment that already has an idempotency key."""
+    """Return the error message for an idempotency key that was already used for a different payment."""
     request = known.request
     return (
         f"id {quote(key)} was used for another payment: {format_money(request.amount_minor, request.currency)} to"
@@ -276,7 +276,10 @@ def _describe_wait(request: PaymentOrder, wait_reason: str) -> str:
     banks = (account.partition("@")[2] for account in (request.payer_account, request.payee_account))
     if match[1] in (GATEWAY, *banks):
         return f"{match[0]}; the payment will be sent when {match[1]} is back."
-    return f"{match[0]}, and a payment there is ahead of it: `outbox ls` shows its ID, `outbox cancel ID` ends it."
+    return (
+        f"{match[0]}, and an earlier payment that needs that bank is ahead of it in the queue: `outbox ls` shows"
+        " that payment's ID, and `outbox cancel ID` cancels it."
+    )
 
 
 def _describe_state(item: OutboxItem) -> str:

@@ -1,9 +1,10 @@
 """The shell's session at the gateway: logging in, queries and payments, independent of any terminal.
 
-Every payment is saved in the outbox before it is sent, and an `OutboxWorker` retries it in the background. An
-expired session is renewed with the known password, or else the user is prompted.
+Every payment is saved in the outbox before it is sent, and an `OutboxWorker` retries it in the background. When
+the session expires, the shell logs in again with the password that it was given, or prompts for the password.
 
-An API key is accepted wherever the password is asked for. It starts no session, so it is never renewed or ended.
+An API key is accepted wherever the shell asks for a password. An API key does not start a session at the gateway,
+so there is no session to renew or to end.
 """
 
 import hashlib
@@ -92,10 +93,11 @@ def _wait_out_limits(call: Callable[[], T]) -> T:
 
 @dataclass
 class Passwords:
-    """The sources of passwords, or of API keys in their place. They never include the command line.
+    """The sources of passwords, or of API keys used in their place. The command line is never a source.
 
-    ``known`` is the password of ``owner``, or of whoever logs in if that is empty. ``prompt`` asks for a user's
-    password and ``prompt_new`` for a new one; they are None if there is nobody to ask.
+    ``known`` is the password of ``owner``. If ``owner`` is empty, that password is used for any user who logs in.
+    ``prompt`` asks for a user's current password, and ``prompt_new`` asks for a new password. Each is None if the
+    shell cannot ask.
     """
 
     known: str | None = None
@@ -108,7 +110,7 @@ class Passwords:
         return self.known if self.owner in ("", user) else None
 
     def get_or_prompt(self, user: str) -> str | None:
-        """Return the user's password, or None if it is unknown and there is nobody to ask."""
+        """Return the user's password, prompting for it if necessary. Return None if the shell cannot prompt."""
         password = self.get(user)
         return self.prompt(user) if password is None and self.prompt is not None else password
 
@@ -121,8 +123,9 @@ class Passwords:
 class ShellSession:
     """The session of one user at a time. Methods raise `CommandError`, `ClientError` and `OutboxError`.
 
-    After an error, a payment is retried for ``patience_s`` before it is left to the worker. Without
-    ``sends_at_login``, payments left by an earlier shell can be cancelled until the next payment or `finish`.
+    After an error, a payment is retried for ``patience_s`` seconds, and is then left to the background worker. If
+    ``sends_at_login`` is false, payments that an earlier shell left queued are not sent until the next payment or
+    until `finish` is called, so the user can still cancel them.
     """
 
     def __init__(
@@ -152,12 +155,12 @@ class ShellSession:
 
     @property
     def api_key_id(self) -> str:
-        """The id of the API key that is in use. Empty for a login with a password."""
+        """The ID of the API key that is in use, or an empty string if the user logged in with a password."""
         return self._client.api_key_id
 
     @property
     def wait_reason(self) -> str:
-        """Why payments are waiting. Empty if none are, or if they are being sent."""
+        """The reason why payments are waiting, or an empty string if none are waiting or they are being sent."""
         return self._worker.error if self._worker else ""
 
     @property
@@ -187,10 +190,10 @@ class ShellSession:
     # Authentication
 
     def log_in(self, user: str) -> tuple[SessionInfo | KeyLogin | None, tuple[OutboxItem, ...]]:
-        """Log in with a password or an API key; return the session and what earlier shells left pending.
+        """Log in with a password or an API key.
 
-        If the gateway is unavailable, the session is None. The user can then queue payments, and is logged in when
-        the gateway is back.
+        Returns the session, and the payments that earlier shells left queued. If the gateway is unavailable, the
+        session is None. The user can still queue payments, and the login is completed when the gateway is back.
         """
         if self.is_logged_in:
             raise CommandError(f"{self.user} is logged in; run `logout` first")
@@ -216,9 +219,10 @@ class ShellSession:
         return info, pending
 
     def log_out(self, *, everywhere: bool) -> tuple[str, tuple[OutboxItem, ...]]:
-        """End this session, or all of the user's; return the user and the payments left pending.
+        """End this session, or all of the user's sessions.
 
-        An API key is only forgotten.
+        Returns the user, and the payments that are still pending. If the user logged in with an API key, the shell
+        only stops using the key, which stays valid.
         """
         user = self._require_worker().user
         if everywhere and not self.is_logged_in:
@@ -449,11 +453,11 @@ class ShellSession:
         return self.retry(lambda _: call(idempotency_key=key))
 
     def validate(self, command: Order, user: str) -> None:
-        """Raise `CommandError` for whatever is wrong with an order of ``user`` and needs no gateway to tell."""
+        """Raise `CommandError` if the command has a mistake that can be detected without asking the gateway."""
         self._normalize(command, user)
 
     def fingerprint(self, command: Order) -> str:
-        """Return a digest of what the user orders, which is the same for every spelling and every id."""
+        """Return a digest of the transaction's details, which ignores their spelling and the idempotency key."""
         details = self._normalize(command, self._require_worker().user)
         return hashlib.sha256(json.dumps(details).encode()).hexdigest()
 
@@ -475,15 +479,15 @@ class ShellSession:
         return [command.verb, user, original_id, command.payer, amount_minor, command.memo]
 
     def open_unfinished(self) -> UnfinishedLines:
-        """Begin a run. The ids of unfinished runs are kept beside the outbox."""
+        """Begin a run of a script. The payment IDs of unfinished runs are kept next to the outbox."""
         return UnfinishedLines(self._outbox.path.with_name("unfinished"))
 
     def find(self, payment_id: str) -> OutboxItem | None:
-        """Return the user's payment with this id, if the outbox has it."""
+        """Return the user's payment with this payment ID, or None if it is not in the outbox."""
         return self._outbox.find(self.user, payment_id)
 
     def was_requested(self, payment_id: str) -> bool:
-        """Return whether a transaction with this id is queued, or has reached the gateway."""
+        """Return whether a transaction with this payment ID is queued, or has reached the gateway."""
         if item := self.find(payment_id):
             return item.state not in NEVER_STARTED
         try:
@@ -493,7 +497,7 @@ class ShellSession:
         return True
 
     def _is_resendable(self, item: OutboxItem) -> bool:
-        """Return whether the gateway decides about an item's key, which may have been paid from elsewhere."""
+        """Return whether an item's key may be sent again. Another machine may have paid under the same key."""
         if item.state is not OutboxState.CANCELLED:
             return item.state in NEVER_STARTED
         try:
@@ -510,7 +514,7 @@ class ShellSession:
         return item
 
     def duplicate_of(self, command: Pay) -> OutboxItem | None:
-        """Return a pending or recently committed payment that differs from this one only in its id."""
+        """Return a pending or recently committed payment that differs from this one only in its payment ID."""
         for item in reversed(self._same_payments(command, self.outbox_items())):
             is_recent = item.state is OutboxState.COMMITTED and time.time() - item.saved_at < _DUPLICATE_WINDOW_S
             if is_recent or not item.state.is_final:
@@ -518,7 +522,7 @@ class ShellSession:
         return None
 
     def unacknowledged(self, command: Pay) -> list[OutboxItem]:
-        """Return the same payments of the last 24 hours whose outcome was never shown, oldest first."""
+        """Return the identical payments of the last 24 hours whose outcome was never shown, oldest first."""
         items = self._same_payments(command, self._outbox.unacknowledged(self._require_worker().user))
         return [item for item in items if item.state not in NEVER_STARTED]
 

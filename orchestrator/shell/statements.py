@@ -55,7 +55,8 @@ def _collect(client: Client, command: ShowStatement, output: str, file: IO[str])
             file.flush()
         except OSError as error:
             raise CommandError(
-                f"cannot collect the statement in {gettempdir()}: {error.strerror}; set TMPDIR to another folder"
+                f"cannot collect the statement in {gettempdir()}: {error.strerror}; set TMPDIR to another"
+                " directory"
             ) from error
     return True
 
@@ -99,7 +100,10 @@ def _render_table(summary: StatementSummary, movements: Iterable[Movement]) -> I
     yield from fit_terminal([f"{summary.account}, {period} ({summary.time_zone})"])
     if summary.opening_minor is None or summary.closing_minor is None:
         yield from render_long_table(chain([_HEADER], rows))
-        note = "This bank has its own ledger. Ask it for the balances, and for what did not pass this gateway."
+        note = (
+            "This bank has its own ledger. Ask the bank for the balances, and for transactions made outside this"
+            " gateway."
+        )
         yield from fit_terminal([note])
         return
     opening = "opening", "", "", "", "", format_money(summary.opening_minor, currency), ""

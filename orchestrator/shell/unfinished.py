@@ -1,8 +1,11 @@
-"""The ids that the shell gave to lines without `id`, kept until their script has succeeded.
+"""Stores the payment IDs generated for script lines without `id KEY`, until the script has succeeded.
 
-A script that ended early is corrected and run again. Its lines are recognized by what they order, not by their
-text or position, and are sent under their earlier ids, so the gateway does nothing twice. Each id is a file
-``FINGERPRINT.ID`` that holds the Unix time at which it expires, and is durable before the line is sent.
+A script that stops early is usually corrected and run again. The shell recognizes each line by the details of its
+transaction, not by its text or position, and sends it with the same payment ID as before. The gateway therefore
+does not execute it twice.
+
+Each payment ID is stored as a file named ``FINGERPRINT.ID``, which contains the Unix time at which it expires. The
+file is made durable before the line is sent.
 """
 
 import time
@@ -21,7 +24,7 @@ _KEPT_AFTER_REPEAT_S = 30 * 60
 
 
 class UnfinishedLines:
-    """The ids in ``folder``, as one run sees them. Looking up and recording raise `CommandError`."""
+    """One run's view of the payment IDs in ``folder``. Lookups and writes raise `CommandError` on failure."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -29,31 +32,31 @@ class UnfinishedLines:
         self._own: dict[str, Path] = {}
 
     def earlier(self, fingerprint: str) -> list[str]:
-        """Return the ids that other runs gave to such lines and that this one has not taken, newest first."""
+        """Return the IDs that other runs used for an identical line and this run has not taken, newest first."""
         if self._earlier is None:
             self._earlier = self._load()
         return self._earlier[fingerprint]
 
     def take_earlier(self, fingerprint: str) -> str:
-        """Take the oldest of `earlier`, or return "" if there is none."""
+        """Remove and return the oldest ID in `earlier`, or return an empty string if there is none."""
         ids = self.earlier(fingerprint)
         return ids.pop() if ids else ""
 
     def record(self, fingerprint: str, payment_id: str) -> None:
-        """Keep the id of a line that this run is about to send."""
+        """Store the payment ID of a line that this run is about to send."""
         path = self._folder / f"{fingerprint}.{payment_id}"
         with self._required():
             _keep(path, _KEPT_S)
         self._own[payment_id] = path
 
     def forget(self, payment_id: str) -> None:
-        """Drop an id that this run has recorded, so that the same line is a new request."""
+        """Delete a payment ID that this run has stored, so that the same line is treated as a new request."""
         if path := self._own.pop(payment_id, None):
             with suppress(OSError):  # an error would make the user pay again
                 path.unlink()
 
     def finish(self, *, has_repeats: bool) -> None:
-        """Release the ids of a run in which every line has succeeded."""
+        """Release the payment IDs of a run in which every line has succeeded."""
         for payment_id, path in list(self._own.items()):
             if has_repeats:
                 with suppress(OSError):
@@ -82,8 +85,8 @@ class UnfinishedLines:
             yield
         except (OSError, ValueError) as error:
             raise CommandError(
-                f"this line was not sent, because {self._folder} cannot be used to recognize repeats ({error}):"
-                " repair that folder, or check the history and remove it"
+                f"this line was not sent, because the shell cannot use {self._folder} to recognize repeated lines"
+                f" ({error}): repair that directory, or check your payment history and then remove the directory"
             ) from error
 
 

@@ -104,7 +104,10 @@ def test_an_upgrade_keeps_a_chosen_password_and_a_ledger_of_1_0_can_then_be_reco
         cluster.run("down")
         for path in tmp_path.glob("state/ICICI.db*"):
             path.unlink()
-        assert "Accounts from release 1.0 start with" in cluster.run("recover", "ICICI", "--reason", "lost").stderr
+        assert (
+            "Accounts created by release 1.0 start with"
+            in cluster.run("recover", "ICICI", "--reason", "lost").stderr
+        )
         cluster.run("up", "--wait", "60s")
         assert balances() == before
         assert cluster.run("audit").stdout.endswith("all records agree\n")

@@ -69,7 +69,7 @@ def test_a_network_fault_affects_every_replica_of_a_node(cluster):
         ("chaos crash gateway-1 --at gateway.decision.before-dispatch", "specify gateway instead of a replica"),
         ("chaos crash HDFC --at bank.batch.after-commit --action commit-then-error", "actions are: kill, raise"),
         ("chaos run --replicated --only disk-full", "needs nodes on SQLite"),
-        ("bench --replicated --load history", "all loads but"),
+        ("bench --replicated --load history", "support only these loads"),
     ],
 )
 def test_what_replicas_do_not_support_is_refused(replicated, command, message):

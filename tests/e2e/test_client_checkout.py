@@ -109,7 +109,7 @@ def test_the_shell_takes_a_subscription_from_its_request_to_its_revocation(clust
     club_link, order_link = (f"approve {each['payment_request']['url']} from HDFC" for each in (club, order))
     lines = order_link, "yes", f"{order_link} accept 4", order_link, f"{club_link} --mandate", "mandate ls"
     _, (unasked, _, approved, repeated, granted, listed) = run_lines(cluster, "bob", *lines)
-    assert "nobody to ask; to approve it, end the line with `accept 4.00`" in unasked["error"]
+    assert "cannot be asked for confirmation; to approve it, end the line with `accept 4.00`" in unasked["error"]
     assert (approved["payment"]["kind"], repeated["is_repeat"]) == ("authorization", True)
     mandate_id = granted["payment"]["mandate_id"]
     assert listed["mandates"][0]["mandate_id"] == mandate_id

@@ -363,7 +363,7 @@ def assert_can_be_operated(source, elsewhere, stop, monkeypatch):
     assert (elsewhere / "saved/state/api.db").exists()
     assert re.search(r"interbank_last_backup_seconds\S* 1", operate("metrics"))
     assert_users_can_be_changed(source, elsewhere, operate)
-    assert "would start a second one" in source.run("up", expect=1).stderr
+    assert "would start a second cluster" in source.run("up", expect=1).stderr
     assert "confirmed by gateway-1, gateway-2, HDFC-1" in source.run("certs", "revoke", "shell").stderr
     stop("ICICI")
     status = source.run("status", expect=2).stdout
@@ -371,7 +371,7 @@ def assert_can_be_operated(source, elsewhere, stop, monkeypatch):
     assert "cluster up" not in status
 
     stop("nodes.gateway")
-    assert "may not be in force" in operate("apply", expect=7)
+    assert "may not have been applied" in operate("apply", expect=7)
     before = (source.folder / "users.json").read_text()
     monkeypatch.setattr("orchestrator.ops.users._RETRY_FOR_S", 0.1)
     refused = CliRunner().invoke(user, ["disable", "alice", "-f", str(source.folder / "cluster.yaml")])
@@ -596,7 +596,7 @@ def test_an_exported_folder_uses_no_stale_database_and_stays_exported_if_it_cann
     assert "once delivered: token" in source.run("certs", "rotate", "--tokens", expect=1).stderr
     (tmp_path / "users.json").write_text("{")
     assert "users.json" in source.run("up", "--force", expect=1).stderr
-    assert "would start a second one" in source.run("up", expect=1).stderr
+    assert "would start a second cluster" in source.run("up", expect=1).stderr
 
 
 def test_an_export_warns_of_data_that_it_leaves_behind_and_leaves_out_a_remote_bank(tmp_path):

@@ -143,4 +143,4 @@ def test_a_user_who_may_not_write_to_the_checkout_gets_a_clear_error(installed, 
     command = [*DROP_CAPABILITIES, theirs / "cluster", "up"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stdout) == (1, "")
-    assert "have its owner run this once" in done.stderr
+    assert "ask the directory's owner to run this command once" in done.stderr

@@ -72,7 +72,7 @@ def test_the_menu_works_with_a_key_which_outlives_the_logout_and_is_written_nowh
     shown = cluster.run("shell", "--password-file", str(tmp_path / "key"), stdin=lines).stdout
     assert shown.count(f"Logged in as alice with the API key {new.key.id}.") == 2
     assert "Paid ₹5.00 to bob@HDFC" in shown
-    assert f"This does not end the API key {new.key.id}" in shown
+    assert f"The API key {new.key.id} is still valid" in shown
     files = [path for name in ("logs", "state") for path in (cluster.folder / name).rglob("*") if path.is_file()]
     assert [path for path in files if new.secret.encode() in path.read_bytes()] == []
 

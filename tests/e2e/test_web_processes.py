@@ -55,7 +55,7 @@ def test_a_taken_port_only_needs_attention(cluster):
     done = cluster.first_up
     assert done.returncode == NEEDS_ATTENTION, done.stdout + done.stderr
     assert f"api cannot listen at localhost:{cluster.ports['5443']}: port" in done.stderr
-    assert "Not all nodes serve" not in done.stderr
+    assert "Not all nodes are ready" not in done.stderr
     assert "Paid" in cluster.first_payment
 
 

@@ -124,7 +124,8 @@ def test_an_interrupted_up_says_that_the_cluster_continues(run, monkeypatch, con
 
 
 @pytest.mark.parametrize(
-    ("reply", "message"), [("n\n", "nothing was stopped or deleted"), ("", "--yes deletes without asking")]
+    ("reply", "message"),
+    [("n\n", "nothing was stopped or deleted"), ("", "--yes to delete the data without being asked")],
 )
 def test_wipe_does_nothing_without_confirmation(run, tmp_path, monkeypatch, configured, reply, message):
     monkeypatch.setattr("sys.stdin", io.StringIO(reply))

@@ -13,7 +13,7 @@ def test_logs_about_a_payment_are_found_by_its_id_in_any_case_and_never_by_a_par
     (tmp_path / "logs" / "gateway.log").write_text(json.dumps(line) + "\n")
     assert payment_id in run("logs", "GATEWAY", "--payment", payment_id.upper(), "-o", "json").stdout
     rejected = run("logs", "--payment", payment_id[:8])
-    assert (rejected.code, "is not a payment id" in rejected.stderr) == (2, True)
+    assert (rejected.code, "is not a payment ID" in rejected.stderr) == (2, True)
 
 
 def test_the_latest_payments_of_a_user_are_listed_first(run, tmp_path):

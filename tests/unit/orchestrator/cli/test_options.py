@@ -23,7 +23,8 @@ def test_no_other_cluster_is_used_where_databases_have_lost_their_configuration(
     rejected = run("up")
     assert rejected.code == 1
     assert (
-        f"{tmp_path / 'cluster.yaml'} is missing, but a cluster's databases are in its folder" in rejected.stderr
+        f"{tmp_path / 'cluster.yaml'} is missing, but its directory contains a cluster's databases"
+        in rejected.stderr
     )
 
 
@@ -63,7 +64,7 @@ def test_only_its_own_user_may_command_a_cluster(tmp_path, monkeypatch, director
     own, name = os.geteuid(), getpass.getuser()
     monkeypatch.setattr(os, "geteuid", lambda: own + 1)
     monkeypatch.setattr(os, "access", lambda *_: False)
-    with pytest.raises(CommandError, match=f"is the cluster of user {name}: run this command as `sudo -u {name} "):
+    with pytest.raises(CommandError, match=f"belongs to user {name}: run this command as `sudo -u {name} "):
         require_folder(tmp_path / "cluster.yaml")
 
 
@@ -75,7 +76,7 @@ def test_a_symlink_in_another_users_folder_does_not_lead_to_our_cluster(tmp_path
     if not os.getuid():
         os.chown(tmp_path / directory, 65534, -1, follow_symlinks=False)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    with pytest.raises(CommandError, match="is the cluster of user"):
+    with pytest.raises(CommandError, match="belongs to user"):
         require_folder(tmp_path / "cluster.yaml")
 
 

@@ -148,7 +148,7 @@ def test_a_failure_names_the_rule_the_call_the_answer_and_the_usual_cause(folder
     with serving(ForgetsRefusals(), folder) as (_, url):
         done = command(folder, url, "--only", "refusal-is-final", "--only", "funds")
     assert done.return_value == 1
-    assert "moves money" in done.stderr
+    assert "move money" in done.stderr
     failure = ElementTree.parse(folder / "results.xml").find(".//testcase[@name='refusal-is-final']/failure")
     for text in (done.stdout, failure.text):
         for part in ("(rule 2)", "100 INR from 'alice' to '@suspense'", "first insufficient_funds, then applied"):

@@ -55,7 +55,7 @@ def test_a_restore_brings_back_the_webhooks_of_the_backup_or_none(folder, conten
     assert saved.stat().st_mode & 0o777 == 0o600
     at_store(folder, lambda store: store.delete_endpoint(SHOP.id))
     at_store(folder, lambda store: store.add_endpoint(OTHER))
-    assert "repeat later deletions" in run("restore", "saved", "--uncertain-access=keep").stderr
+    assert "since then must do so again" in run("restore", "saved", "--uncertain-access=keep").stderr
     assert at_store(folder, read) == contents
     saved.unlink()
     (folder.root / "saved" / MANIFEST).unlink()

@@ -176,7 +176,7 @@ def test_a_revocation_names_the_other_holders_of_the_key(config, tmp_path, run):
     sign(config, request_with(key, "HDFC"), "HDFC")
     printed = run("certs", "revoke", "SBI").stderr
     assert "`cluster certs sign SBI` issues a new certificate" in printed
-    assert "HDFC has a revoked key too, and is still admitted" in printed
+    assert "HDFC also uses a revoked key, but still has access" in printed
 
 
 @pytest.mark.parametrize(

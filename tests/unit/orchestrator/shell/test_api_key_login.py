@@ -30,7 +30,7 @@ def open_shell(tmp_path, closed_at_end):
 def test_logout_forgets_a_key_and_says_that_it_has_not_ended(open_shell):
     shell = open_shell(f" {KEY} ", "bob123")
     assert shell.text("login alice") == f"Logged in as alice with the API key {api_key_id(KEY)}."
-    assert "This does not end the API key" in shell.text("logout")
+    assert "is still valid. You can revoke it in the console" in shell.text("logout")
     assert (shell.gateway.api_key_id, shell.gateway.ended) == ("", [])
     shell.do("login bob")
     assert shell.text("logout") == "Logged out bob."
@@ -99,7 +99,7 @@ def test_a_password_that_only_begins_like_a_key_is_a_password(open_shell):
 def test_a_key_in_a_line_is_neither_run_nor_repeated_nor_stored(tmp_path, form):
     line = form.format(BOBS_KEY)  # short enough to be a user's name
     for read in (parse, parse_user):
-        with pytest.raises(ParseError, match="never part of a command") as refusal:
+        with pytest.raises(ParseError, match="must never be part of a command") as refusal:
             read(line)
         assert "ibk_" not in str(refusal.value)
     _CommandHistory(str(tmp_path / "history")).store_string(line)

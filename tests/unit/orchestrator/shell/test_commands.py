@@ -356,7 +356,7 @@ def test_ctrl_d_leaves_the_prompt_and_ctrl_c_does_not(open_shell, tmp_path, caps
     with create_pipe_input() as typed, create_app_session(input=typed, output=DummyOutput()):
         typed.send_text("\x03help\n\x04")
         run_repl(shell.interpreter, shell.session, tmp_path / "shell_history")
-    assert "history [-n COUNT]" in capsys.readouterr().out
+    assert "history [OPTIONS]" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("key", ["\x03", "\x04"], ids=["ctrl-c", "ctrl-d"])
@@ -367,7 +367,7 @@ def test_ctrl_c_and_ctrl_d_at_a_question_lead_back_to_the_prompt(open_shell, tmp
         typed.send_text(f"login alice\r2\rbpb@HDFC\x1b[D\x1b[D\x1b[D\x1b[D\x1b[D\x1b[D\x7fo\r{key}help\r\x04")
         run_repl(shell.interpreter, shell.session, tmp_path / "shell_history")
     shown = capsys.readouterr()
-    assert "history [-n COUNT]" in shown.out
+    assert "history [OPTIONS]" in shown.out
     assert (shown.err, shell.gateway.sent) == ("", [])
 
 
@@ -388,7 +388,7 @@ def test_ctrl_c_at_the_password_prompt_of_a_payment_leaves_it_queued(open_shell,
     [item] = shell.session.pending.items
     assert f"The payment is saved as {item.transaction_id}" in shown.err
     assert "1 queued and sent after you log in: login alice." in shown.out
-    _, _, after = shown.out.partition("history [-n COUNT]")
+    _, _, after = shown.out.partition("history [OPTIONS]")
     assert "are sent when alice logs in again" in after
     assert item.transaction_id in after
 

@@ -153,7 +153,11 @@ def test_a_user_without_accounts_gets_a_hint():
     ("bank", "message"),
     [
         ("HDFC", "HDFC is unavailable; the payment will be sent when HDFC is back."),
-        ("SBI", "SBI is unavailable, and a payment there is ahead of it: `outbox ls` shows its ID"),
+        (
+            "SBI",
+            "SBI is unavailable, and an earlier payment that needs that bank is ahead of it in the queue:"
+            " `outbox ls` shows that payment's ID",
+        ),
     ],
 )
 def test_a_payment_queued_behind_one_to_another_bank_gives_that_reason(bank, message):
@@ -390,7 +394,8 @@ def test_after_a_change_the_new_password_is_asked_for(tmp_path):
     )
     shell.do("login alice")
     assert (
-        shell.text("password") == "alice has a new password. All other sessions have ended. So have any API keys."
+        shell.text("password")
+        == "alice has a new password. All other sessions have ended, and any API keys have been revoked."
     )
     shell.gateway.expire()
     assert shell.text("balance HDFC")
@@ -590,7 +595,7 @@ def test_a_history_with_older_payments_mentions_them(alice):
     alice.do("pay bob@HDFC 1 from ICICI")
     alice.do("pay bob@HDFC 2 from ICICI")
     assert alice.text("history -n 1").endswith(
-        "There are older ones: `history -n COUNT` and `statement` show them."
+        "There are older payments: use `history -n COUNT` or `statement` to show more."
     )
     assert "older" not in alice.text("history -n 2")
 
