@@ -121,7 +121,7 @@ def test_a_failed_run_exits_with_1_and_keeps_its_folder_with_the_history(run, tm
     assert "INR: 5 was lost" in done.stdout
     assert f"{result.events[0].step} could not be injected: no supervisor runs in <here>" in done.stdout
     [kept] = scratch.iterdir()
-    assert f"the cluster's folder is kept: {kept}" in done.stderr
+    assert f"the cluster's directory is kept: {kept}" in done.stderr
     assert (kept / "history.jsonl").exists()
 
 
