@@ -294,7 +294,7 @@ def test_follow_ups_inherit_the_references_of_their_order_everywhere(alice, shop
 
     assert listed(shop, request_id=key) == listed(alice, request_id=request.transaction_id) == order
     assert listed(shop, request_id=approval.transaction_id) == order
-    with pytest.raises(InvalidArgument, match="neither a payment request"):
+    with pytest.raises(InvalidArgument, match="must be the ID of a payment request"):
         listed(shop, request_id=stray.transaction_id)
     assert listed(shop, end_to_end_id=key) == [stray.transaction_id, *order]
     assert listed(shop, mandate_id=approval.mandate_id) == [

@@ -349,7 +349,7 @@ def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(clu
         field.fill(NEW_PASSWORD)
     confirm(page, "she lost her phone")
     second.goto(page.get_by_role("link", name="View the proposal").get_attribute("href"))
-    expect(second.get_by_text("All passkeys of the user are removed")).to_be_visible()
+    expect(second.get_by_text("All of the user's passkeys are removed")).to_be_visible()
     look_at(second, "proposal")
     second.evaluate(CANCEL_ONCE)
     button(second, "Accept").click()

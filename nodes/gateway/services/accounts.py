@@ -1,4 +1,4 @@
-"""The operator's service for accounts: funding, freezing, closing and listing them."""
+"""The service with which operators fund, freeze, close and list accounts."""
 
 from functools import partial
 
@@ -44,19 +44,19 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
     async def VoidAuthorization(
         self, request: pb.VoidAuthorizationRequest, context: Context
     ) -> pb.VoidAuthorizationResponse:
-        """Release an authorization without its payee."""
+        """Void an authorization of any user, without involving its payee."""
         key = _parse_order(request, None), BY_OPERATOR
         selector = parse_id("original_id", request.original_id).paid_by("original_payer", request.original_payer)
         found = await self._engine.query(lambda state: find_original(state, Kind.VOID, key, selector))
         if found.other_initiator in (BY_OPERATOR, BY_GATEWAY):
             # Not a recorded decline: a void of a deposit, for example, would not be a well-formed record.
-            raise invalid_fields(("original_id", "must be the id of an authorization"))
+            raise invalid_fields(("original_id", "must be the ID of an authorization"))
         answer = await self._submitter.submit(replace(void_of(found, *key, request.memo), actor=request.actor))
         decided = payment_to_proto(answer.decision, BY_OPERATOR, found if found.kind in RESERVATIONS else None)
         return pb.VoidAuthorizationResponse(payment=decided, replayed=answer.replayed)
 
     async def ListAccounts(self, request: pb.ListAccountsRequest, context: Context) -> pb.ListAccountsResponse:
-        """Return a page of accounts, which has an account unless it is the last or the time is up."""
+        """Return a page of accounts. The page is empty only if no more accounts match or the search timed out."""
         has_time, page = start_scan(), await self._examine_accounts(request)
         while not page.accounts and page.next_page_token and has_time():
             request.page_token, page.next_page_token = page.next_page_token, ""
@@ -64,12 +64,12 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         return page
 
     async def _examine_accounts(self, request: pb.ListAccountsRequest) -> pb.ListAccountsResponse:
-        """Return the matches among the next ``page_size`` accounts, which the banks report one after another."""
+        """Read the next ``page_size`` accounts from the banks, one bank at a time, and return the matches."""
         bank, user, connections = fold_bank(request.bank), fold_user(request.user), self._engine.banks.connections
         if user and not is_user_name(user):
             raise invalid_fields(("user", f"must be {USER_NAME_RULE}"))
         if request.status not in payment_pb2.AccountStatus.values():
-            raise invalid_fields(("status", "must be an AccountStatus"))
+            raise invalid_fields(("status", "must be a value of the enum AccountStatus"))
         start = split_account(request.page_token) if request.page_token else ("", "")
         if start is None:
             raise invalid_fields(("page_token", "must be the next_page_token of the previous page"))
@@ -98,7 +98,10 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
 
 
 def parse_change(request: pb.ChangeAccountRequest) -> Transaction:
-    """Return the transaction that a request describes. A bank would end its stream over a malformed one."""
+    """Validate a request to change an account, and return its transaction. Raises `InvalidArgument`.
+
+    The gateway must reject a malformed transaction here, because a bank that received one would close its stream.
+    """
     if int(request.kind) not in FUNDING | STATUS_CHANGES:
         *others, last = (kind.name for kind in sorted(FUNDING | STATUS_CHANGES))
         raise invalid_fields(("kind", f"must be {', '.join(others)} or {last}"))
@@ -107,7 +110,7 @@ def parse_change(request: pb.ChangeAccountRequest) -> Transaction:
     if account is None:
         raise invalid_fields(("account", "must be an account written user@BANK, such as bob@HDFC"))
     if kind in STATUS_CHANGES and request.amount_minor:
-        raise invalid_fields(("amount_minor", "must be 0 for a change of status"))
+        raise invalid_fields(("amount_minor", "must be 0 when freezing, unfreezing or closing an account"))
     if request.currency not in EXPONENTS:
         raise invalid_fields(("currency", "must be a current ISO 4217 code, such as INR"))
     bank = THE_BANK, account[1]
@@ -121,11 +124,11 @@ def parse_change(request: pb.ChangeAccountRequest) -> Transaction:
 def _parse_order(
     request: pb.ChangeAccountRequest | pb.VoidAuthorizationRequest, amount_minor: int | None
 ) -> bytes:
-    """Validate who orders a transaction, why, and any amount. Return its id."""
+    """Validate the request's actor, its reason and any amount, and return its payment ID."""
     if not is_user_name(request.actor):
         raise invalid_fields(("actor", f"must be {USER_NAME_RULE}"))
     if not request.memo.strip():
-        raise invalid_fields(("memo", "must give the reason"))
+        raise invalid_fields(("memo", "must state the reason for this change"))
     try:
         validate_followup(amount_minor, request.memo)
     except ValidationError as error:

@@ -1,4 +1,7 @@
-"""The operator's service for the registry (`nodes.core.registry`). Each change is one query of the engine."""
+"""The service with which operators manage users and banks in the registry (`nodes.core.registry`).
+
+Each change to the registry runs as a single query of the engine, so no other change can interleave with it.
+"""
 
 import asyncio
 import hmac
@@ -51,9 +54,9 @@ from nodes.storage.registry import USERS_NOTE, RegistryReader, RegistryWrites
 Result = TypeVar("Result")
 
 _APPLY = "cluster apply"
-"""The reason that an apply records."""
+"""The reason that is recorded for changes made by `cluster apply`."""
 _LAST_NAME = "~"
-"""Follows every user name."""
+"""A string that sorts after every valid user name."""
 _ACCOUNTS_PAGE = 1000
 
 
@@ -80,17 +83,27 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     # -- apply ------------------------------------------------------------------
 
     async def ApplyUsers(self, request: pb.ApplyUsersRequest, context: Context) -> pb.ApplyUsersResponse:
-        """Merge the users in a range of names, which ends early if the registry has many that the file lacks."""
+        """Merge one page of users.json into the registry.
+
+        The call stops before the end of the page if the registry contains many users in that range of names who
+        are not in the file. The response then tells the client where to continue.
+        """
         caller, actor = current_caller(), codec.parse_actor(request.actor)
         check_field(
-            "digest", request.digest.isalnum() and len(request.digest) <= 64, "must be a hash in hexadecimal"
+            "digest",
+            request.digest.isalnum() and len(request.digest) <= 64,
+            "must be a hexadecimal hash of at most 64 digits",
         )
-        check_field("users", len(request.users) <= USERS_PAGE, f"must be at most {USERS_PAGE}")
+        check_field("users", len(request.users) <= USERS_PAGE, f"must contain at most {USERS_PAGE} users")
         check_field("users", request.is_last or bool(request.users), "must not be empty, except on the last page")
         check_field("after", not request.after or is_user_name(request.after), "must be a user name")
         declared = {each.name: codec.declared_from_proto(each) for each in request.users}
         names = [request.after, *(each.name for each in request.users)]
-        check_field("users", all(a < b for a, b in pairwise(names)), "must follow `after`, in ascending order")
+        check_field(
+            "users",
+            all(a < b for a, b in pairwise(names)),
+            "must be in ascending order of name, and all sort after the name in `after`",
+        )
 
         async def apply(state: GatewayState) -> pb.ApplyUsersResponse:
             reader, until = state.store.registry, _LAST_NAME if request.is_last else names[-1]
@@ -118,7 +131,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     async def _merge(
         self, reader: RegistryReader, known: dict[str, User], page: Sequence[DeclaredUser], actor: str
     ) -> tuple[list[tuple[User | None, User]], dict[str, str]]:
-        """Return the users who change, before and after, and the password hashes to store."""
+        """Return the old and new record of each user who changes, and the password hashes to store."""
         names = [each.name for each in page]
         passwords, pending = await reader.load_passwords(names), await reader.load_pending(names)
         versions = await reader.load_credential_versions([name for name in names if name not in known])
@@ -139,7 +152,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         return changed, password_hashes
 
     async def ApplyBanks(self, request: pb.ApplyBanksRequest, context: Context) -> pb.ApplyBanksResponse:
-        """Replace the admitted banks, and put everything that the apply has changed into force."""
+        """Replace the list of admitted banks, and put the applied configuration into effect."""
         caller, actor, registry = current_caller(), codec.parse_actor(request.actor), self._registry
         declared = codec.banks_from_proto(request.banks)
         providers = codec.providers_from_proto(request.providers, declared)
@@ -172,7 +185,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 return response
             if not (registry.currency or response.users_digest):
                 raise RegistryError(
-                    "the gateway has no users yet: run `cluster apply` in a folder with users.json"
+                    "the gateway has no users yet: run `cluster apply` in a directory that contains users.json"
                 )
             secrets = dict.fromkeys(map(secret_note, registry.providers.values()), "")
             secrets |= {secret_note(providers[each.name]): each.client_secret for each in request.providers}
@@ -199,14 +212,16 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         return await self._query(apply)
 
     async def CheckProvider(self, request: pb.CheckProviderRequest, context: Context) -> pb.CheckProviderResponse:
-        """Test a provider's settings from this host, and compare them with those that are in force."""
+        """Test a login provider's settings from this host, and report whether they are the ones in use."""
         declared, uris = request.provider, list(request.redirect_uris)
         check_field(
-            "provider.name", declared.name == STAFF or is_bank_name(declared.name), f"must be a bank or {STAFF}"
+            "provider.name",
+            declared.name == STAFF or is_bank_name(declared.name),
+            f"must be the name of a bank, or {STAFF}",
         )
         provider = codec.provider_from_proto(declared)
         are_valid = len(uris) <= REDIRECT_URIS_MAX and all(map(is_url, uris))
-        check_field("redirect_uris", are_valid, f"must be at most {REDIRECT_URIS_MAX} HTTP URLs")
+        check_field("redirect_uris", are_valid, f"must be a list of at most {REDIRECT_URIS_MAX} HTTP URLs")
         findings = await check_provider(provider, declared.client_secret, uris, self._access.oidc.proxy)
         secret = await self._query(lambda state: state.store.registry.note(secret_note(provider)))
         is_same_secret = hmac.compare_digest(secret, declared.client_secret)
@@ -225,7 +240,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         busy.update(bank for pending in state.coordinator.in_flight.values() for bank in pending.banks)
         kept = {name: bank for name, bank in missing.items() if name in paid or name in busy}
         for name in kept:
-            cause = "the audit needs its ledger; put it back" if name in paid else "it is running; stop it first"
+            cause = (
+                "it has taken part in payments, so the audit needs its ledger; add it to cluster.yaml again"
+                if name in paid
+                else "it is still running; stop it before you remove it"
+            )
             response.notes.append(f"{name} is not in cluster.yaml, but stays admitted: {cause}")
         return kept
 
@@ -234,27 +253,32 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             raise RegistryError(loss)
         if self._registry.currency not in ("", currency):
             raise RegistryError(
-                f"the accounts are in {self._registry.currency}, but cluster.yaml has another currency: change it"
-                " back and run `cluster down` and `cluster up`, or start over with `cluster down --wipe`"
+                f"the accounts are in {self._registry.currency}, but cluster.yaml specifies a different currency:"
+                " change it back and run `cluster down` and `cluster up`,"
+                " or delete all data and start again with `cluster down --wipe`"
             )
         if currency != self._currency:
             raise RegistryError(
-                f"the gateway was started for {self._currency}, but cluster.yaml has another currency: run"
-                " `cluster down` and `cluster up`, or export the deployment again"
+                f"the gateway was started with the currency {self._currency}, but cluster.yaml specifies a"
+                " different currency: run `cluster down` and `cluster up`, or export the deployment again"
             )
 
     # -- single users -----------------------------------------------------------
 
     async def AddUser(self, request: pb.AddUserRequest, context: Context) -> pb.AddUserResponse:
-        """Add a user whose name nobody has had."""
+        """Create a user. The name must not belong to any existing or former user."""
         caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
         self._registry.require_open()
-        check_field("subject", not (request.subject and request.password_hash), "takes the place of a password")
+        check_field(
+            "subject", not (request.subject and request.password_hash), "cannot be combined with a password"
+        )
         role, subject = codec.parse_role(request.role), request.subject and codec.parse_subject(request.subject)
         password_hash = "" if subject else codec.parse_password_hash(request.password_hash)
         limits = codec.limits_from_proto(request.limits)
         merchant = codec.merchant_from_proto(request)
-        check_field("merchant", not merchant or role is Role.CUSTOMER, "is only for a customer")
+        check_field(
+            "merchant", not merchant or role is Role.CUSTOMER, "can be set only for a user with the role customer"
+        )
         declared = DeclaredUser(name, role, password_hash, limits=limits, merchant=merchant)
         user = rules.new_user(declared, password_hash, why[0])
         user = replace(user, accounts=self._parse_accounts(request.accounts, why[0]))
@@ -266,11 +290,13 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             if known := (await state.store.registry.load_users([name])).get(name):
                 if not (request.idempotency_key and known.idempotency_key == request.idempotency_key):
                     raise RegistryError(
-                        f"there is already a user {name}, and a name is never given to somebody else"
+                        f"there is already a user {name}, and user names cannot be reused: choose another name"
                     )
             elif taken_at or await state.store.history(name, state.coordinator.last_sequence + 1, 1):
                 account = f"an account at {taken_at}" if taken_at else "an account"
-                raise RegistryError(f"{name} is the name of an earlier user, who has {account}: choose another")
+                raise RegistryError(
+                    f"{name} is the name of an earlier user, who has {account}: choose another name"
+                )
             else:
                 new = rules.check_user(await self._bind(user, subject, state)) if subject else user
                 self._require_staff_provider(None, new)
@@ -287,9 +313,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     async def _authenticate_afresh(
         self, caller: Caller, request: pb.AddUserRequest | pb.ChangeUserRequest, context: Context
     ) -> None:
-        """Check a person at the console. The operator's certificate has no session that could be stolen.
+        """Require fresh authentication from an operator who is using the console.
 
-        The proposer of an accepted proposal was checked when the proposal was made.
+        A call with the operator's certificate is exempt, because it has no session that could be stolen. An
+        accepted proposal is also exempt, because its proposer was authenticated when the proposal was made.
         """
         if caller.principal and not caller.approver:
             await self._access.sessions.authenticate_afresh(
@@ -299,12 +326,16 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     def _require_staff_provider(self, old: User | None, new: User) -> None:
         if STAFF in self._registry.providers and rules.bypasses_staff_provider(old, new):
             raise RegistryError(
-                f"operators and auditors log in at the provider for staff, which {new.name} would bypass with a"
-                f" password: use `cluster user {'set' if old else 'add'} {new.name}` with --role and --subject"
+                "operators and auditors must log in through the staff login provider, and a password would let"
+                f" {new.name} bypass it:"
+                f" use `cluster user {'set' if old else 'add'} {new.name}` with --role and --subject"
             )
 
     async def _bind(self, user: User, subject: str, state: GatewayState) -> User:
-        """Return the user with a subject at the provider for staff in place of any other login, or with none."""
+        """Return the user linked to ``subject`` at the staff provider, without a password or passkeys.
+
+        An empty ``subject`` removes the link instead.
+        """
         if user.enrolled_by:
             raise RegistryError(
                 f"{user.name} was enrolled by {user.enrolled_by}, and only that bank can change the subject"
@@ -319,9 +350,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     async def _find_account(self, user: User) -> str:
         """Return a connected bank that already has an account under a new user's name, or an empty string.
 
-        A user who was removed under release 1.0 is known only to the banks. But a bank that is asked about a name
-        can claim any. So one at which the user gets no account must list its accounts without learning the name.
-        An account in a bank's own ledger does not count: the institution has linked it for the user to come.
+        Only the banks know about users who were removed under release 1.0. However, a dishonest bank could claim
+        to have an account for any name that it is asked about. A bank at which the new user will not have an
+        account must therefore list its accounts first, without being told the name.
+
+        An account in a bank's own ledger is ignored, because the bank has linked it in advance for the new user.
         """
 
         async def has_account(connection: BankConnection) -> bool:
@@ -346,16 +379,20 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         return names
 
     async def _require_openable(self, name: str, accounts: Iterable[rules.UserAccount]) -> None:
-        """Refuse an opening balance at a bank with its own ledger. One that cannot be asked refuses it later."""
+        """Reject an opening balance at a bank that keeps its own ledger.
+
+        If the bank is unavailable now, it declines the opening balance later, when the account is opened.
+        """
         for bank in (each.bank for each in accounts if each.opening_minor):
             with suppress(KeyError, ConnectionError):  # a bank has no connection until it has registered
                 if (await self._engine.banks.connections[bank].get_balances(name)).has_own_ledger:
                     raise FailedPrecondition(
-                        f"{bank} has its own ledger: leave out the opening balance, and fund the account there"
+                        f"{bank} has its own ledger, so the account cannot have an opening balance:"
+                        " omit the balance, and fund the account at the bank"
                     )
 
     async def ChangeUser(self, request: pb.ChangeUserRequest, context: Context) -> pb.ChangeUserResponse:
-        """Set the fields that the request has."""
+        """Update the fields of a user that are set in the request."""
         caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
         self._registry.require_open()
         accounts, fields = self._parse_accounts(request.accounts, why[0]), dict[str, object]()
@@ -378,7 +415,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             password_hashes[name] = codec.parse_password_hash(request.password_hash)
             fields["password_digest"] = rules.digest_password(request.password_hash)
         if request.remove_passkeys:
-            check_field("remove_passkeys", bool(password_hashes), "needs a new password in the same change")
+            check_field("remove_passkeys", bool(password_hashes), "requires a new password in the same request")
             fields["passkeys"] = ()
         if not is_protective(request):
             await self._authenticate_afresh(caller, request, context)
@@ -396,7 +433,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 and not request.is_disabled
                 and not old.is_disabled
             ):
-                raise RegistryError(f"{name} was removed by {old.enrolled_by}, and only that bank can undo it")
+                raise RegistryError(
+                    f"{name} was removed by {old.enrolled_by}, and only that bank can reinstate the user"
+                )
             new = rules.set_disabled(new, request.is_disabled) if request.HasField("is_disabled") else new
             if new == old and not password_hashes:
                 return old
@@ -421,7 +460,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         return pb.ChangeUserResponse(user=described, revoked_mandates=revoked)
 
     async def SecureUser(self, request: pb.SecureUserRequest, context: Context) -> pb.SecureUserResponse:
-        """End the user's credentials, and then what was created with them."""
+        """Revoke a user's credentials, and then the mandates and payment requests created with them."""
         caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
         self._registry.require_open()
         response = pb.SecureUserResponse()
@@ -465,14 +504,18 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         return pb.RevokeUserMandateResponse(mandate=await self._revoker.revoke_mandate(granted, why))
 
     async def ListUsers(self, request: pb.ListUsersRequest, context: Context) -> pb.ListUsersResponse:
-        """Return a page of users, without anything that derives from their passwords."""
+        """Return a page of users. The response contains nothing that is derived from their passwords."""
         prefix, size = fold_user(request.prefix), min(request.page_size or USERS_PAGE, USERS_PAGE)
         check_field(
             "prefix",
             not prefix or is_user_name(prefix) or is_user_name(f"{prefix}a"),
             "must be the start of a user name",
         )
-        check_field("page_token", not request.page_token or is_user_name(request.page_token), "must be a token")
+        check_field(
+            "page_token",
+            not request.page_token or is_user_name(request.page_token),
+            "must be the next_page_token of the previous page",
+        )
         # Just before the prefix itself, since the range excludes its start.
         before = f"{prefix[:-1]}{chr(ord(prefix[-1]) - 1)}{_LAST_NAME}" if prefix else ""
 
@@ -488,8 +531,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         )
 
     async def MatchUsers(self, request: pb.MatchUsersRequest, context: Context) -> pb.MatchUsersResponse:
-        """Return the candidates who have the password hash that is given for them."""
-        check_field("candidates", len(request.candidates) <= USERS_PAGE, f"must be at most {USERS_PAGE}")
+        """Return the candidates whose current password hash matches the digest in the request."""
+        check_field(
+            "candidates", len(request.candidates) <= USERS_PAGE, f"must contain at most {USERS_PAGE} users"
+        )
         candidates = {
             (codec.parse_name(each.name), each.password_digest)
             for each in request.candidates
@@ -510,8 +555,16 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
     def _parse_accounts(self, messages: Iterable[pb.UserAccount], actor: str) -> tuple[rules.UserAccount, ...]:
         banks, accounts = self._registry.banks, codec.accounts_from_proto(messages)
-        check_field("accounts", all(each.bank in banks for each in accounts), f"must be at {', '.join(banks)}")
-        check_field("accounts", not any(each.iban for each in accounts), "get their IBANs from users.json")
+        check_field(
+            "accounts",
+            all(each.bank in banks for each in accounts),
+            f"must be at one of the cluster's banks: {', '.join(banks)}",
+        )
+        check_field(
+            "accounts",
+            not any(each.iban for each in accounts),
+            "cannot include an IBAN, because IBANs can be set only in users.json",
+        )
         return tuple(replace(each, opened_by=actor) for each in accounts)
 
     async def _describe(self, state: GatewayState, users: Sequence[User]) -> list[pb.User]:
@@ -526,7 +579,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
 async def _load_user(name: str, state: GatewayState) -> User:
     if (user := (await state.store.registry.load_users([name])).get(name)) is None:
-        raise NotFound(f"there is no user {name}: `cluster user ls` lists them")
+        raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")
     return user
 
 
@@ -538,7 +591,10 @@ def _parse_why(request: pb.AddUserRequest | pb.ChangeUserRequest | pb.SecureUser
 
 
 async def _claim(state: GatewayState, digest: str, *, is_first: bool) -> None:
-    """Keep the pages of two files from being mixed, and the result from passing for either."""
+    """Mark a users.json as being applied, so that the pages of two files cannot be mixed.
+
+    The mark also prevents a partly applied file from being reported as completely applied.
+    """
     if is_first:
         await _write_note(state, USERS_NOTE, f"applying {digest}")
     elif await state.store.registry.note(USERS_NOTE) not in (f"applying {digest}", digest):

@@ -1,4 +1,7 @@
-"""The services that create, list and revoke API keys. Each change is one of its user's record in the registry."""
+"""The services that create, list and revoke API keys.
+
+A user's keys are stored in the user's record in the registry, so each change to a key updates that record.
+"""
 
 from collections.abc import Sequence
 from functools import partial
@@ -29,7 +32,7 @@ _BY_THE_USER = "requested by the user"
 
 
 class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.ApiKeyAdminServiceServicer):
-    """Implements both services of api_key.proto, whose comments are the reference for clients."""
+    """Implements ApiKeyService and ApiKeyAdminService, which are documented in api_key.proto."""
 
     def __init__(self, engine: PaymentEngine, access: Access) -> None:
         self._engine = engine
@@ -38,7 +41,7 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
         self._currency = access.currency
 
     async def CreateApiKey(self, request: pb.CreateApiKeyRequest, context: Context) -> pb.CreateApiKeyResponse:
-        """Verify a passkey, the password or a recent login, and store the hash of a new key."""
+        """Verify the caller's passkey, password or recent login, and store the hash of a new key."""
         caller, name = current_caller(), current_principal().user
         _validate(request)
         verified = await self._sessions.authenticate_afresh(caller, request, request.password, peer_host(context))
@@ -58,7 +61,9 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
                 request.daily_limit_minor,
             )
             if (keys := add_key(old.api_keys, key)) is None:
-                raise FailedPrecondition(f"{name} has {ACTIVE_KEYS_MAX} active API keys: revoke one first")
+                raise FailedPrecondition(
+                    f"{name} already has {ACTIVE_KEYS_MAX} active API keys, which is the limit: revoke one first"
+                )
             changed = [(old, replace(old, api_keys=keys))]
             [new] = await self._registry.commit_users(state, caller, (name, _BY_THE_USER), changed, {})
             return (await self._describe(new, [key], state))[0]
@@ -79,7 +84,7 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
     async def GetCurrentApiKey(
         self, request: pb.GetCurrentApiKeyRequest, context: Context
     ) -> pb.GetCurrentApiKeyResponse:
-        """Return the caller's key, with the accounts and the merchant's registration of its user."""
+        """Return the key that made this call, with its owner's accounts and merchant registration."""
         principal = current_principal()
 
         async def read(state: GatewayState) -> pb.GetCurrentApiKeyResponse:
@@ -96,8 +101,8 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
         return await self._engine.query(read)
 
     async def CheckScope(self, request: pb.CheckScopeRequest, context: Context) -> pb.CheckScopeResponse:
-        """Return the caller's name and what its key may still pay today, unless the key lacks the scope."""
-        check_field("scope", request.scope in SCOPES.values(), "must be a Scope")
+        """Check that the caller has a scope, and return the user name and what remains of a key's daily limit."""
+        check_field("scope", request.scope in SCOPES.values(), "must be a value of the enum Scope")
         principal = current_principal()
         require_scope(principal, {request.scope}, "this request")
         await self._engine.confirm_lease()  # a deposed leader may not know of a revocation
@@ -127,7 +132,7 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
     async def _load(self, name: str, state: GatewayState) -> User:
         self._registry.require_open()
         if (user := (await state.store.registry.load_users([name])).get(name)) is None:
-            raise NotFound(f"there is no user {name}: `cluster user ls` lists them")
+            raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")
         return user
 
     async def _list(self, name: str, state: GatewayState) -> list[pb.ApiKey]:
@@ -139,7 +144,9 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
     ) -> pb.ApiKey:
         user = await self._load(name, state)
         if (key := next((each for each in user.api_keys if each.id == key_id), None)) is None:
-            raise NotFound(f"{name} has no API key with this id; an id begins with key_, and the list has it")
+            raise NotFound(
+                f"{name} has no API key with this ID: list the keys to find the ID, which begins with key_"
+            )
         if not key.revoked_at_us:
             key = replace(key, revoked_at_us=clock.now_us())
             new = replace(user, api_keys=tuple(key if each.id == key_id else each for each in user.api_keys))
@@ -171,13 +178,17 @@ def _parse_user(text: str) -> str:
 
 
 def _validate(request: pb.CreateApiKeyRequest) -> None:
-    parse_label(request.name, "must say what the key is for")
+    parse_label(request.name, "must describe what the key is for")
     check_field("scopes", bool(request.scopes) and set(request.scopes) <= set(SCOPES.values()), SCOPES_RULE)
     if access_pb2.SCOPE_PAY in request.scopes:
         is_limit = 0 < request.daily_limit_minor <= AMOUNT_MAX
-        check_field("daily_limit_minor", is_limit, "the scope pay needs a daily limit, which is a positive amount")
+        check_field(
+            "daily_limit_minor",
+            is_limit,
+            "must be a positive amount, because a key with the scope pay needs a daily limit",
+        )
     else:
         check_field("daily_limit_minor", not request.daily_limit_minor, "applies only to a key with the scope pay")
     if request.HasField("expires_in"):
         is_lifetime = 0 < request.expires_in.seconds <= LIFETIME_S_MAX and not request.expires_in.nanos
-        check_field("expires_in", is_lifetime, "must be whole seconds, from 1 second to 3,650 days")
+        check_field("expires_in", is_lifetime, "must be a whole number of seconds, from 1 second to 3,650 days")

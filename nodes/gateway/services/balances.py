@@ -1,4 +1,4 @@
-"""A user's balances. The gateway stores none, and asks the banks at which the user has accounts."""
+"""Reads a user's balances. The gateway stores no balances, so it asks the banks that hold the user's accounts."""
 
 import asyncio
 from functools import partial
@@ -26,11 +26,11 @@ from nodes.rpc.errors import (
 
 _SHARE_OF_DEADLINE = 0.8
 _HISTORY_MAX = 500
-"""How many decisions are searched for an account that the registry lacks, because payments wait meanwhile."""
+"""The most decisions to search for an unregistered account. Payments are delayed while the search runs."""
 
 
 class BalanceMethods:
-    """A part of `nodes.gateway.services.payments.PaymentService`, which sets the attributes."""
+    """The balance RPC of `nodes.gateway.services.payments.PaymentService`, which sets the attributes."""
 
     _engine: PaymentEngine
     _audit: PaymentAuditLog
@@ -46,10 +46,11 @@ class BalanceMethods:
 async def read_accounts(
     engine: PaymentEngine, user: str, bank: str, remaining_s: float | None = None
 ) -> tuple[list[bank_pb2.GetBalancesResponse], list[str]]:
-    """Return the user's accounts at one bank or at all, and the unavailable banks. Raises `RpcError`.
+    """Return the user's accounts, and the names of the banks that are unavailable. Raises `RpcError`.
 
-    ``remaining_s`` is the time until the caller's deadline. A silent bank is given up before that, so that the
-    caller still gets the other accounts.
+    If ``bank`` is empty, all of the user's banks are asked. ``remaining_s`` is the number of seconds until the
+    caller's deadline. A bank that does not respond is reported as unavailable shortly before that deadline, so
+    that the caller still receives the other accounts.
     """
 
     async def get_balances(connection: BankConnection) -> bank_pb2.GetBalancesResponse:
@@ -82,13 +83,16 @@ async def list_banks_of(user: str, state: GatewayState) -> set[str]:
 
 
 async def _select_banks(user: str, bank: str, state: GatewayState) -> set[str]:
-    """Return the banks to ask. Any other bank could invent an account, and would learn that the user is active."""
+    """Return the banks to ask for the user's balance.
+
+    No other bank is asked, because it could invent an account and would learn that the user is active.
+    """
     listed = await list_banks_of(user, state)
     if not bank:
         return listed
     if bank in listed:
         return {bank}
-    # An account of that name at another bank is not that of a customer whom a bank has enrolled.
+    # If a bank enrolled this user, an account with the same name at another bank belongs to someone else.
     if user in state.coordinator.enrolled:
         return set()
     # The registry may lack an account of release 1.0, or one that an institution has linked in its own ledger.

@@ -1,8 +1,10 @@
 """The service for payment requests (`nodes.core.payment_requests`) and mandates (`nodes.core.mandates`).
 
-A handler reads what its caller refers to, builds the transaction from that, and submits it. Whether a request is
-still open or a mandate still allows a charge is decided by the coordinator alone. A repeated order is
-recognized first (`nodes.gateway.services.lookup.find_earlier`), and is exempt from the checks that it has passed.
+Each handler reads the request or mandate that the caller refers to, builds a transaction from it, and submits the
+transaction. Only the coordinator decides whether a request is still open, or a mandate still allows a charge.
+
+A handler first checks whether the call is a retry (`nodes.gateway.services.lookup.find_earlier`). A retry skips
+the checks that the original call has already passed.
 """
 
 import secrets
@@ -70,7 +72,7 @@ _Link = tuple[bytes, bytes]
 
 
 class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
-    """Implements checkout.proto, whose comments are the reference for clients. Links begin with ``base_url``."""
+    """Implements the service that checkout.proto documents. Payment links begin with ``base_url``."""
 
     def __init__(
         self,
@@ -94,7 +96,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     async def CreatePaymentRequest(
         self, request: pb.CreatePaymentRequestRequest, context: Context
     ) -> pb.CreatePaymentRequestResponse:
-        """Record a request, or return the one that its key already has."""
+        """Create a payment request, or return the existing request that has the same idempotency key."""
         user, now_us = current_principal().user, clock.now_us()
         created = codec.parse_request(request, user, self._access.currency, self._time_zone, now_us)
         created = await self._engine.query(partial(self._admit_request, created))
@@ -107,9 +109,10 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         return pb.CreatePaymentRequestResponse(payment_request=message, replayed=answer.replayed)
 
     async def _admit_request(self, request: Transaction, state: GatewayState) -> Transaction:
-        """Apply the checks that depend on the registry or the time. A repeat is exempt from them.
+        """Apply the checks that depend on the registry or on the current time. A retry skips them.
 
-        A repeat that names no account keeps its first account, even if the merchant has opened another since.
+        If a retry specifies no account, it keeps the account of the original request, even if the merchant has
+        opened another account since.
         """
         if (earlier := await find_earlier(state, request.key)) and earlier.kind is Kind.REQUEST:
             return _with_default_bank(request, earlier.payee_bank)
@@ -126,9 +129,13 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         if user.account_at(request.payee_bank) is None:
             raise invalid_fields(("payee_account", f"{user.name} has no account at {request.payee_bank}"))
         if (url := request.request_terms.return_url) and not codec.is_registered(url, merchant):
-            origins = ", ".join(merchant.origins) or "there are none"
+            origins = ", ".join(merchant.origins) or "none is registered"
             raise invalid_fields(
-                ("return_url", f"must be at a registered origin ({origins}); an operator adds one")
+                (
+                    "return_url",
+                    f"must be at one of the merchant's registered origins ({origins});"
+                    " ask an operator to register another origin",
+                )
             )
         if request.mandate_terms and mandates.has_expired(request.mandate_terms, request.expires_at_us):
             raise invalid_fields(("mandate.ends_at", "must be later than the time at which the request expires"))
@@ -140,14 +147,14 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     async def GetPaymentRequest(
         self, request: pb.GetPaymentRequestRequest, context: Context
     ) -> pb.GetPaymentRequestResponse:
-        """Return one request of the user."""
+        """Return one of the user's payment requests."""
         key = parse_request_id(request.request_id, resolve_subject(self._audit, request.user))
         return pb.GetPaymentRequestResponse(payment_request=await self._read_request(key))
 
     async def CancelPaymentRequest(
         self, request: pb.CancelPaymentRequestRequest, context: Context
     ) -> pb.CancelPaymentRequestResponse:
-        """End a request if it is open, and return how it has ended."""
+        """Cancel a payment request if it is still open, and return the request in its final state."""
         key = parse_request_id(request.request_id, current_principal().user)
         message = await self._read_request(key)
         if message.status == _OPEN:
@@ -157,7 +164,10 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             await self._submitter.end(order(created, now_us))
             message = await self._read_request(key)
         if message.status == _OPEN:  # The deadline passed while the cancellation waited.
-            raise Unavailable("the request is expiring; retry", retry_after_s=RETRY_AFTER_S)
+            raise Unavailable(
+                "the payment request is about to expire; retry to see its final status",
+                retry_after_s=RETRY_AFTER_S,
+            )
         return pb.CancelPaymentRequestResponse(payment_request=message)
 
     async def ListPaymentRequests(
@@ -209,7 +219,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     # -- the payer's side -------------------------------------------------------
 
     async def GetCheckout(self, request: pb.GetCheckoutRequest, context: Context) -> pb.GetCheckoutResponse:
-        """Return what a link is for."""
+        """Return the payer's view of the payment request that a link identifies."""
         link = codec.parse_link(request.link)
 
         async def read(state: GatewayState) -> pb.GetOwnCheckoutResponse:
@@ -222,7 +232,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     async def GetOwnCheckout(
         self, request: pb.GetOwnCheckoutRequest, context: Context
     ) -> pb.GetOwnCheckoutResponse:
-        """Return what a link is for, and what the user has done with it."""
+        """Return the payer's view of a payment request, and the calling user's approval of it, if any."""
         link, user = codec.parse_link(request.link), current_principal().user
         asked = await self._engine.query(partial(_find_linked, link)) or await self._find_lost_request(link, user)
 
@@ -238,7 +248,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         return view
 
     async def _find_lost_request(self, link: _Link, user: str) -> Transaction | None:
-        """Return the lost request of a link, if the user has paid that request."""
+        """Reconstruct a payment request that a recovery lost, if ``user`` has paid it."""
         request_id, secret = link
         found: list[Transaction] = []
 
@@ -276,7 +286,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         return view
 
     async def Approve(self, request: pb.ApproveRequest, context: Context) -> pb.ApproveResponse:
-        """Pay a request. Only the account comes from the caller."""
+        """Pay a payment request. The caller chooses only the account; the request sets all other terms."""
         user, payment_id = current_principal().user, payment_id_from_request(request.payment_id)
         link, account = codec.parse_link(request.link), split_account(request.payer_account)
         if account is None:
@@ -287,18 +297,23 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         asked, is_repeat = await self._engine.query(partial(self._find_approved, (payment_id, user), link))
         assert asked.request_terms is not None
         if asked.request_terms.payer not in ("", user):
-            raise PermissionDenied(f"this request is for another payer than {user}")
+            raise PermissionDenied(f"this payment request is for another payer, so {user} cannot approve it")
         if account == (asked.payee, asked.payee_bank):
-            raise invalid_fields(("payer_account", "must not be the account that the request pays into"))
+            raise invalid_fields(("payer_account", "must not be the account that receives the payment"))
         if request.grants_mandate != (asked.mandate_terms is not None):
             problem = "must be true: this request asks for a mandate, which lets the merchant charge you again"
             raise invalid_fields(
-                ("grants_mandate", problem if asked.mandate_terms else "must be false for this request")
+                (
+                    "grants_mandate",
+                    problem
+                    if asked.mandate_terms
+                    else "must be false, because this request does not ask for a mandate",
+                )
             )
         if asked.mandate_terms and not mandates.is_known_period(asked.mandate_terms.period, request.known_periods):
             problem = (
                 f"this request asks for a mandate with the period {codec.period_name(asked.mandate_terms.period)},"
-                " which your client has not listed: open the link in a browser, or upgrade the client"
+                " which your client does not support: open the link in a browser, or upgrade the client"
             )
             raise invalid_fields(("known_periods", problem))
         caller, sessions = current_caller(), self._access.sessions
@@ -314,7 +329,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     async def _find_approved(
         self, key: IdempotencyKey, link: _Link, state: GatewayState
     ) -> tuple[Transaction, bool]:
-        """Return the request that an approval under ``key`` is for, and whether the approval is a repeat."""
+        """Return the payment request that the approval with this ``key`` pays, and whether it is a retry."""
         earlier, request = await find_earlier(state, key), await _find_linked(link, state)
         if request is None:
             if earlier is not None and _is_recovered_approval(earlier, link):
@@ -322,7 +337,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             if earlier is None or earlier.payee == UNKNOWN_USER:  # Such a decline may have been for this link.
                 raise _link_not_found(state)
             raise rejection_error(IdempotencyConflict("link"))
-        # Any other transaction under the key exempts from nothing: it can end unrecorded, which frees the key.
+        # Another transaction with this key is no reason to skip checks: it may end unrecorded and free the key.
         if earlier is not None and earlier.request_key == request.key:
             return request, True
         payee = await self._access.registry.load_enabled(request.payee, state)
@@ -333,7 +348,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     # -- mandates ---------------------------------------------------------------
 
     async def Charge(self, request: pb.ChargeRequest, context: Context) -> pb.ChargeResponse:
-        """Take a payment under a mandate whose merchant is the user."""
+        """Collect a payment under a mandate that the calling merchant has received."""
         user, payment_id = current_principal().user, payment_id_from_request(request.payment_id)
         mandate = codec.parse_mandate_id(request.mandate_id)
         try:
@@ -349,7 +364,10 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             if earlier is None or (earlier.kind, earlier.mandate) != (Kind.CHARGE, mandate):
                 await self._require_merchant(user, state)
                 if not await state.store.registry.load_users([found.payer]):
-                    raise PermissionDenied(f"{found.payer} is not a user, and so could not revoke this mandate")
+                    raise PermissionDenied(
+                        "this mandate cannot be charged,"
+                        f" because its payer {found.payer} is not a user and would be unable to revoke it"
+                    )
                 await self._access.sessions.follow_user(found.payer, state)  # so that the payer's limits apply
             return found
 
@@ -363,7 +381,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         return pb.ChargeResponse(payment=payment_to_proto(answer.decision, user), replayed=answer.replayed)
 
     async def GetMandate(self, request: pb.GetMandateRequest, context: Context) -> pb.GetMandateResponse:
-        """Return one mandate of the user."""
+        """Return a mandate that the user has granted or received."""
         mandate, user = codec.parse_mandate_id(request.mandate_id), resolve_subject(self._audit, request.user)
         return pb.GetMandateResponse(mandate=await self._engine.query(partial(_read_mandate, mandate, user)))
 
@@ -373,7 +391,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         return await self._engine.read(partial(list_mandates, request, user, user))
 
     async def RevokeMandate(self, request: pb.RevokeMandateRequest, context: Context) -> pb.RevokeMandateResponse:
-        """Revoke a mandate unless that has been done, and return it."""
+        """Revoke a mandate if it has not been revoked yet, and return it."""
         mandate, user = codec.parse_mandate_id(request.mandate_id), current_principal().user
         granted = await self._engine.query(partial(find_grant, mandate, user))
         await self._submitter.end(mandates.revocation_of(granted.transaction, user, clock.now_us()))
@@ -385,13 +403,17 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         user = await self._access.registry.load_enabled(name, state)
         if user is None or user.merchant is None:
             raise PermissionDenied(
-                f"{name} is not a merchant, and so may not ask for money: an operator makes one with"
-                f" `cluster user set {name} --merchant NAME`"
+                f"{name} is not a merchant, and only merchants can request or collect money:"
+                f" ask an operator to run `cluster user set {name} --merchant NAME`"
             )
         return user, user.merchant
 
     def _require_current_database(self) -> None:
-        """No bank takes part in a request, so none would keep it out of a database that is known to be stale."""
+        """Raise `Unavailable` if the gateway's database is known to be stale.
+
+        No bank takes part in a payment request, so no bank would prevent it from being written to a stale
+        database.
+        """
         if self._engine.divergence.gateway_error:
             raise Unavailable("the gateway's records are incomplete", retry_after_s=RETRY_AFTER_S)
 
@@ -413,7 +435,7 @@ def _with_default_bank(request: Transaction, bank: str) -> Transaction:
 
 
 def _recreate_paid(request: Transaction, approval: Transaction) -> Transaction:
-    """Return the repeat of a lost request as the request that ``approval`` has paid. Raises `RpcError`."""
+    """Return a retried request that a recovery had lost, as already paid by ``approval``. Raises `RpcError`."""
     if (asked := request.mandate_terms) and (granted := approval.mandate_terms):
         request = replace(request, mandate_terms=replace(asked, time_zone=granted.time_zone))
     if not is_approval_of(approval, request):
@@ -422,9 +444,10 @@ def _recreate_paid(request: Transaction, approval: Transaction) -> Transaction:
 
 
 def _is_recovered_approval(transaction: Transaction, link: _Link) -> bool:
-    """Return whether a transaction was rebuilt from the ledgers, and approves a request with the link's id.
+    """Return whether a transaction was rebuilt from the banks' ledgers and approves a request with the link's ID.
 
-    Banks do not store the link's secret, so this is no proof of the link. Apply it only to the caller's own.
+    Banks do not store the link's secret, so a match does not prove that the link is genuine. Use this function
+    only on the caller's own transactions.
     """
     request_id, _ = link
     return (
@@ -455,7 +478,7 @@ def _link_not_found(state: GatewayState) -> RpcError:
 
 
 async def find_grant(mandate: IdempotencyKey, user: str, state: GatewayState) -> Decision:
-    """Return the decision that granted a mandate of which ``user`` is a party. Raises `RpcError`."""
+    """Return the decision that granted a mandate. Raises `RpcError` unless ``user`` is its payer or merchant."""
     found = (await state.store.load_decisions([mandate])).get(mandate)
     is_grant = found and found.is_committed and found.transaction.request_key and found.transaction.mandate_terms
     if found is None or not is_grant or not found.is_visible_to(user):
@@ -466,7 +489,7 @@ async def find_grant(mandate: IdempotencyKey, user: str, state: GatewayState) ->
 async def list_mandates(
     request: pb.ListMandatesRequest, user: str, viewer: str, state: ReadState
 ) -> pb.ListMandatesResponse:
-    """Return a page of the mandates of ``user`` as ``viewer`` sees them, who may be `BY_OPERATOR`."""
+    """Return a page of the mandates of ``user``, as seen by ``viewer``, which is a user name or `BY_OPERATOR`."""
     size, before = page_size(request), await parse_page_token(state.store, request.page_token, user)
     found = await state.store.mandates_of(user, before, size + 1, granted_only=request.granted_only)
     return pb.ListMandatesResponse(
@@ -481,7 +504,7 @@ async def _read_mandate(mandate: IdempotencyKey, user: str, state: GatewayState)
 
 
 async def describe_mandates(store: GatewayStore, granted: Sequence[Decision], user: str) -> list[pb.Mandate]:
-    """Encode mandates in their present state."""
+    """Return the current state of the mandates that these decisions granted, as seen by ``user``."""
     now_us, grants = clock.now_us(), [each.transaction for each in granted]
     endings = await find_endings(store, [mandates.end_key(grant.key) for grant in grants])
     requests = await store.load_decisions([grant.reference for grant in grants if grant.reference])

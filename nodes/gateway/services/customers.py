@@ -1,4 +1,7 @@
-"""The service with which a bank enrols its customers (`nodes.core.enrolment`). Each change is one query."""
+"""The service with which a bank enrols its own customers (`nodes.core.enrolment`).
+
+Each change to the registry runs as a single query of the engine, so no other change can interleave with it.
+"""
 
 import time
 from collections import Counter
@@ -29,11 +32,11 @@ _BURST = 1000
 _PER_SECOND = 10
 _BANKS_MAX = 10_000
 _HISTORY_MAX = 500
-"""A name with a longer history counts as taken, because payments wait while it is read."""
+"""A name with this many transactions is treated as taken, because reading more would delay payments."""
 
 
 class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
-    """Implements customer.proto, whose comments are the reference for banks."""
+    """Implements the service that customer.proto documents."""
 
     def __init__(self, engine: PaymentEngine, access: Access) -> None:
         self._engine = engine
@@ -45,7 +48,7 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
     async def EnrolCustomers(
         self, request: pb.EnrolCustomersRequest, context: Context
     ) -> pb.EnrolCustomersResponse:
-        """Enrol all customers of the request, or none."""
+        """Enrol the customers in the request. If one of them is rejected, none is enrolled."""
         bank = self._calling_bank()
         subjects = self._admit_batch(bank, request.customers)
         customers = await self._commit(request.reason, partial(self._enrolled, bank, subjects))
@@ -54,7 +57,7 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
     async def RelinkCustomers(
         self, request: pb.RelinkCustomersRequest, context: Context
     ) -> pb.RelinkCustomersResponse:
-        """Give all customers of the request their new subjects, or none."""
+        """Link the customers in the request to new subjects. If one of them is rejected, none is changed."""
         bank = self._calling_bank()
         subjects = self._admit_batch(bank, request.customers)
         old_subjects = {parse_name(entry.name): entry.old_subject for entry in request.customers}
@@ -78,11 +81,20 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
     ) -> dict[str, str]:
         """Return the subject of each name, and count the customers against the bank's rate limit."""
         count = len(entries)
-        check_field("customers", 0 < count <= enrolment.BATCH_MAX, f"must be 1 to {enrolment.BATCH_MAX}")
+        check_field(
+            "customers", 0 < count <= enrolment.BATCH_MAX, f"must contain 1 to {enrolment.BATCH_MAX} customers"
+        )
         subjects = {parse_name(entry.name): parse_subject(entry.subject) for entry in entries}
-        check_field("customers", len(set(subjects.values())) == count, "must differ in name and in subject")
+        check_field(
+            "customers",
+            len(set(subjects.values())) == count,
+            "must not contain the same name or the same subject twice",
+        )
         if (wait_s := (self._sent.add(bank, 0) + count - _BURST) / _PER_SECOND) > 0:
-            raise ResourceExhausted(f"{bank} may send {_PER_SECOND} customers a second", retry_after_s=wait_s)
+            raise ResourceExhausted(
+                f"{bank} has exceeded its rate limit of {_PER_SECOND} customers per second; retry later",
+                retry_after_s=wait_s,
+            )
         self._sent.add(bank, count)
         return subjects
 
@@ -118,11 +130,15 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
         check_subjects(users, await reader.find_subjects(bank, list(subjects.values())))
         if new := subjects.keys() - known.keys():
             if Counter(state.coordinator.enrolled.values())[bank] + len(new) > enrolment.NAMES_MAX:
-                raise RegistryError(f"{bank} may use {enrolment.NAMES_MAX:,} names, including removed ones")
+                raise RegistryError(
+                    f"{bank} cannot enrol more than {enrolment.NAMES_MAX:,} customers,"
+                    " including those that it has removed"
+                )
             # Otherwise a bank that opens none could keep the gateway busy with asking it.
             if (await reader.count_pending()).get(bank, 0) >= enrolment.BATCH_MAX:
                 raise ResourceExhausted(
-                    f"{bank} has yet to open the accounts of earlier customers: check that it is running",
+                    f"{bank} has not yet opened the accounts of the customers that it enrolled earlier:"
+                    " check that its node is running",
                     retry_after_s=RETRY_AFTER_S,
                 )
             await _require_unused(new, bank, state)
@@ -151,7 +167,11 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
             self._calling_bank(),
             min(request.page_size or USERS_PAGE, USERS_PAGE),
         )
-        check_field("page_token", not request.page_token or is_user_name(request.page_token), "must be a token")
+        check_field(
+            "page_token",
+            not request.page_token or is_user_name(request.page_token),
+            "must be the next_page_token of the previous page",
+        )
         users = await self._engine.read(
             lambda state: state.store.registry.read_customers(bank, request.page_token, size + 1)
         )
@@ -163,12 +183,14 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
 def _require_own(bank: str, name: str, user: User | None) -> User:
     """Return the user if ``bank`` has enrolled them. The error does not reveal whether another user exists."""
     if user is None or user.enrolled_by != bank:
-        raise NotFound(f"{bank} has enrolled no customer {name}: `cluster customer ls` lists them")
+        raise NotFound(
+            f"{bank} has not enrolled a customer named {name}: run `cluster customer ls` to list its customers"
+        )
     return user
 
 
 async def _require_unused(names: Collection[str], bank: str, state: GatewayState) -> None:
-    """Refuse the name of an account at another bank that has no user, but has a history or is about to."""
+    """Reject a new name if an account of that name at another bank has past or in-flight transactions."""
     in_flight = (each.transaction for each in state.coordinator.in_flight.values())
     pending = [each for each in in_flight if each.payer in names or each.payee in names]
     for name in sorted(names):

@@ -1,7 +1,10 @@
-"""A user's events, as a view of the user's history. Most decisions are one event, and an approval is up to three.
+"""Derives a user's events from the user's history of decisions.
 
-A cursor names the last event by its payment id and a digest of user, initiator and time. A sequence would reveal
-how many payments others make, and after a restore it would silently point to another event.
+Most decisions produce one event, and the approval of a payment request produces up to three.
+
+A cursor identifies the last event that was read by its payment ID and a digest of the user, the initiator and the
+time. It does not use the sequence number, which would reveal how many payments other users make, and which could
+silently point to a different event after a restore.
 """
 
 import hashlib
@@ -36,7 +39,10 @@ _TYPES = {
 
 
 class _Position(NamedTuple):
-    """The event of a decision with this index. If its ``type`` is empty, it is only a place for a cursor."""
+    """One event of a decision, where ``number`` is its index among that decision's events.
+
+    If ``type`` is empty, there is no event, and the position exists only so that a cursor can point to it.
+    """
 
     decision: Decision
     number: int
@@ -46,9 +52,10 @@ class _Position(NamedTuple):
 async def read_events(
     user: str, after: str, size: int, state: ReadState, *, types: Set[str] = frozenset(), base_url: str = ""
 ) -> pb.ListEventsResponse:
-    """Return a page of events, as feed.proto describes. Links begin with ``base_url``. Raises `RpcError`.
+    """Return a page of the user's events, as described in feed.proto. Raises `RpcError`.
 
-    The cost of a call is bounded, so the page may be empty although more follow.
+    Payment links in the events begin with ``base_url``. Each call does a limited amount of work, so the page can
+    be empty even though more events follow.
     """
     store = state.store
     if after == "now":
@@ -116,7 +123,7 @@ def _positions(decision: Decision, user: str) -> list[_Position]:
 
 
 async def _resolve_cursor(store: GatewayStore, cursor: str, user: str) -> tuple[int, list[_Position]]:
-    """Return the sequence of the decision that a cursor names, and its later events. Raises `InvalidArgument`."""
+    """Return the sequence number of a cursor's decision, and its remaining events. Raises `InvalidArgument`."""
     if cursor in ("", _BEGINNING):
         return 0, []
     if _CURSOR.fullmatch(cursor):
@@ -126,8 +133,8 @@ async def _resolve_cursor(store: GatewayStore, cursor: str, user: str) -> tuple[
                 if _cursor_of(position, user) == cursor:
                     return decision.sequence, positions[position.number + 1 :]
     problem = (
-        f"is not a cursor of {user}'s feed; if it was one, the gateway has since been restored or recovered:"
-        " read the feed from the beginning, and skip the event ids that you have processed"
+        f"is not a cursor of {user}'s feed; if it used to be valid, the gateway has since been restored or"
+        " recovered: read the feed from the beginning, and skip the event IDs that you have already processed"
     )
     raise invalid_fields(("after", problem))
 
@@ -179,7 +186,7 @@ def _cursor_of(position: _Position, user: str) -> str:
 
 
 def _digest(position: _Position, user: str, number: int) -> bytes:
-    """For the first event of a decision this is as in release 1.0, whose cursors and event ids stay valid."""
+    """Hash a position. A decision's first event hashes as in release 1.0, so old cursors and IDs stay valid."""
     payment_id, initiator = position.decision.transaction.key
     suffix = f" {position.number}" if position.number else ""
     return hashlib.sha256(f"{user} {payment_id.hex()} {initiator} {number}{suffix}".encode()).digest()

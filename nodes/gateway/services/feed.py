@@ -1,7 +1,8 @@
-"""The service for event feeds and statements, both of which are views of a user's history in the decision log.
+"""The service for event feeds and statements, which are both derived from a user's history in the decision log.
 
-Events are not stored or buffered. A watcher reads a page through the engine, so that it sees only what is durable
-and fenced, sends it, and reads again. At the end of the feed it sleeps until a decision concerns its user.
+Events are neither stored nor buffered. A stream reads a page of events, sends it, and then reads the next page. It
+reads through the engine, so it sees only decisions that are durable, and only while this replica is the leader. At
+the end of the feed, the stream sleeps until a new decision involves its user.
 """
 
 import asyncio
@@ -30,16 +31,16 @@ from nodes.rpc.context import Context, current_caller, current_principal
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable, invalid_fields
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
 
-_WITHOUT_BALANCES = "must be set, because the bank has its own ledger, and its statements have no balances"
+_WITHOUT_BALANCES = "must be true, because the bank has its own ledger and its statements contain no balances"
 _PAGE_SIZE_DEFAULT = 100
 _PAGE_SIZE_MAX = 500
 _DRAIN_S = 0.2
 _STATEMENTS_PER_CALLER = 8
-"""A stream whose reader has stalled keeps buffers in each process on its way."""
+"""The limit on open statement streams. A stalled stream holds buffers in every process along its path."""
 
 
 class FeedService(feed_pb2_grpc.FeedServiceServicer):
-    """Implements feed.proto, whose comments are the reference for clients. Links begin with ``base_url``."""
+    """Implements the service that feed.proto documents. Payment links begin with ``base_url``."""
 
     def __init__(
         self,
@@ -59,7 +60,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self._sales = DailySales(engine, time_zone)
         self._statement_limit = ConcurrencyLimit("statements", per_identity=_STATEMENTS_PER_CALLER)
         self._wakeups: dict[str, set[asyncio.Event]] = {}
-        """Those of the open streams, each under the watched user and under its session's token id."""
+        """The events that wake the open streams, each listed under its user and its session's token ID."""
         self._streams: set[asyncio.Task[object]] = set()
         self._is_stopping = False
         engine.on_decided, sessions.on_ended = self._wake_parties, self._wake
@@ -114,7 +115,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         with slot, self._open_stream():
             accounts, unavailable = await read_accounts(self._engine, user, request.bank)
             if unavailable:
-                message = f"{unavailable[0]} is unavailable; retry later, or name one of the other banks"
+                message = f"{unavailable[0]} is unavailable; retry later, or request the statement of another bank"
                 raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
             # A client that does not know such statements would take their balances for 0.
             if accounts and not request.include_own_ledgers:
@@ -133,7 +134,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         return await self._sales.read(current_principal().user)
 
     async def drain_streams(self) -> None:
-        """End all streams. One whose client does not read cannot be sent a status, and is cancelled."""
+        """End all streams. If a client has stopped reading, it cannot receive a status, so cancel its stream."""
         self._is_stopping = True
         self._wake(self._wakeups)
         if self._streams:

@@ -1,4 +1,4 @@
-"""The service for payment files: resolving their accounts, and registering each file so that it is paid once."""
+"""The service for payment files. It resolves a file's accounts, and registers the file so that it is paid once."""
 
 from contextlib import suppress
 from datetime import datetime, tzinfo
@@ -28,11 +28,11 @@ from nodes.storage.interface import GatewayChanges, GatewayStore
 _ACCOUNTS_MAX, _PAYMENTS_MAX = 1000, 1024
 _DUPLICATE_WINDOW_US = 3 * 24 * 3600 * 1_000_000
 _FILES_MAX, _LOOKUPS_MAX = 20, 1000
-"""The most earlier files and decisions that one registration reads, because payments wait meanwhile."""
+"""The most earlier files and decisions that one registration reads. Payments are delayed while it reads."""
 
 
 class FileService(file_pb2_grpc.FileServiceServicer):
-    """Implements file.proto, whose comments are the reference for clients."""
+    """Implements the service that file.proto documents."""
 
     def __init__(
         self, engine: PaymentEngine, audit: PaymentAuditLog, registry: Registry, currency: str, time_zone: tzinfo
@@ -46,9 +46,9 @@ class FileService(file_pb2_grpc.FileServiceServicer):
     async def ResolveAccounts(
         self, request: pb.ResolveAccountsRequest, context: Context
     ) -> pb.ResolveAccountsResponse:
-        """Resolve as many of the accounts as the rate limit admits."""
+        """Resolve as many of the requested accounts as the caller's rate limit allows."""
         if len(request.accounts) > _ACCOUNTS_MAX:
-            raise invalid_fields(("accounts", f"must be at most {_ACCOUNTS_MAX}"))
+            raise invalid_fields(("accounts", f"must contain at most {_ACCOUNTS_MAX} accounts"))
         # The call itself has paid for the first account, so a client makes progress under any limit.
         admitted = 1 + admit_items(max(0, len(request.accounts) - 1)).admitted
         banks, texts = self._registry.banks, request.accounts[:admitted]
@@ -65,7 +65,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         return response
 
     async def RegisterFile(self, request: pb.RegisterFileRequest, context: Context) -> pb.RegisterFileResponse:
-        """Record the hash of a file, unless its name has one or it duplicates a recent file."""
+        """Record a file's hash, unless its name is already registered or it duplicates a recent file."""
         try:
             validate_memo(request.name)
         except ValueError as error:
@@ -73,10 +73,10 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         if not request.name:
             raise invalid_fields(("name", "must not be empty"))
         if len(request.sha256) != HASH_BYTES:
-            raise invalid_fields(("sha256", f"must have {HASH_BYTES} bytes"))
+            raise invalid_fields(("sha256", f"must be {HASH_BYTES} bytes long"))
         for field in ("payments_sha256", "dates_sha256"):
             if len(getattr(request, field)) not in (0, HASH_BYTES):
-                raise invalid_fields((field, f"must be empty or have {HASH_BYTES} bytes"))
+                raise invalid_fields((field, f"must be empty or {HASH_BYTES} bytes long"))
         hashes = request.sha256, request.payments_sha256 or request.sha256, request.dates_sha256
         file = RegisteredFile(current_principal().user, request.name, *hashes, clock.now_us())
         caller = current_caller()
@@ -104,17 +104,17 @@ class FileService(file_pb2_grpc.FileServiceServicer):
             raise FailedPrecondition(message, [("force", message)])
         if known.sha256 != file.sha256:
             message = (
-                f"a file with other content was already submitted as {file.name!r}, and may have been paid;"
-                " look its payments up before you submit this one under a new name"
+                f"a file with different content was already submitted as {file.name!r}, and may have been paid;"
+                " check the outcomes of its payments before you submit this file under a new name"
             )
             raise FailedPrecondition(message, [("sha256", message)])
         is_legacy = known.payments_sha256 in (b"", known.sha256)
         return pb.RegisterFileResponse(replayed=True, legacy=is_legacy, has_outcomes=has_outcomes)
 
     async def FindOutcomes(self, request: pb.FindOutcomesRequest, context: Context) -> pb.FindOutcomesResponse:
-        """Return the recorded outcomes of as many of the payments as the rate limit admits."""
+        """Return the recorded outcomes of as many of the payments as the caller's rate limit allows."""
         if len(request.payments) > _PAYMENTS_MAX:
-            raise invalid_fields(("payments", f"must be at most {_PAYMENTS_MAX}"))
+            raise invalid_fields(("payments", f"must contain at most {_PAYMENTS_MAX} payments"))
         if not all(is_payment_id(order.payment_id) for order in request.payments):
             raise invalid_fields(("payments", "must each have a payment_id that is a UUID in lower case"))
         orders = request.payments[: 1 + admit_items(max(0, len(request.payments) - 1)).admitted]
@@ -149,9 +149,10 @@ def _payment_keys(file: RegisteredFile, count: int) -> list[IdempotencyKey]:
 
 
 async def find_duplicate(store: GatewayStore, file: RegisteredFile, count: int) -> RegisteredFile | None:
-    """Return a file of the last three days that may have made the ``count`` payments of ``file``.
+    """Return a file from the last three days that may already have made the ``count`` payments of ``file``.
 
-    A file that was declined in full has made none, and a new name is the only way to try its payments again.
+    An earlier file whose payments were all declined is not a duplicate. It moved no money, and submitting it under
+    a new name is the only way to try its payments again. Return None if there is no duplicate.
     """
     window = file.registered_at_us - _DUPLICATE_WINDOW_US, _FILES_MAX + 1
     recent = await store.find_duplicate_files(file, *window)

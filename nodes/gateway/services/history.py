@@ -1,8 +1,9 @@
-"""The lists that are read from a user's history, and the filters of the list of payments.
+"""Paginated lists that are read from a user's history, and the filters for the list of payments.
 
-A list is read from the search index (`nodes.storage.search`), which applies the kinds, the outcome, the period and
-one other condition. The service applies all conditions to what the index returns. Only a list with two other
-conditions can therefore examine many decisions in vain, and its page ends after `_EXAMINED_MAX` of them.
+A list is read from the search index (`nodes.storage.search`). The index can filter by kind, outcome, time and one
+other condition. The service then applies all conditions to the decisions that the index returns. Only a list with
+two or more other conditions can therefore examine many decisions that do not match. A page of such a list ends
+after `_EXAMINED_MAX` decisions have been examined, even if it is not full.
 """
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -61,7 +62,7 @@ class _PageRequest(Protocol):
 async def list_payments(
     engine: PaymentEngine, request: pb.ListPaymentsRequest, user: str
 ) -> pb.ListPaymentsResponse:
-    """Return one page of ``user``'s history, as payment.proto describes. Raises `RpcError`."""
+    """Return one page of ``user``'s transactions, as described in payment.proto. Raises `RpcError`."""
     where, page = resume_filter(request.page_token, request.filter), pb.ListPaymentsResponse()
     matches, query = _parse_filter(where, user)
     is_of_order, clause = await _parse_order_filter(engine, where, user)
@@ -88,7 +89,7 @@ async def list_payments(
 
 
 def searching(query: terms.Query) -> _Search:
-    """Return the search of `read_page` for a query."""
+    """Return a ``find`` function for `read_page` that runs ``query`` on the search index."""
     return lambda store, sequences, limit: search(store, query, sequences, limit)
 
 
@@ -102,9 +103,11 @@ async def read_page(  # noqa: PLR0913
     *,
     is_combined: bool = False,
 ) -> str:
-    """Pass to ``add`` a page of the decisions that ``find`` returns and ``choose`` keeps. Return the next token.
+    """Read one page of a list, and return the token of the next page, or an empty string after the last page.
 
-    If the list ``is_combined`` from conditions that ``find`` does not all apply, the page may end early.
+    ``find`` searches for candidate decisions, ``choose`` keeps those that match, and ``add`` receives the page.
+    Set ``is_combined`` if the list has conditions that ``find`` cannot apply. The page may then end before it is
+    full.
     """
     size, examined, token = page_size(request), 0, ""
     chosen: list[Decision] = []
@@ -136,7 +139,7 @@ async def read_page(  # noqa: PLR0913
 
 
 def page_size(request: _PageRequest) -> int:
-    """Return how many items a page should have."""
+    """Return the request's page size, after applying the default of 20 and the maximum of 500."""
     return min(request.page_size, _PAGE_SIZE_MAX) if request.page_size > 0 else _PAGE_SIZE_DEFAULT
 
 
@@ -166,7 +169,10 @@ def remember_filter(token: str, where: Message) -> str:
 
 
 def resume_filter(token: str, given: _Filter, field: str = "page_token") -> _Filter:
-    """Return the conditions in a token, or else ``given``. Raises `InvalidArgument` if they conflict."""
+    """Return the conditions stored in a page token, or ``given`` if the token stores none.
+
+    Raises `InvalidArgument` if the token is malformed, or if its conditions conflict with ``given``.
+    """
     _, mark, encoded = token.partition(_FILTER_MARK)
     if not mark:
         return given
@@ -180,13 +186,15 @@ def resume_filter(token: str, given: _Filter, field: str = "page_token") -> _Fil
     for condition, value in given.ListFields():
         known = getattr(remembered, condition.name)
         if set(value) != set(known) if isinstance(value, MutableSequence) else value != known:
-            advice = "leave the conditions out, or begin again without it"
-            raise invalid_fields((field, f"belongs to a list with another value of {condition.name}: {advice}"))
+            advice = "omit the filters, or start again from the first page"
+            raise invalid_fields(
+                (field, f"was issued for a list with a different value of {condition.name}: {advice}")
+            )
     return remembered
 
 
 def without_filter(token: str) -> str:
-    """Return only the position in a token."""
+    """Return the position in a page token, without the conditions that the token stores."""
     return token.partition(_FILTER_MARK)[0]
 
 
@@ -202,7 +210,10 @@ def _invalid_token(field: str) -> RpcError:
 async def _parse_order_filter(
     engine: PaymentEngine, where: pb.PaymentFilter, user: str
 ) -> tuple[Callable[[Transaction], bool], terms.Clause | None]:
-    """Return the conditions that a follow-up meets through its origin, and the most selective of them, if any."""
+    """Parse the conditions that a follow-up inherits from its original: end-to-end ID, request and mandate.
+
+    Return a predicate on the original transaction, and an index clause for the most selective condition, if any.
+    """
     try:
         validate_memo(where.end_to_end_id)
     except ValueError as error:
@@ -235,23 +246,29 @@ async def _find_request_key(request_id: str, user: str, state: ReadState) -> Ide
             return key
         if approved := created.transaction.request_key:  # The payment of a request stands for the same order.
             return approved
-        raise invalid_fields(("request_id", "is the id of neither a payment request nor the payment of one"))
+        raise invalid_fields(
+            ("request_id", "must be the ID of a payment request, or of the payment that paid a request")
+        )
     if created is None or created.transaction.kind is not Kind.REQUEST:
-        advice = "name the request of another merchant by its transaction id"
-        raise not_found(state, "request_id", f"{user} has no payment request with this id or key; {advice}")
+        advice = "to select another merchant's request, use its transaction ID"
+        raise not_found(
+            state, "request_id", f"{user} has no payment request with this ID or idempotency key; {advice}"
+        )
     return key
 
 
 def _parse_filter(where: pb.PaymentFilter, user: str) -> tuple[_Condition, terms.Query]:
-    """Return a test of the counterparty, and a query for all conditions but those on the order.
+    """Return a predicate for the counterparty, and an index query for the conditions that are not inherited.
 
-    Raises `RpcError` for an invalid condition, because an empty list would be taken to mean "not paid".
+    Raises `RpcError` for an invalid condition, because the caller might take an empty list to mean "not paid".
     """
     kinds, outcome = set[int](where.kinds), where.outcome
     if not kinds <= FILTERABLE:
-        raise invalid_fields(("kinds", "must have only known kinds of transaction that change an account"))
+        raise invalid_fields(("kinds", "must contain only known kinds of transaction that change an account"))
     if outcome not in (pb.OUTCOME_UNSPECIFIED, pb.OUTCOME_COMMITTED, pb.OUTCOME_DECLINED):
-        raise invalid_fields(("outcome", "must be committed or declined: the list has no payments in flight"))
+        raise invalid_fields(
+            ("outcome", "must be committed or declined, because the list does not include payments in flight")
+        )
     counterparty = _parse_counterparty(where.counterparty)
     start_ns = _to_ns(where.decided_from)
     end_ns = _to_ns(where.decided_before) if where.HasField("decided_before") else None

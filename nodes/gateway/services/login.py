@@ -1,4 +1,4 @@
-"""The RPCs that start, list and end sessions. `nodes.gateway.auth.sessions` has the rules."""
+"""The RPCs that start, list and revoke sessions. The rules are implemented in `nodes.gateway.auth.sessions`."""
 
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
@@ -19,14 +19,14 @@ from nodes.rpc.errors import (
 
 
 class LoginMethods:
-    """A part of `nodes.gateway.services.payments.PaymentService`, which sets the attributes."""
+    """The session RPCs of `nodes.gateway.services.payments.PaymentService`, which sets the attributes."""
 
     _sessions: SessionManager
     _engine: PaymentEngine
     _audit: PaymentAuditLog
 
     async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
-        """Start a session, and change the password if the request has a new one."""
+        """Start a session, and change the password if the request contains a new one."""
         caller, host = current_caller(), peer_host(context)
         link = parse_link(request.payment_link) if request.payment_link else None
         result = await self._sessions.log_in(
@@ -45,10 +45,10 @@ class LoginMethods:
         return login_to_proto(result)
 
     async def Logout(self, request: pb.LogoutRequest, context: Context) -> pb.LogoutResponse:
-        """End the session of this call, another one of its user, or all of them."""
+        """Revoke the calling session, another session of the same user, or all of the user's sessions."""
         principal, ended = current_principal(), {}
         if principal.is_for_approval and (request.everywhere or request.session_id):
-            raise PermissionDenied("a login for the approval page may end only its own session")
+            raise PermissionDenied("a session for the approval page can log out only itself, not other sessions")
         if request.session_id:
             if all(each.token_id != request.session_id for each in self._sessions.list_sessions(principal.user)):
                 await self._engine.confirm_lease()  # and with it, that an earlier logout is durable
@@ -61,7 +61,7 @@ class LoginMethods:
         return pb.LogoutResponse()
 
     async def ListSessions(self, request: pb.ListSessionsRequest, context: Context) -> pb.ListSessionsResponse:
-        """List the user's active sessions. An approval token sees only its own."""
+        """List the user's active sessions. A call with an approval token lists only its own session."""
         await self._engine.confirm_lease()
         principal = current_principal()
         return pb.ListSessionsResponse(
@@ -86,7 +86,7 @@ class LoginMethods:
 
 
 def login_to_proto(result: LoginResult) -> pb.LoginResponse:
-    """Encode a new session."""
+    """Return the `LoginResponse` for a new session."""
     return pb.LoginResponse(
         token=result.token,
         approval_token=result.approval_token,

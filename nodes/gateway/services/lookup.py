@@ -1,16 +1,19 @@
-"""Finds the one transaction that a caller names. Nothing here ever chooses between two transactions.
+"""Finds the transaction that a caller refers to. If a reference is ambiguous, the lookup fails and never guesses.
 
-    a transaction id     names exactly one transaction.
-    an idempotency key   names the transaction that the caller ordered under that key, and nobody else's.
-    a bare payment id    is what clients sent before there were transaction ids. Anybody can order a transaction
-                         under any payment id, so it is an error if the caller can see several.
+A caller can refer to a transaction in three ways:
+
+- A transaction ID identifies exactly one transaction.
+- An idempotency key identifies the transaction that the caller ordered with that key, never another user's.
+- A bare payment ID is what clients sent before transaction IDs existed. Any user can order a transaction with any
+  payment ID, so the lookup fails if the caller can see several transactions with that ID.
 
 A transaction that the caller may not see is treated as if it did not exist.
 
-What an order names can disappear or change its meaning after the order was decided: a recovery loses a payment
-request, or a second transaction takes the same bare id. An error would then invite the caller to order again under
-a new key. Every handler that looks something up for an order therefore begins with `find_earlier`, and resolves a
-repeat from the transaction that is already recorded.
+A reference can stop working, or become ambiguous, after the transaction that used it was decided. For example, a
+recovery can lose a payment request, or a second transaction can use the same bare ID. If a retry then failed, the
+caller might send the transaction again with a new key. Every handler that looks up a reference for a new
+transaction therefore calls `find_earlier` first, and resolves a retry from the transaction that is already
+recorded.
 """
 
 from collections.abc import Callable
@@ -43,31 +46,34 @@ _Record = Decision | PendingAttempt
 
 
 class Selector(NamedTuple):
-    """What the field ``field`` of a request says about a transaction. ``text`` is the value as it was sent."""
+    """A reference to a transaction, parsed from the request field ``field``. ``text`` is the value as sent."""
 
     field: str
     text: str
     payment_id: bytes
     initiator: str = ""
-    """Empty for a bare payment id."""
+    """The initiator of the transaction. It is empty for a bare payment ID, which matches any initiator."""
     is_key: bool = False
     payer: str = ""
-    """The user who must be the payer, or empty."""
+    """The user who must be the payer. It is empty if any payer matches."""
 
     def matches(self, key: IdempotencyKey) -> bool:
-        """Return whether the id can mean the transaction under ``key``."""
+        """Return whether this selector can refer to the transaction with the idempotency key ``key``."""
         payment_id, initiator = key
         return payment_id == self.payment_id and self.initiator in ("", initiator)
 
     def paid_by(self, field: str, payer: str) -> "Selector":
-        """Return the selector with the payer that the request's ``field`` names. Raises `InvalidArgument`."""
+        """Return this selector restricted to ``payer``, the value of the request's ``field``.
+
+        An empty ``payer`` matches any payer. Raises `InvalidArgument` if it is not a valid user name.
+        """
         if (payer := fold_user(payer)) and not is_user_name(payer):
             raise invalid_fields((field, "must be a user name, without a bank"))
         return self._replace(payer=payer)
 
 
 def parse_id(field: str, text: str) -> Selector:
-    """Return the selector of a transaction id or a bare payment id. Raises `InvalidArgument`."""
+    """Parse a transaction ID or a bare payment ID into a selector. Raises `InvalidArgument`."""
     if key := parse_transaction_id(text):
         return Selector(field, text, *key)
     if not is_payment_id(text):
@@ -76,11 +82,11 @@ def parse_id(field: str, text: str) -> Selector:
 
 
 def parse_id_or_key(field: str, text: str, key_text: str, user: str) -> Selector:
-    """Like `parse_id`, for a request that may have an idempotency key of ``user`` instead of the id."""
+    """Like `parse_id`, but use the idempotency key ``key_text`` of ``user`` instead if it is not empty."""
     if not key_text:
         return parse_id(field, text)
     if text:
-        raise invalid_fields((field, "must be empty if the transaction is named by its idempotency key"))
+        raise invalid_fields((field, "must be empty if you identify the transaction by its idempotency key"))
     try:
         return Selector(field, key_text, parse_payment_id(payment_id_from_key(key_text)), user, is_key=True)
     except ValueError as error:
@@ -88,7 +94,10 @@ def parse_id_or_key(field: str, text: str, key_text: str, user: str) -> Selector
 
 
 def parse_request_id(text: str, merchant: str) -> IdempotencyKey:
-    """Return the key of the merchant's request with this request id or transaction id. Raises `RpcError`."""
+    """Return the key of the merchant's payment request with this request ID or transaction ID.
+
+    Raises `InvalidArgument` if the ID is malformed, and `NotFound` if it belongs to another user.
+    """
     selector = parse_id("request_id", text)
     if selector.initiator not in ("", merchant):
         message = f"{merchant} has no payment request {text}"
@@ -97,16 +106,16 @@ def parse_request_id(text: str, merchant: str) -> IdempotencyKey:
 
 
 def not_found(state: ReadState, field: str, message: str) -> RpcError:
-    """Return the error for a missing record. It is not final while the gateway may lack records."""
+    """Return the error for a missing record: `NotFound`, or `Unavailable` if the records may be incomplete."""
     if state.may_lack_records:
         return Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
     return NotFound(message, [(field, message)])
 
 
 async def find_earlier(state: GatewayState, key: IdempotencyKey) -> Transaction | None:
-    """Return the transaction that is decided or in flight under the caller's own ``key``, if there is one.
+    """Return the decided or in-flight transaction that has the caller's idempotency key ``key``, or None.
 
-    Raises `DataLoss` if an operator has yet to resolve the transaction, because it may have committed.
+    Raises `DataLoss` if an operator still has to resolve the transaction, because it may have been committed.
     """
     coordinator = state.coordinator
     earlier = coordinator.in_flight.get(key) or (await state.store.load_decisions([key])).get(key)
@@ -126,9 +135,9 @@ async def find_payment(state: GatewayState, selector: Selector, user: str) -> _R
     if records and records[0].transaction.kind is not Kind.REQUEST:
         return records[0]
     if records:
-        advice = "look the request up, which shows its payment once it is paid"
+        advice = "look up the request instead, which includes its payment once it is paid"
         raise not_found(
-            state, selector.field, f"this names a payment request of {user}, and not a payment: {advice}"
+            state, selector.field, f"this identifies a payment request of {user}, not a payment: {advice}"
         )
     own_key = selector.payment_id, user
     if selector.matches(own_key) and own_key in state.coordinator.contradicted:
@@ -137,10 +146,11 @@ async def find_payment(state: GatewayState, selector: Selector, user: str) -> _R
 
 
 async def find_original(state: GatewayState, kind: Kind, key: IdempotencyKey, selector: Selector) -> Transaction:
-    """Return what a follow-up of ``kind`` under ``key`` refers to. Raises `RpcError`.
+    """Return the original transaction for a follow-up of ``kind`` with the key ``key``. Raises `RpcError`.
 
-    The initiator in ``key`` must be the original's payee or `BY_OPERATOR`. A payment request stands for its
-    approval, and in a refund, a captured authorization stands for its capture.
+    The initiator in ``key`` must be the original's payee or `BY_OPERATOR`. If ``selector`` identifies a payment
+    request, the request's approval is returned. If it identifies a captured authorization and the follow-up is a
+    refund, the capture is returned.
     """
     _, user = key
 
@@ -164,14 +174,17 @@ async def find_original(state: GatewayState, kind: Kind, key: IdempotencyKey, se
     if selector.payer not in ("", original.payer):
         raise not_found(state, selector.field, f"this payment request was not paid by {selector.payer}")
     if original.key in state.coordinator.in_flight:
-        raise Unavailable("the original is still in flight; retry with the same id", retry_after_s=RETRY_AFTER_S)
+        raise Unavailable(
+            "the original transaction is still in flight; retry with the same payment ID",
+            retry_after_s=RETRY_AFTER_S,
+        )
     return original
 
 
 async def find_approval(
     state: GatewayState, kind: Kind, key: IdempotencyKey, request: IdempotencyKey
 ) -> Transaction:
-    """Like `find_original`, for a follow-up that names a payment request, which a recovery may have lost."""
+    """Like `find_original`, for a follow-up that refers to a payment request, even one that a recovery lost."""
     if repeated := await _find_repeated(state, kind, key, "request_id", lambda step: step.request_key == request):
         return repeated
     if (approval := await _load_approval(state.store, request)) is None:
@@ -200,7 +213,7 @@ async def _find_visible(
 
 
 async def _follow(store: GatewayStore, kind: Kind, named: Transaction) -> Transaction:
-    """Return what ``named`` stands for in a follow-up of ``kind``, which may be ``named`` itself."""
+    """Return the transaction that a follow-up of ``kind`` applies to if it refers to ``named``."""
     if named.kind is Kind.REQUEST:
         named = await _load_approval(store, named.key) or named
     if kind is Kind.REFUND and named.kind is Kind.AUTHORIZATION:
@@ -217,9 +230,9 @@ async def _load_approval(store: GatewayStore, request: IdempotencyKey) -> Transa
 async def _find_repeated(
     state: GatewayState, kind: Kind, key: IdempotencyKey, field: str, is_named: Callable[[Transaction], bool]
 ) -> Transaction | None:
-    """Return the original of the follow-up of ``kind`` that ``key`` already has, if any. Raises `RpcError`.
+    """If ``key`` belongs to an earlier follow-up of ``kind``, return its original. Raises `RpcError`.
 
-    A repeat must name that original or, if the original is a capture, its authorization.
+    A retry must refer to the same original or, if the original is a capture, to the captured authorization.
     """
     earlier = await find_earlier(state, key)
     if earlier is None or earlier.kind is not kind or not (original := await _load_original(state, earlier)):
@@ -243,9 +256,9 @@ def _ambiguous(selector: Selector, candidates: list[Transaction]) -> RpcError:
     listed = [_describe(transaction) for transaction in candidates[:_CANDIDATES_MAX]]
     if len(candidates) > _CANDIDATES_MAX:
         listed.append(f"and {len(candidates) - _CANDIDATES_MAX} more")
-    advice = f"use the transaction id of the one that you mean: {'; '.join(listed)}"
+    advice = f"use the transaction ID of the one that you mean: {'; '.join(listed)}"
     return invalid_fields(
-        (selector.field, f"{selector.text} is the id of {len(candidates)} transactions; {advice}")
+        (selector.field, f"{selector.text} is the ID of {len(candidates)} transactions; {advice}")
     )
 
 
@@ -261,7 +274,11 @@ def _describe(transaction: Transaction) -> str:
 
 
 def _unpaid(state: GatewayState, field: str) -> RpcError:
-    return not_found(state, field, "this names no paid payment request with an amount: look the request up")
+    return not_found(
+        state,
+        field,
+        "this does not identify a paid payment request with an amount: look up the request to check its status",
+    )
 
 
 def _missing(state: GatewayState, selector: Selector, user: str) -> RpcError:
@@ -269,8 +286,8 @@ def _missing(state: GatewayState, selector: Selector, user: str) -> RpcError:
         owner = "there is" if user == BY_OPERATOR else f"{user} has"
         return not_found(state, selector.field, f"{owner} no payment {selector.text}")
     message = (
-        f"{user} has no payment with this idempotency key; a key finds only the transactions that you ordered, so"
-        f" name any other by its id, which begins with {TRANSACTION_ID_PREFIX}"
+        f"{user} has no payment with this idempotency key; a key finds only the transactions that you ordered,"
+        f" so for any other transaction use its ID, which begins with {TRANSACTION_ID_PREFIX}"
     )
     if selector.text.startswith(TRANSACTION_ID_PREFIX) and not state.coordinator.may_lack_records:
         return invalid_fields((selector.field, TRANSACTION_ID_RULE))

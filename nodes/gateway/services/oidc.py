@@ -1,4 +1,7 @@
-"""The console's service for logins at an OpenID provider. `nodes.gateway.auth.oidc` has the rules."""
+"""The service with which the console logs users in through an OpenID Connect provider.
+
+The rules are implemented in `nodes.gateway.auth.oidc`.
+"""
 
 from interbank.v1 import oidc_pb2 as pb
 from interbank.v1 import oidc_pb2_grpc
@@ -27,13 +30,13 @@ class OidcService(oidc_pb2_grpc.OidcServiceServicer):
         return pb.ListProvidersResponse(providers=self._access.registry.providers)
 
     async def BeginLogin(self, request: pb.BeginLoginRequest, context: Context) -> pb.BeginLoginResponse:
-        """Return the provider's URL for a new login, and its ticket."""
+        """Start a login, and return the provider's authorization URL and the ticket for the browser's cookie."""
         check_field("redirect_uri", is_url(request.redirect_uri), "must be an HTTP URL")
         return await self._access.oidc.begin(request, peer_host(context))
 
     async def CompleteLogin(self, request: pb.CompleteLoginRequest, context: Context) -> pb.CompleteLoginResponse:
-        """Redeem the code, verify the ID token, and start a session of its subject."""
-        check_field("code", 0 < len(request.code) <= _CODE_MAX, f"must have 1 to {_CODE_MAX} characters")
+        """Redeem the authorization code, verify the ID token, and start a session for the user it identifies."""
+        check_field("code", 0 < len(request.code) <= _CODE_MAX, f"must be 1 to {_CODE_MAX} characters long")
         caller, host = current_caller(), peer_host(context)
         scope = parse_session_scope(request.scope)
         user = await self._access.oidc.complete(request, host, scope)

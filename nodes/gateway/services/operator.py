@@ -1,4 +1,4 @@
-"""The service for operators: payment traces and searches, snapshots, totals and in-doubt attempts."""
+"""The service with which operators trace and search payments, take snapshots and resolve in-doubt attempts."""
 
 from collections.abc import Mapping, Sequence
 from itertools import count
@@ -65,7 +65,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         self._audit = audit
 
     async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
-        """Return the gateway's and the banks' records of a payment id, for each initiator who used it."""
+        """Return the gateway's and the banks' records of each transaction that matches the requested ID."""
         selector = parse_id("payment_id", request.payment_id)
         payment_id = selector.payment_id
         principal = current_caller().principal
@@ -105,7 +105,11 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     async def SearchAuditLog(
         self, request: pb.SearchAuditLogRequest, context: Context
     ) -> pb.SearchAuditLogResponse:
-        """Return a page of this replica's log. A follower asks only for the authorization, and reads its own."""
+        """Return a page of this replica's audit log.
+
+        If a follower forwarded the call, the leader only authorizes it, and the follower then searches its own
+        log.
+        """
         await self._engine.confirm_lease()  # A successor may have ended the session.
         if current_call.get().proxy:
             return pb.SearchAuditLogResponse()
@@ -116,7 +120,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     ) -> pb.CreateSnapshotResponse:
         """Take a consistent snapshot of all ledgers."""
         if request.retain_state and current_caller().principal:  # It would displace that of a running backup.
-            raise PermissionDenied("retain_state needs the operator's certificate")
+            raise PermissionDenied("retain_state requires the operator's certificate")
         try:
             snapshot = await self._engine.snapshots.take(retain_state=request.retain_state)
         except SnapshotUnavailable as error:
@@ -136,21 +140,21 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     # -- what the console does by itself, once the interceptors have checked access and recorded it
 
     async def RecordBackup(self, request: pb.RecordBackupRequest, context: Context) -> pb.RecordBackupResponse:
-        """Note that a backup has been completed, for the alert on its age."""
+        """Record that a backup has been completed, so that monitoring can report the age of the last backup."""
         self._audit.record_backup(current_caller())
         return pb.RecordBackupResponse()
 
     async def AuthorizeOverview(
         self, request: pb.AuthorizeOverviewRequest, context: Context
     ) -> pb.AuthorizeOverviewResponse:
-        """Confirm that this replica still leads, because a successor may have ended the session."""
+        """Confirm that this replica is still the leader, because a new leader may have revoked the session."""
         await self._engine.confirm_lease()
         return pb.AuthorizeOverviewResponse()
 
     async def AuthorizeChaos(
         self, request: pb.AuthorizeChaosRequest, context: Context
     ) -> pb.AuthorizeChaosResponse:
-        """Do the same as `AuthorizeOverview`, under another access rule."""
+        """Confirm that this replica is still the leader, like `AuthorizeOverview` but with another access rule."""
         await self._engine.confirm_lease()
         return pb.AuthorizeChaosResponse()
 
@@ -197,7 +201,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         return await self._engine.query(load)
 
     async def RetryInDoubt(self, request: pb.RetryInDoubtRequest, context: Context) -> pb.RetryInDoubtResponse:
-        """Make a bank send an inquiry."""
+        """Make a bank ask the gateway immediately for the decisions on its in-doubt attempts."""
         parse_id("payment_id", request.payment_id)
         validate_justification(request.reason)
         if request.bank not in self._engine.banks.connections:
@@ -213,7 +217,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     async def ResolveInDoubt(
         self, request: pb.ResolveInDoubtRequest, context: Context
     ) -> pb.ResolveInDoubtResponse:
-        """Record a heuristic decision, unless the records of the gateway or of a participant rule it out."""
+        """Record an operator's decision on an in-doubt attempt, unless it contradicts any node's records."""
         [key] = keys_from_request([request.transaction])
         request.actor = actor_of(current_caller(), request.actor)
         if not is_user_name(request.actor):
@@ -240,7 +244,9 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         # A decision has one set of terms. A compromised bank must not get its own terms recorded as another bank's
         # debt.
         if request.commit and len({_terms(bank, hold) for bank, hold in holds.items()}) > 1:
-            message = f"{' and '.join(holds)} report different amounts or terms, so it can only be aborted"
+            message = (
+                f"{' and '.join(holds)} report different amounts or terms, so the transaction can only be aborted"
+            )
             raise FailedPrecondition(message)
         resolution = Resolution(*key.key, key.epoch, request.commit, request.actor, request.reason, clock.now_us())
         try:
@@ -263,7 +269,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
 
 
 async def find_prepared(engine: PaymentEngine, bank: str, key: AttemptKey) -> bank_pb2.BankTransaction:
-    """Return a bank's record of an attempt that is in doubt there. Raises `NotFound` or `Unavailable`."""
+    """Return a bank's record of an attempt that is in doubt at that bank. Raises `NotFound` or `Unavailable`."""
     if bank not in engine.banks.connections:
         raise NotFound(f"there is no bank {bank[:40]!r}")
     prepared = await _bank_record(engine, bank, key)
@@ -284,7 +290,7 @@ async def _bank_record(engine: PaymentEngine, bank: str, key: AttemptKey) -> ban
 
 
 def validate_justification(reason: str) -> None:
-    """Raise `InvalidArgument` unless ``reason`` can be recorded with an action on an in-doubt attempt."""
+    """Raise `InvalidArgument` unless ``reason`` is a valid reason for an action on an in-doubt attempt."""
     if not is_valid_justification(reason):
         raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
 

@@ -1,4 +1,4 @@
-"""The service for logins with a passkey, and for changing the passkeys in a user's own record."""
+"""The service with which users log in with a passkey, and add, rename or remove their own passkeys."""
 
 from collections.abc import Callable
 from functools import partial
@@ -21,11 +21,11 @@ from nodes.rpc.context import Caller, Context, current_caller, current_principal
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated
 from nodes.security.webauthn import credential_id
 
-_NAME_RULE = "must say which device or password manager has the passkey"
+_NAME_RULE = "must describe the device or password manager that stores the passkey"
 
 
 class PasskeyService(passkey_pb2_grpc.PasskeyServiceServicer):
-    """Implements passkey.proto, whose comments are the reference for clients."""
+    """Implements the service that passkey.proto documents."""
 
     def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, access: Access) -> None:
         self._engine = engine
@@ -37,13 +37,13 @@ class PasskeyService(passkey_pb2_grpc.PasskeyServiceServicer):
     async def BeginPasskeyLogin(
         self, request: pb.BeginPasskeyLoginRequest, context: Context
     ) -> pb.BeginPasskeyLoginResponse:
-        """Return a challenge that names no user."""
+        """Return a login challenge that the passkey of any user can sign."""
         return pb.BeginPasskeyLoginResponse(challenge=self._verifier.begin_login(request.origin))
 
     async def CompletePasskeyLogin(
         self, request: pb.CompletePasskeyLoginRequest, context: Context
     ) -> pb.CompletePasskeyLoginResponse:
-        """Start a session of the user whom the passkey names, if that user has the passkey."""
+        """Verify that the credential was signed by one of its user's passkeys, and start a session."""
         caller, scope = current_caller(), parse_session_scope(request.scope)
         self._registry.require_open()
         credential = self._verifier.read_login(caller, request.credential)
@@ -73,7 +73,7 @@ class PasskeyService(passkey_pb2_grpc.PasskeyServiceServicer):
         return pb.BeginPasskeyRegistrationResponse(options=options)
 
     async def AddPasskey(self, request: pb.AddPasskeyRequest, context: Context) -> pb.AddPasskeyResponse:
-        """Store a new passkey. The first one replaces the password, and with it the caller's session."""
+        """Store a new passkey. The first passkey replaces the password, so the caller receives a new session."""
         caller, name = current_caller(), parse_label(request.name, _NAME_RULE)
         passkey = self._verifier.verify_registration(caller, request.credential, name, clock.now_us())
 
@@ -106,13 +106,15 @@ class PasskeyService(passkey_pb2_grpc.PasskeyServiceServicer):
         return pb.RenamePasskeyResponse()
 
     async def RemovePasskey(self, request: pb.RemovePasskeyRequest, context: Context) -> pb.RemovePasskeyResponse:
-        """Remove one of the caller's passkeys, and end the sessions, since that passkey may have started any."""
+        """Remove a passkey, and revoke all of the caller's sessions, because it may have started any of them."""
         caller, name = current_caller(), current_principal().user
 
         def remove(user: User) -> User:
             found = _find(user, request.id)
             if user.passkeys == (found,):
-                raise FailedPrecondition("this is your only passkey, and you have no password: add another first")
+                raise FailedPrecondition(
+                    "this is your only passkey, and you have no password: add another passkey before you remove it"
+                )
             return replace(user, passkeys=tuple(passkey for passkey in user.passkeys if passkey is not found))
 
         remove(await self._engine.query(partial(self._load, caller)))  # so that no prompt is shown in vain
@@ -148,7 +150,9 @@ class PasskeyService(passkey_pb2_grpc.PasskeyServiceServicer):
 
 def _require_room(user: User) -> None:
     if user.identity:
-        raise FailedPrecondition("you log in at a provider, and so can have no passkey here: add one there")
+        raise FailedPrecondition(
+            "you log in through a login provider, so you cannot add a passkey here: add it at the provider instead"
+        )
     if len(user.passkeys) >= PASSKEYS_MAX:
         raise FailedPrecondition(f"you have {PASSKEYS_MAX} passkeys, which is the limit: remove one first")
 

@@ -1,7 +1,9 @@
-"""Payments, refunds and authorizations. `login`, `balances` and `history` have the rest of PaymentService.
+"""The RPCs for payments, refunds and authorizations.
 
-The interceptors have authenticated the caller and checked the role. The handlers check ownership: customers use
-only their own accounts, and other users' payments look as if they did not exist.
+The other RPCs of PaymentService are implemented in `login`, `balances` and `history`.
+
+Before a handler runs, the interceptors have authenticated the caller and checked the caller's role. The handlers
+check ownership: customers can use only their own accounts, and other users' payments appear not to exist.
 """
 
 import asyncio
@@ -63,9 +65,12 @@ from nodes.rpc.interceptors.limits import admit_items
 from nodes.storage.origins import load_origins
 
 PAYMENTS_PER_MESSAGE_MAX = 4096
-"""The size limit alone would admit 65,000 empty requests, each of which needs an error."""
+"""The most payments in one PayMany message. The size limit alone would allow 65,000 empty, invalid payments."""
 STREAM_WINDOW = 4096
-"""The limit on payments in flight for each user, and on those in flight or with unread results for each stream."""
+"""The flow control window of PayMany.
+
+It limits each user's payments in flight, and each stream's payments that are in flight or have unread results.
+"""
 _RESULTS_PER_MESSAGE_MAX = 512
 """A result may carry a kilobyte of errors."""
 _ECHOED_ID_MAX = 64
@@ -74,7 +79,7 @@ _SHUTDOWN_NOTICE_S = 0.2
 
 
 class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServiceServicer):
-    """Implements payment.proto, whose comments are the reference for clients."""
+    """Implements the service that payment.proto documents."""
 
     def __init__(
         self, sessions: SessionManager, engine: PaymentEngine, audit: PaymentAuditLog, submitter: Submitter
@@ -101,13 +106,13 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         return response
 
     def parse_payment(self, request: pb.PayRequest, caller: Caller) -> Transaction:
-        """Return the payment of a request to `Pay`, for `start_payments`. Raises `RpcError`."""
+        """Validate a forwarded `Pay` request, and return its payment for `start_payments`. Raises `RpcError`."""
         assert caller.principal is not None
         _refuse_batch_with_passkey(caller.principal)
         return parse_own_payment(request, caller.principal, request.end_to_end_id)
 
     def start_payments(self, payments: Sequence[tuple[Transaction, pb.PayRequest, Caller, Finish]]) -> None:
-        """Do the rest of `Pay` for calls that were forwarded together (`nodes.replica.service`)."""
+        """Start the payments of `Pay` calls that were forwarded in one batch (`nodes.replica.service`)."""
 
         def reply(answers: list[tuple[Request, Answer]]) -> None:
             for asked, answer in answers:
@@ -146,10 +151,11 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
             self._stream_readers.discard(reader)
 
     async def drain_streams(self) -> None:
-        """Accept no more payments on streams, and end each stream once its payments in flight have results.
+        """Stop accepting payments on streams, and end each stream once its payments in flight have results.
 
-        For a moment new payments are rejected individually, so that clients stop writing. If a stream ends during
-        a write, gRPC for Python may hide the status, and the client would consider those outcomes unknown.
+        For a short time, new payments are rejected one by one, so that clients stop writing before their streams
+        end. If a stream ends during a write, gRPC for Python may hide the status, and the client would then have
+        to treat those outcomes as unknown.
         """
         self._stopping.set()
         if self._stream_readers:
@@ -160,7 +166,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
     # -- refunds and authorizations ---------------------------------------------
 
     async def Refund(self, request: pb.RefundRequest, context: Context) -> pb.RefundResponse:
-        """Return all or a part of a payment that the user has received."""
+        """Refund all or part of a payment that the user has received."""
         amount_minor = request.amount_minor if request.HasField("amount_minor") else None
         build = partial(refund_of, amount_minor=amount_minor, memo=request.memo)
         return pb.RefundResponse(**await self._follow_up(Kind.REFUND, request, amount_minor, build))
@@ -170,7 +176,7 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
         transaction = parse_own_payment(request, current_principal())
         duration_s = request.duration.seconds if request.HasField("duration") else AUTHORIZATION_DEFAULT_S
         if not 0 < duration_s <= AUTHORIZATION_MAX_S or request.duration.nanos:
-            raise invalid_fields(("duration", "must be whole seconds, from 1 second to 30 days"))
+            raise invalid_fields(("duration", "must be a whole number of seconds, from 1 second to 30 days"))
         expires_at_us = clock.now_us() + duration_s * 1_000_000
         transaction = replace(
             transaction, kind=Kind.AUTHORIZATION, expires_at_us=expires_at_us, duration_s=duration_s
@@ -207,7 +213,9 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
             )
             find = partial(lookup.find_original, selector=named.paid_by("original_payer", request.original_payer))
         elif request.original_id or request.original_payer or request.original_idempotency_key:
-            raise invalid_fields(("request_id", "takes the place of original_id and original_payer: send only it"))
+            raise invalid_fields(
+                ("request_id", "cannot be combined with original_id, original_payer or original_idempotency_key")
+            )
         else:
             find = partial(lookup.find_approval, request=lookup.parse_request_id(request.request_id, user))
 
@@ -217,7 +225,9 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
 
         followup, origin = await self._engine.query(prepare)
         if not isinstance(request, pb.VoidRequest) and request.currency not in ("", followup.currency):
-            raise invalid_fields(("currency", f"must be {followup.currency}, the currency of the original"))
+            raise invalid_fields(
+                ("currency", f"must be {followup.currency}, the currency of the original transaction")
+            )
         return await self._submit(annotated(followup, request.metadata, request.idempotency_key), origin)
 
     async def _submit(self, transaction: Transaction, origin: Transaction | None = None) -> dict[str, Any]:
@@ -231,8 +241,8 @@ class PaymentService(LoginMethods, BalanceMethods, payment_pb2_grpc.PaymentServi
     async def GetPayment(self, request: pb.GetPaymentRequest, context: Context) -> pb.GetPaymentResponse:
         """Return one transaction that the user sent or received.
 
-        A client may conclude from NOT_FOUND that it can pay again. That code therefore takes all earlier requests
-        into account, and is not returned while the gateway's records are in question.
+        A client may conclude from NOT_FOUND that it is safe to pay again. The lookup therefore takes every earlier
+        request into account, and never returns NOT_FOUND while the gateway's records may be incomplete.
         """
         user = resolve_subject(self._audit, request.user)
         selector = lookup.parse_id_or_key("payment_id", request.payment_id, request.idempotency_key, user)
@@ -304,8 +314,8 @@ class _PaymentStream:
                 failpoint("gateway.pay-many.read")
                 if len(request.payments) > PAYMENTS_PER_MESSAGE_MAX:
                     raise ResourceExhausted(
-                        f"a message may have at most {PAYMENTS_PER_MESSAGE_MAX} payments, but this one has"
-                        f" {len(request.payments)}; none was started"
+                        f"a message may contain at most {PAYMENTS_PER_MESSAGE_MAX} payments,"
+                        f" but this one contains {len(request.payments)}; none of them was started"
                     )
                 await self._user_window.wait()
                 # The user may have ended the session while the message waited, perhaps because it was stolen.
@@ -390,7 +400,7 @@ def parse_own_payment(
 
 def _refuse_batch_with_passkey(principal: Principal) -> None:
     if principal.needs_passkey:
-        raise PermissionDenied("a passkey confirms one payment at a time: send batches with an API key")
+        raise PermissionDenied("a passkey can confirm only one payment at a time: use an API key to send batches")
 
 
 def _respond(request: pb.PayRequest, answer: Answer) -> pb.PayResponse | RpcError:
@@ -410,7 +420,9 @@ def _respond(request: pb.PayRequest, answer: Answer) -> pb.PayResponse | RpcErro
 
 
 def _stopping_error() -> RpcError:
-    return ResourceExhausted("the gateway is stopping; retry later with the same id", retry_after_s=RETRY_AFTER_S)
+    return ResourceExhausted(
+        "the gateway is stopping; retry later with the same payment ID", retry_after_s=RETRY_AFTER_S
+    )
 
 
 def _results_to_proto(results: Iterable[_Result]) -> pb.PayManyResponse:

@@ -1,7 +1,7 @@
-"""What the second approver reads: every field of a request that takes effect, in words.
+"""Describes a proposed request in words, so that the second approver can review every field that has an effect.
 
-The text is built from the values as the method will parse them, such as a name in lower case. A request that the
-method would find invalid is therefore refused before anybody is asked to approve it.
+The description uses each value as the RPC will parse it, for example a user name in lower case. A request that the
+RPC would reject as invalid is therefore rejected before another operator is asked to approve it.
 """
 
 from collections.abc import Iterator
@@ -35,20 +35,20 @@ from nodes.wire.codec import hold_from_proto
 _Detail = tuple[str, str]
 
 _ACCOUNT_CHANGES = {
-    Kind.DEPOSIT: ("Deposit {amount} into {account}", "The owner can spend the money at once."),
+    Kind.DEPOSIT: ("Deposit {amount} into {account}", "The account's owner can spend the money immediately."),
     Kind.WITHDRAWAL: ("Withdraw {amount} from {account}", "The money is taken from the available balance."),
-    Kind.UNFREEZE: ("Unfreeze {account}", "The account can pay and receive again."),
-    Kind.CLOSE: ("Close {account}", "The account can never pay or receive again. This cannot be undone."),
+    Kind.UNFREEZE: ("Unfreeze {account}", "The account can send and receive money again."),
+    Kind.CLOSE: ("Close {account}", "The account can never send or receive money again. This cannot be undone."),
 }
 _ROLES = {
     Role.CUSTOMER: "customer, who pays from their own accounts",
-    Role.OPERATOR: "operator, who changes users and accounts",
-    Role.AUDITOR: "auditor, who reads every user, account and payment",
+    Role.OPERATOR: "operator, who can change users and accounts",
+    Role.AUDITOR: "auditor, who can read every user, account and payment",
 }
 
 
 class Description(NamedTuple):
-    """A summary of a request, and a label and a text for each of its effects."""
+    """A one-line summary of a request, and a (label, text) pair for each of its effects."""
 
     title: str
     details: list[_Detail]
@@ -57,9 +57,10 @@ class Description(NamedTuple):
 async def describe_request(
     request: Message, user: User | None, engine: PaymentEngine, currency: str
 ) -> Description:
-    """Describe a request whose ``actor`` is the proposer. ``user`` is the record that it changes, if any.
+    """Describe a request for the second approver.
 
-    Raises `RpcError` if the request is invalid or has no description.
+    The request's ``actor`` must be the proposer. ``user`` is the current record of the user that the request
+    changes, if any. Raises `RpcError` if the request is invalid, or is of a type that cannot be described.
     """
     match request:
         case ChangeAccountRequest():
@@ -91,8 +92,12 @@ async def _describe_new_user(
 ) -> Description:
     name, role = codec.parse_name(request.name), codec.parse_role(request.role)
     if known:
-        raise FailedPrecondition(f"there is already a user {name}, and a name is never given to somebody else")
-    codec.check_field("subject", not (request.subject and request.password_hash), "takes the place of a password")
+        raise FailedPrecondition(
+            f"there is already a user {name}, and user names cannot be reused: choose another name"
+        )
+    codec.check_field(
+        "subject", not (request.subject and request.password_hash), "cannot be combined with a password"
+    )
     login = _describe_subject(request.subject) if request.subject else _describe_password(request)
     common = list(_describe_common_fields(request, None, currency))
     linked = await _describe_linked_accounts(name, request.actor, engine)
@@ -113,7 +118,7 @@ async def _describe_linked_accounts(name: str, proposer: str, engine: PaymentEng
     details = [
         (
             "Existing account",
-            f"Whoever logs in as {name} can spend the {format_money(balance.available_minor, balance.currency)}"
+            f"Anyone who logs in as {name} can spend the {format_money(balance.available_minor, balance.currency)}"
             f" that {bank} already holds for this name in its own ledger.",
         )
         for bank, balances in answers.items()
@@ -125,7 +130,9 @@ async def _describe_linked_accounts(name: str, proposer: str, engine: PaymentEng
 
 def _describe_user_change(request: ChangeUserRequest, user: User | None, currency: str) -> Description:
     if user is None:
-        raise NotFound(f"there is no user {codec.parse_name(request.name)}: `cluster user ls` lists them")
+        raise NotFound(
+            f"there is no user {codec.parse_name(request.name)}: run `cluster user ls` to list the users"
+        )
     details = [("User", user.name)]
     if request.HasField("role"):
         details.append(("New role", _ROLES[codec.parse_role(request.role)]))
@@ -136,13 +143,17 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
         details.append(_describe_password(request))
         if user.secured_at_us and not (user.password_digest or user.passkeys or user.identity):
             details.append(
-                ("Secured account", "An operator has secured this account. The password ends the lockout.")
+                (
+                    "Secured account",
+                    "An operator has secured this account. The new password lets the user log in again.",
+                )
             )
         mandates = "stay in force" if request.keep_mandates else "are revoked"
         details.append(("Mandates", f"The mandates that the user has granted {mandates}."))
     if request.remove_passkeys:
         removed = (
-            f"All passkeys of the user are removed ({len(user.passkeys)} at present), and the password suffices."
+            f"All of the user's passkeys are removed (currently {len(user.passkeys)}),"
+            " so the password alone is enough to log in."
         )
         details.append(("Passkeys", removed))
     if request.HasField("subject"):
@@ -154,7 +165,7 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
     details += _describe_common_fields(request, user, currency)
     subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
     if request.is_disabled or request.HasField("role") or request.password_hash or request.HasField("subject"):
-        effect = "The user's sessions and API keys end, and the user's webhook endpoints are suspended."
+        effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
         details.insert(-1, ("Side effects", effect))
     return Description(f"Change the {user.role.name.lower()} {user.name}: {subjects}", details)
 
@@ -166,8 +177,12 @@ def _describe_password(request: AddUserRequest | ChangeUserRequest) -> _Detail:
 
 def _describe_subject(subject: str) -> _Detail:
     if not subject:
-        return "Login", "The user no longer logs in at the provider for staff, and needs a new password."
-    return "Login", f"Whoever has the subject {codec.parse_subject(subject)} at the provider for staff."
+        return "Login", "The user no longer logs in through the staff login provider, and needs a new password."
+    return (
+        "Login",
+        f"The person with the subject {codec.parse_subject(subject)} at the staff login provider can log in"
+        " as this user.",
+    )
 
 
 def _describe_common_fields(
@@ -179,7 +194,9 @@ def _describe_common_fields(
         return "none" if minor is None else format_money(minor, currency)
 
     for account in codec.accounts_from_proto(request.accounts):
-        codec.check_field("accounts", not account.iban, "get their IBANs from users.json")
+        codec.check_field(
+            "accounts", not account.iban, "cannot include an IBAN, because IBANs can be set only in users.json"
+        )
         balance = format_money(account.opening_minor, currency)
         yield "New account", f"At {account.bank}, with an opening balance of {balance}"
     requested, present = codec.limits_from_proto(request.limits) or NO_LIMITS, (user and user.limits) or NO_LIMITS
@@ -204,7 +221,7 @@ async def _describe_settlement(request: SettleWindowRequest, engine: PaymentEngi
         ("Debt", f"{debt.debtor} has paid {debt.creditor} {format_money(debt.amount_minor, debt.currency)}")
         for debt in window.debts()
     ] or [("Debts", "None")]
-    details.append(("Effect", "The debts count as paid outside the cluster. This cannot be undone."))
+    details.append(("Effect", "The debts are recorded as paid outside the cluster. This cannot be undone."))
     return Description(f"Settle window {window.number}", [*details, ("Reference", request.reference)])
 
 

@@ -1,10 +1,10 @@
-"""Proposals: the calls that wait for a second operator (`nodes.gateway.second_approver`).
+"""Proposals, which are calls that wait for approval by a second operator (`nodes.gateway.second_approver`).
 
     WAITING -> RUNNING -> DONE | REFUSED | UNCONFIRMED      another operator accepts the proposal
     WAITING -> REJECTED | EXPIRED | CANCELLED
 
-No state is entered twice, so a request runs at most once. A proposal is only in the leader's memory. Its request
-keeps its idempotency key, so proposing the request again after a crash cannot repeat its effect.
+A proposal never enters a state twice, so its request runs at most once. Proposals are kept only in the leader's
+memory. A proposed request keeps its idempotency key, so proposing it again after a crash cannot repeat its effect.
 """
 
 import secrets
@@ -46,7 +46,7 @@ from nodes.rpc.errors import (
 from nodes.rpc.interceptors.base import Call, Proceed, current_call, require_decoded
 
 LIFETIME_S = 3600
-"""How long a proposal waits, and how long it is listed after it has ended."""
+"""The seconds for which a proposal waits for approval, and for which it remains listed after it has ended."""
 WAITING_PER_OPERATOR_MAX = 20
 _ENDED_MAX = 100
 _REFUSALS = InvalidArgument, FailedPrecondition, NotFound, PermissionDenied, Unauthenticated
@@ -54,10 +54,10 @@ _REFUSALS = InvalidArgument, FailedPrecondition, NotFound, PermissionDenied, Una
 
 
 class AwaitingApproval(FailedPrecondition):
-    """The call has not run, and waits as ``proposal``, which the caller receives as an error detail."""
+    """The call has not run, because it needs approval. The caller receives ``proposal`` as an error detail."""
 
     def __init__(self, proposal: pb.Proposal) -> None:
-        super().__init__(f"this change waits for a second operator to accept it, as proposal {proposal.id}")
+        super().__init__(f"this change is waiting for a second operator to accept it, as proposal {proposal.id}")
         self.details = [proposal]
 
 
@@ -84,7 +84,7 @@ class _Held:
 
 
 class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
-    """Implements proposal.proto for one term. ``monotonic`` returns seconds that never go back."""
+    """Implements proposal.proto for one term of leadership. ``monotonic`` returns a monotonic time in seconds."""
 
     def __init__(
         self,
@@ -104,9 +104,10 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         self._registry.on_changed.append(self._cancel_outdated)
 
     async def run_or_propose(self, call: Call, proceed: Proceed) -> Message | None:
-        """Handle a call that needs approval, for `ApprovalGate`. Raises `AwaitingApproval` if it has to wait.
+        """Run a call that `ApprovalGate` intercepted, or store it as a proposal and raise `AwaitingApproval`.
 
-        With or without a second approver, an operator who has a passkey must first confirm the call with it.
+        An operator who has a passkey must first confirm the call with it, whether or not the cluster requires a
+        second approver.
         """
         caller, request = call.authenticated_caller, _attribute(call)
         assert caller.principal is not None
@@ -140,7 +141,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         raise AwaitingApproval(self._add(held))
 
     def _add(self, held: _Held) -> pb.Proposal:
-        """Make a proposal wait and return it, or return the unfinished proposal of the same request."""
+        """Store a new proposal and return it. If the same request is still pending, return its proposal."""
         assert held.proposer.principal is not None
         self._sessions.require_current(held.proposer)  # From here on, `_cancel_outdated` sees each change.
         self._expire()
@@ -151,8 +152,8 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
                 return other.proposal
         if len(own) >= WAITING_PER_OPERATOR_MAX:
             raise FailedPrecondition(
-                f"{name} has {len(own)} proposals waiting, which is the limit: have another operator accept some,"
-                " or withdraw some"
+                f"{name} has {len(own)} proposals waiting, which is the limit:"
+                " ask another operator to accept some of them, or withdraw some"
             )
         proposal.id, proposal.proposer, proposal.state = secrets.token_hex(16), name, pb.PROPOSAL_STATE_WAITING
         proposal.proposed_at.FromMicroseconds(clock.now_us())
@@ -206,7 +207,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
     async def RejectProposal(
         self, request: pb.RejectProposalRequest, context: Context
     ) -> pb.RejectProposalResponse:
-        """End a proposal, unless it is no longer waiting."""
+        """Reject a proposal if it is still waiting, and return it."""
         held = self._find(request.id)
         if held.is_waiting:
             self._record_decision(held, "reject_proposal")
@@ -214,7 +215,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         return pb.RejectProposalResponse(proposal=held.proposal)
 
     def describe(self, status: GetStatusResponse) -> None:
-        """Add the setting and the number of waiting proposals to the status."""
+        """Add to ``status`` whether a second approver is required, and how many proposals are waiting."""
         self._expire()
         status.gateway.second_approver = self._registry.second_approver
         status.gateway.waiting_proposals = sum(held.is_waiting for held in self._held.values())
@@ -251,13 +252,19 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
                 del self._held[held.proposal.id]
 
     def _cancel_outdated(self, users: Sequence[User]) -> None:
-        """End the proposals of changed operators, and those whose description a change has made untrue."""
+        """Cancel each proposal whose proposer was changed, or whose description is now out of date."""
         changed = {user.name: user for user in users}
         for held in self._held.values():
             if held.is_waiting and held.proposal.proposer in changed:
-                self._end(held, pb.PROPOSAL_STATE_CANCELLED, f"{held.proposal.proposer} was disabled or changed")
+                self._end(
+                    held,
+                    pb.PROPOSAL_STATE_CANCELLED,
+                    f"the proposer, {held.proposal.proposer}, was disabled or changed",
+                )
             elif held.is_waiting and (user := held.user) and _basis(changed.get(user.name, user)) != _basis(user):
-                self._end(held, pb.PROPOSAL_STATE_CANCELLED, f"{user.name} has been changed since it was proposed")
+                self._end(
+                    held, pb.PROPOSAL_STATE_CANCELLED, f"{user.name} has been changed since this proposal was made"
+                )
 
 
 def _basis(user: User) -> tuple[object, ...]:

@@ -1,4 +1,7 @@
-"""The service for banks: registration and inquiries. A bank can act only under the name in its certificate."""
+"""The service with which banks register their addresses and ask for the decisions on in-doubt attempts.
+
+A bank can act only under the name in its certificate.
+"""
 
 from functools import partial
 
@@ -52,7 +55,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         """Return the decisions on the calling bank's in-doubt attempts, omitting those in flight."""
         bank = self._calling_bank()
         if len(request.transactions) > INQUIRY_MAX:
-            raise invalid_fields(("transactions", f"must be at most {INQUIRY_MAX} per call"))
+            raise invalid_fields(("transactions", f"must contain at most {INQUIRY_MAX} transactions per call"))
         attempts = keys_from_request(request.transactions)
         await self._engine.query(lambda state: _require_participant(state, bank, attempts))
         decisions = await self._engine.inquire(bank, attempts)
@@ -60,11 +63,17 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
 
 
 def calling_bank(registry: Registry, banks: Membership) -> str:
-    """Return the caller's name. Deny a bank that has left the cluster but still has a valid certificate."""
+    """Return the name of the calling bank.
+
+    Raises `PermissionDenied` if the bank is not admitted to the cluster, even if its certificate is still valid.
+    """
     bank = current_caller().identity.name
     registry.require_open()
     if not banks.is_allowed(bank):
-        raise PermissionDenied(f"{bank} is not among the banks of this cluster; `cluster apply` admits a new one")
+        raise PermissionDenied(
+            f"{bank} is not among the banks of this cluster; to admit a new bank,"
+            " add it to cluster.yaml and run `cluster apply`"
+        )
     return bank
 
 

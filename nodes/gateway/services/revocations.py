@@ -1,8 +1,11 @@
-"""An operator's revocation of a user's mandates and payment requests, which outlast the user's credentials.
+"""Lets an operator revoke a user's mandates and cancel the user's payment requests.
 
-To leave nothing behind, end the user's credentials first. A handler checks its caller's session again just before
-it queues an approval or a request (`SessionManager.require_current`), so from then on only the transactions in
-flight can add one, and `Revoker` waits for those. It reads one page in each query, so payments continue meanwhile.
+Mandates and payment requests stay valid after the credentials that created them are revoked. To be sure that none
+is missed, revoke the user's credentials first. Each handler checks its caller's session again just before it
+queues an approval or a payment request (`SessionManager.require_current`). After the credentials are revoked, only
+transactions that are already in flight can therefore create a mandate or a request, and `Revoker` waits for them.
+
+`Revoker` reads only one page in each query of the engine, so payments continue while it works.
 """
 
 import asyncio
@@ -28,14 +31,17 @@ _POLL_INTERVAL_S = 0.02
 
 
 class Revoker:
-    """Orders endings as the operator. ``why`` is the actor and the reason. Methods raise `RpcError`."""
+    """Revokes mandates and cancels payment requests on behalf of an operator.
+
+    In each method, ``why`` is the pair (actor, reason) to record. The methods raise `RpcError` if they fail.
+    """
 
     def __init__(self, engine: PaymentEngine, submitter: Submitter) -> None:
         self._engine = engine
         self._submitter = submitter
 
     async def revoke_mandate(self, granted: Decision, why: tuple[str, str]) -> checkout_pb2.Mandate:
-        """Revoke a mandate unless that has been done, and return it."""
+        """Revoke a mandate if it has not been revoked yet, and return it."""
         await self._end(mandates.revocation_of(granted.transaction, BY_OPERATOR, clock.now_us()), why)
         [mandate] = await self._engine.query(lambda state: describe_mandates(state.store, [granted], BY_OPERATOR))
         return mandate
@@ -51,7 +57,7 @@ class Revoker:
         return revoked
 
     async def cancel_requests(self, user: str, why: tuple[str, str]) -> tuple[int, list[payment_pb2.Payment]]:
-        """Cancel the open requests of ``user``. Return their number, and the user's open authorizations."""
+        """Cancel the user's open payment requests. Return their number, and the user's open authorizations."""
         cancelled = 0
         authorizations: list[payment_pb2.Payment] = []
         after: IdempotencyKey | None = b"", ""
@@ -69,7 +75,7 @@ class Revoker:
         return await self._submitter.end(replace(ending, other_initiator=BY_OPERATOR, actor=actor, memo=reason))
 
     async def _wait_for_transactions_of(self, user: str) -> None:
-        """Return once what ``user`` has ordered so far is decided, which takes at most the payment timeout."""
+        """Wait until the user's transactions in flight are decided, which takes at most the payment timeout."""
 
         async def read(state: GatewayState) -> set[IdempotencyKey]:
             return {key for key in state.coordinator.in_flight if key[1] == user}

@@ -1,8 +1,11 @@
-"""The sums of a user's sales and refunds on the present day.
+"""The totals of a user's sales and refunds on the current day.
 
-The search index finds the day's transactions without reading those of other days. The sums are then kept in memory
-together with the sequence up to which they are complete, so a later call reads only newer decisions. Nothing is
-stored, so a payment costs no more. The daily turnover would not do: it has UTC days, and no kinds.
+The search index finds the day's transactions without reading other days. The totals are then cached in memory,
+together with the sequence number up to which they are complete, so a later call reads only newer decisions.
+Nothing is written to the database, so the totals add no cost to a payment.
+
+The stored daily turnover cannot be used instead, because it counts UTC days and does not distinguish between kinds
+of transaction.
 """
 
 import asyncio
@@ -63,7 +66,10 @@ class _Tally:
 
 
 class DailySales:
-    """The totals of the users who have asked recently. It must not outlive the engine's epoch."""
+    """Computes daily sales totals, and caches them for the users who have requested them recently.
+
+    The cache is valid for only one epoch, so an instance must not outlive the engine's epoch.
+    """
 
     def __init__(self, engine: PaymentEngine, time_zone: tzinfo) -> None:
         self._engine = engine

@@ -1,8 +1,9 @@
 """The operator's search of the decision log.
 
-The search index (`nodes.storage.search`) applies every condition. Only an amount together with a user or an
-end-to-end id needs two terms. If both terms are common but rarely occur together, the index cannot skip much, so
-such a search returns a cursor after `_STEPS_MAX` even if its page is not full.
+The search index (`nodes.storage.search`) applies every condition. Most searches need one index term, but an amount
+combined with a user or an end-to-end ID needs two. If both terms are common but rarely occur together, the index
+cannot skip many decisions. Such a search therefore returns a cursor after `_STEPS_MAX` steps, even if its page is
+not full.
 """
 
 from functools import partial
@@ -28,7 +29,7 @@ _SEQUENCE_MAX = 2**63 - 1
 
 
 async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsRequest) -> pb.SearchPaymentsResponse:
-    """Return one page, as operator.proto describes. Raises `RpcError`."""
+    """Return one page of the matching decisions, as described in operator.proto. Raises `RpcError`."""
     for field, is_valid in (("user", is_user_name), ("bank", is_bank_name)):
         if (name := getattr(request, field)) and not is_valid(name):
             raise invalid_fields((field, f"must be empty or the name of a {field}"))

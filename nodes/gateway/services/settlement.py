@@ -44,12 +44,12 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         return pb.ListWindowsResponse(windows=map(_summary, windows))
 
     async def GetWindow(self, request: pb.GetWindowRequest, context: Context) -> pb.GetWindowResponse:
-        """Return a window with its report."""
+        """Return a settlement window with each bank's position and the debts between the banks."""
         window = await self._engine.query(lambda state: find_window(state, request.number))
         return pb.GetWindowResponse(window=_report(window))
 
     async def CloseWindow(self, request: pb.CloseWindowRequest, context: Context) -> pb.CloseWindowResponse:
-        """Close a window, unless it is closed."""
+        """Close a settlement window if it is still open."""
         caller = current_caller()
         request.actor = actor_of(caller, request.actor)
         _validate_number_and_actor(request)
@@ -68,10 +68,10 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         return pb.CloseWindowResponse(window=_report(window), replayed=replayed)
 
     async def SettleWindow(self, request: pb.SettleWindowRequest, context: Context) -> pb.SettleWindowResponse:
-        """Cancel the debts that are left, and record the window as settled if none remains.
+        """Clear the window's remaining debts at the banks, and record the window as settled if none remains.
 
-        Only the decision log says which are left, so calls may overlap or be interrupted, and a bank cannot keep
-        a claim by voting that it is already settled.
+        Only the decision log determines which debts remain. Calls can therefore overlap or be interrupted safely,
+        and a bank cannot keep a claim by falsely voting that the debt is already settled.
         """
         request.actor = actor_of(current_caller(), request.actor)
         validate_settlement(request)
@@ -96,9 +96,12 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         return pb.SettleWindowResponse(window=_report(window), replayed=replayed, remaining=remaining)
 
     async def _cancel(self, debt: Debt, request: pb.SettleWindowRequest) -> str:
-        """Submit the settlement of a debt, under a new id because a decline is final. Return why it failed."""
+        """Submit the settlement of one debt, and return the reason if it failed.
+
+        Each submission uses a new payment ID, because a decline is final for its ID.
+        """
         if debt.amount_minor > AMOUNT_MAX:
-            return "it exceeds the largest amount of a transaction"
+            return "the debt exceeds the maximum amount of a transaction"
         try:
             decided = await self._submitter.submit(
                 debt.settlement(uuid4().bytes, request.actor, request.reference)
@@ -127,7 +130,7 @@ def _validate_number_and_actor(request: pb.CloseWindowRequest | pb.SettleWindowR
 
 
 async def find_window(state: GatewayState, number: int) -> Window:
-    """Return a window, or for 0 the open one. Raises `NotFound`."""
+    """Return the window with this number, or the open window if the number is 0. Raises `NotFound`."""
     window = state.windows.closed.get(number) or state.windows.current(state.coordinator.totals)
     if number not in (0, window.number):
         raise NotFound(f"there is no window {number}; the open window is {window.number}")

@@ -1,10 +1,12 @@
-"""Account statements: the balance with which an account was opened, carried forward through the user's history.
+"""Account statements, which are computed from an account's opening balance and the user's history.
 
-A movement belongs to the period that has its time of decision, so consecutive statements join even if the clock
-was set back. The balances and totals come from the daily turnover (`nodes.storage.turnover`), so a statement reads
-only the decisions of the UTC days that its period touches, a page at a time.
+A movement belongs to the period that contains the time of its decision. Consecutive statements therefore join
+without gaps or overlaps, even if the clock was set back. The balances and totals come from the stored daily
+turnover (`nodes.storage.turnover`). A statement therefore reads only the decisions of the UTC days that overlap
+its period, one page at a time.
 
-A bank with its own ledger has other business too, so its statements have no balances.
+The statements of a bank with its own ledger contain no balances, because its accounts also change through activity
+that the gateway does not see.
 """
 
 from calendar import monthrange
@@ -33,7 +35,7 @@ _PAGE_SIZE = 250
 
 
 class Period(NamedTuple):
-    """The time from ``start_us``, inclusive, to ``end_us``, exclusive."""
+    """A statement period from ``start_us`` (inclusive) to ``end_us`` (exclusive), in Unix microseconds."""
 
     start_us: int
     end_us: int
@@ -80,7 +82,7 @@ class _Account:
 
 
 class Statements:
-    """The statements of one call. ``movement_limit`` is that of the request."""
+    """Produces the statements for one call. ``movement_limit`` caps the movements per account, unless it is 0."""
 
     def __init__(
         self, engine: PaymentEngine, banks: Mapping[str, Bank], user: str, period: Period, movement_limit: int = 0
@@ -172,7 +174,7 @@ class Statements:
                 return
         if (count, balance_minor) != (account.credit_count + account.debit_count, account.closing_minor):
             raise DataLoss(
-                f"the movements of {account.name} do not add up to its stored turnover;"
+                f"the movements of {account.name} do not add up to its stored daily totals;"
                 " the operator must run `cluster audit --files`"
             )
 
@@ -243,14 +245,14 @@ def _changes(user: str, decisions: Iterable[Decision]) -> Iterator[tuple[Decisio
 
 
 def parse_period(request: pb.GetStatementsRequest, default_zone: tzinfo) -> Period:
-    """Return the period that a request names. Raises `InvalidArgument`."""
+    """Return the period that a request specifies, by default the current month. Raises `InvalidArgument`."""
     try:
         zone = parse_time_zone(request.time_zone) if request.time_zone else default_zone
     except ValueError:
-        raise invalid_fields(("time_zone", "must be an IANA name, such as Asia/Kolkata")) from None
+        raise invalid_fields(("time_zone", "must be an IANA time zone name, such as Asia/Kolkata")) from None
     if bool(request.first_date) != bool(request.last_date):
         missing = "last_date" if request.first_date else "first_date"
-        raise invalid_fields((missing, "must be given too: a period needs its first day and its last day"))
+        raise invalid_fields((missing, "is required, because a period needs both a first day and a last day"))
     if request.first_date:
         first, last = _parse_date("first_date", request.first_date), _parse_date("last_date", request.last_date)
     else:

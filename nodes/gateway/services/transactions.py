@@ -1,4 +1,4 @@
-"""What the services share for transactions other than plain payments: submitting them for the current caller."""
+"""Submits transactions on behalf of the current caller. Plain payments use a faster path in `payments`."""
 
 from collections.abc import Mapping
 from functools import partial
@@ -19,7 +19,11 @@ from nodes.security.tokens import TokenIssuer
 
 
 def actor_of(caller: Caller, declared: str) -> str:
-    """Return who acts as the operator: the user of the token. Only the operator's certificate may declare one."""
+    """Return the name of the person who is acting as the operator.
+
+    For a call with a token, this is the token's user. The ``declared`` name is used only for a call with the
+    operator's certificate.
+    """
     return caller.principal.user if caller.principal else declared
 
 
@@ -43,9 +47,9 @@ class Submitter:
         self._sessions = sessions
 
     async def submit(self, transaction: Transaction, accepted_at_us: int = 0) -> Decided:
-        """Return the durable outcome of ``transaction``. Raises `RpcError` if it was not started.
+        """Submit ``transaction``, and return its durable outcome. Raises `RpcError` if it was not started.
 
-        With the initiator `BY_OPERATOR`, call it only from an RPC that only operators may call.
+        If the initiator is `BY_OPERATOR`, call this method only from an RPC that is restricted to operators.
         """
         answer = await self.order(transaction, accepted_at_us)
         if not isinstance(answer, Decided):
@@ -53,13 +57,17 @@ class Submitter:
         return answer
 
     async def end(self, ending: Transaction) -> bool:
-        """Order the end of a request or a mandate. Return False if something else has ended it first."""
+        """Submit a transaction that ends a payment request or a mandate. Return False if it had already ended."""
         if not isinstance(answer := await self.order(ending), Decided | Superseded):
             raise rejection_error(answer)
         return isinstance(answer, Decided) and answer.decision.is_committed
 
     async def order(self, transaction: Transaction, accepted_at_us: int = 0) -> Answer:
-        """Like `submit`, but return any answer. ``accepted_at_us`` is the time of the consent, by default now."""
+        """Like `submit`, but return a rejection instead of raising it.
+
+        ``accepted_at_us`` is the time of the initiator's consent, in Unix microseconds. It defaults to the current
+        time.
+        """
         caller, now_us = current_caller(), accepted_at_us or clock.now_us()
         if transaction.other_initiator == BY_OPERATOR:
             token = self._issuer.operator_bank_token(now_us / 1e6)
@@ -69,10 +77,12 @@ class Submitter:
         return await self._engine.pay(transaction, Consent(token, fingerprint(transaction), now_us))
 
     async def bank_token_for(self, caller: Caller, transaction: Transaction) -> str:
-        """Return the token with which a user consents to a transaction. Raises `RpcError`, to ask for a passkey.
+        """Return the token that proves to the banks that the user consents to a transaction.
 
-        A retry needs no passkey, or a crash would make a committed payment look refused. It gets no token either,
-        so the banks would decline it if the earlier transaction ended unrecorded and the retry took its key.
+        Raises `RpcError` if the user must first confirm the transaction with a passkey. A retry needs no
+        confirmation, because a committed payment could otherwise appear to be rejected after a crash. However,
+        such a retry receives no token. If the earlier transaction ends without being recorded and the retry takes
+        over its key, the banks therefore decline the retry.
         """
         assert caller.principal is not None
         if not caller.principal.needs_passkey:

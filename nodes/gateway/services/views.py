@@ -1,7 +1,8 @@
-"""Transactions and payment requests as callers see them, together with the records before and after them.
+"""Builds the messages in which callers see transactions and payment requests, using their related records.
 
-A follow-up stores only the key of its original. It inherits the references of its order when it is read, so the
-follow-ups of every release have them, and so do those that a recovery has rebuilt from the banks.
+A follow-up, such as a refund, stores only the key of its original. It inherits the original's references, such as
+the end-to-end ID, when it is read. The references are therefore also available for follow-ups that an earlier
+release recorded, or that a recovery rebuilt from the banks' ledgers.
 """
 
 from collections.abc import Iterable, Sequence
@@ -34,7 +35,7 @@ _PAYMENT_STATE_AFTER = {
 async def find_endings(
     store: GatewayStore, references: Sequence[IdempotencyKey]
 ) -> dict[IdempotencyKey, Decision]:
-    """Return what ended each of these requests, authorizations or mandates, for those that have ended."""
+    """Return the decision that ended each request, authorization or mandate. Those still open are omitted."""
     endings = {}
     for reference in await store.load_followups(references):
         found = await store.read_followups(reference, 2)
@@ -52,7 +53,7 @@ async def encode_payments(
 
 
 async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], user: str) -> list[pb.Payment]:
-    """Like `encode_payments`, and with the sums of refunds and the states of authorizations."""
+    """Like `encode_payments`, but also set the refunded amounts and the states of authorizations."""
     followups = await store.load_followups([decision.transaction.key for decision in decisions])
     messages = await encode_payments(store, decisions, user)
     for decision, message in zip(decisions, messages, strict=True):
@@ -66,7 +67,7 @@ async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], 
 
 
 async def describe_payment(store: GatewayStore, record: Decision | PendingAttempt, user: str) -> pb.Payment:
-    """Like `describe_payments`, for one transaction that may be in flight, and with the ids of its follow-ups."""
+    """Like `describe_payments` for one transaction, which may be in flight. Also list its follow-ups' IDs."""
     if not isinstance(record, Decision):
         return (await encode_payments(store, [record], user))[0]
     [message] = await describe_payments(store, [record], user)
@@ -88,9 +89,10 @@ async def describe_payment(store: GatewayStore, record: Decision | PendingAttemp
 async def find_merchant_names(
     store: GatewayStore, records: Iterable[Decision | PendingAttempt], user: str
 ) -> dict[str, str]:
-    """Return, by transaction id, the registered name of the merchant whose customer ``user`` is in each record.
+    """Map each transaction ID to the registered name of the merchant that ``user`` paid or was refunded by.
 
-    A plain payment that has not committed has none. Anybody could otherwise list the merchants at no cost.
+    A plain payment that was not committed is omitted. Otherwise, anyone could discover the merchants' names at no
+    cost by sending payments that are declined.
     """
     sellers = {}
     for record in records:
@@ -135,7 +137,7 @@ async def describe_requests(
 async def describe_request_states(
     store: GatewayStore, records: Iterable[Decision | PendingAttempt]
 ) -> dict[IdempotencyKey, checkout_pb2.PaymentRequest]:
-    """Return the present state of those of the records that are payment requests, without anything private."""
+    """Return the current state of each record that is a payment request, without its private fields."""
     created = [it for it in records if isinstance(it, Decision) and it.transaction.kind is Kind.REQUEST]
     messages = await describe_requests(store, created, "") if created else []
     for message in messages:

@@ -1,7 +1,8 @@
-"""The service that ties each webhook endpoint to the credentials with which it was set up.
+"""The service that ties each webhook endpoint to the credentials that were used to set it up.
 
-The HTTP API stores a grant with the endpoint, and asks before each attempt whether it still holds. Nothing has to
-reach the API when a password changes, or a client or an API key is revoked, so it cannot miss that by being down.
+The HTTP API stores a grant with each endpoint, and asks the gateway before each delivery attempt whether the grant
+is still valid. The gateway never has to notify the API when a password changes or a client or an API key is
+revoked, so the API cannot miss such a change while it is down.
 """
 
 from collections.abc import Callable
@@ -45,7 +46,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def AuthorizeEndpointChange(
         self, request: pb.AuthorizeEndpointChangeRequest, context: Context
     ) -> pb.AuthorizeEndpointChangeResponse:
-        """Record the change, and make the grant depend on the caller's client and API key as well."""
+        """Record the change in the audit log, and add the caller's client and API key to the endpoint's grant."""
         caller, user = current_caller(), await self._load_customer(current_principal().user)
         self._sessions.authenticate(caller.token, caller.binding)  # so that the credentials are the session's
         response = pb.AuthorizeEndpointChangeResponse(grant=request.grant)
@@ -78,12 +79,12 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def ConfirmEndpointChange(
         self, request: pb.ConfirmEndpointChangeRequest, context: Context
     ) -> pb.ConfirmEndpointChangeResponse:
-        """Require more than a session."""
+        """Verify the caller's password, passkey or recent login, because a session alone is not sufficient."""
         await self._sessions.authenticate_afresh(current_caller(), request, request.password, peer_host(context))
         return pb.ConfirmEndpointChangeResponse()
 
     async def CheckEndpoint(self, request: pb.CheckEndpointRequest, context: Context) -> pb.CheckEndpointResponse:
-        """Return the grant if it holds, and otherwise record why it does not."""
+        """Return the endpoint's grant if it is still valid. Otherwise, record the reason in the audit log."""
         user, grant = await self._load_customer(request.user), request.grant
         if user and not request.HasField("grant"):
             grant = pb.Grant(credential_digest=user.credential_digest, credential_version=user.credential_version)

@@ -79,7 +79,7 @@ def test_a_key_funds_once_and_refuses_a_changed_request(admin):
     assert change(admin, Kind.WITHDRAWAL, "u0@HDFC", 501) is Reason.INSUFFICIENT_FUNDS
     assert change(admin, Kind.WITHDRAWAL, "u0@HDFC", 200) is Reason.NONE
     assert balance(admin, "u0@HDFC").posted_minor == 300
-    with pytest.raises(InvalidArgument, match="id of an authorization"):
+    with pytest.raises(InvalidArgument, match="ID of an authorization"):
         void(admin, request.payment_id)
 
 

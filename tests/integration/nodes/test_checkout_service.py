@@ -167,7 +167,7 @@ def test_a_requests_id_is_not_taken_for_a_strangers_payment_with_that_id(parties
     accounts = {"payer_account": "charlie@ICICI", "payee_account": "bob@HDFC"}
     charlie(stray, payment_id=created.request_id, amount_minor=1, currency="INR", **accounts)
     followup = {"payment_id": new_id(), "original_id": created.request_id}
-    assert "is the id of 2 transactions" in refusal(bob, method, **followup)
+    assert "is the ID of 2 transactions" in refusal(bob, method, **followup)
     stray_id = transaction_id_from_key(created.request_id, "charlie")
     assert bob(method, **followup | {"original_id": stray_id}).payment.amount_minor == 1
     assert bob(method, **followup).replayed
@@ -178,7 +178,7 @@ def test_a_payer_who_reuses_the_id_of_a_charge_does_not_get_the_charge_refunded(
     charged = bob.charge(alice.approve(bob.create(amount_minor=0, mandate=MANDATE)).mandate_id, 60)
     alice.approve(bob.create(amount_minor=1), payment_id=charged.payment_id)
     refund = {"payment_id": new_id(), "original_id": charged.payment_id, "original_payer": "alice"}
-    assert "is the id of 2 transactions" in refusal(bob, "Refund", **refund)
+    assert "is the ID of 2 transactions" in refusal(bob, "Refund", **refund)
     refund["original_id"] = transaction_id_from_key(charged.payment_id, "alice")
     assert bob("Refund", **refund).payment.amount_minor == 1
 
@@ -380,7 +380,7 @@ def test_after_a_restart_the_limits_and_the_status_of_a_payer_without_a_session_
 def test_only_a_client_that_knows_an_anchored_period_grants_it_and_the_merchant_reads_its_bounds(parties):
     bob, alice, _, _ = parties
     created = bob.create(amount_minor=0, mandate=MANDATE | {"period": checkout_pb2.PERIOD_ANCHORED_WEEK})
-    assert "the period anchored_week, which your client has not listed" in refusal(alice.approve, created)
+    assert "the period anchored_week, which your client does not support" in refusal(alice.approve, created)
     mandate_id = alice.approve(created, known_periods=[checkout_pb2.PERIOD_ANCHORED_WEEK]).mandate_id
     assert [bob.charge(mandate_id, 60).reason for _ in range(2)] == [0, Reason.MANDATE_PERIOD_LIMIT_EXCEEDED]
     mandate = bob("GetMandate", mandate_id=mandate_id).mandate

@@ -194,7 +194,10 @@ def test_a_bank_is_admitted_by_an_apply_and_removed_only_if_it_is_stopped_and_ha
     nodes.banks = {}
     kept = nodes.apply()
     assert not kept.changes
-    assert [note.rpartition("; ")[2] for note in kept.notes] == ["put it back", "stop it first"]
+    assert [note.rpartition("; ")[2] for note in kept.notes] == [
+        "add it to cluster.yaml again",
+        "stop it before you remove it",
+    ]
     for bank in ("HDFC", "SBI"):
         nodes.kill(bank)
     wait_until(lambda: not nodes.connected(), "the loss of both banks")

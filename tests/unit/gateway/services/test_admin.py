@@ -356,7 +356,9 @@ async def test_only_a_customer_is_a_merchant(gateway):
         lambda: gateway.apply([ALICE, replace(BOB, role=Role.OPERATOR)]),
         lambda: gateway.apply([ALICE, BOB, entry("frank", Role.AUDITOR, merchant=Merchant("Shop"))]),
     ):
-        with pytest.raises((FailedPrecondition, InvalidArgument), match=r"only (for )?a customer"):
+        with pytest.raises(
+            (FailedPrecondition, InvalidArgument), match=r"only (a customer|for a user with the role customer)"
+        ):
             await refused()
     assert await contents(gateway) == before
     assert (await gateway.change("shop", role=Role.OPERATOR, remove_merchant=True)).role == Role.OPERATOR

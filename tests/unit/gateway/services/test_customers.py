@@ -71,7 +71,7 @@ async def test_a_bank_lists_and_removes_only_its_own_customers(enrolling):
     assert [each.name for each in page.customers] == ["carol", "chris"]
     assert await names(enrolling, "HDFC", page_token=page.next_page_token) == ["cyril"]
     for name in "carol", "alice", "dave", "nobody":
-        with pytest.raises(NotFound, match="ICICI has enrolled no customer"):
+        with pytest.raises(NotFound, match="ICICI has not enrolled a customer named"):
             await enrolling.remove("ICICI", name)
     assert (await enrolling.remove("HDFC", "carol")).status == pb.CUSTOMER_STATUS_REMOVED
 
@@ -116,7 +116,7 @@ async def test_malformed_customers_are_refused(enrolling, subjects):
 async def test_bank_and_operator_cannot_undo_what_the_other_did(enrolling):
     await enrolling.enrol("HDFC", carol="1")
     await enrolling.remove("HDFC", "carol")
-    with pytest.raises(FailedPrecondition, match="only that bank can undo it"):
+    with pytest.raises(FailedPrecondition, match="only that bank can reinstate the user"):
         await enrolling.administered.change("carol", is_disabled=False)
     await enrolling.administered.change("carol", is_disabled=True)
     [carol] = await enrolling.enrol("HDFC", carol="1")
@@ -156,13 +156,13 @@ async def test_a_relinked_customer_logs_in_only_with_the_new_subject_and_no_earl
 @pytest.mark.parametrize(
     ("customer", "problem"),
     [
-        ({"ivan": ("3", "9")}, "HDFC has enrolled no customer ivan"),
-        ({"alice": ("", "9")}, "HDFC has enrolled no customer alice"),
-        ({"dave": ("4", "9")}, "HDFC has enrolled no customer dave"),
-        ({"nobody": ("", "9")}, "HDFC has enrolled no customer nobody"),
+        ({"ivan": ("3", "9")}, "HDFC has not enrolled a customer named ivan"),
+        ({"alice": ("", "9")}, "HDFC has not enrolled a customer named alice"),
+        ({"dave": ("4", "9")}, "HDFC has not enrolled a customer named dave"),
+        ({"nobody": ("", "9")}, "HDFC has not enrolled a customer named nobody"),
         ({"chris": ("7", "9")}, "does not have the old subject"),
         ({"chris": ("2", "1")}, "already belongs to carol"),
-        ({"chris": ("2", "8")}, "must differ"),
+        ({"chris": ("2", "8")}, "must not contain the same name"),
     ],
 )
 async def test_a_bank_relinks_only_its_own_customers_to_free_subjects_and_all_or_none(
@@ -218,18 +218,18 @@ async def test_users_json_neither_takes_over_nor_removes_an_enrolled_customer(en
 async def test_a_bank_is_limited_in_rate_and_in_names_and_other_banks_are_not_affected(enrolling, monkeypatch):
     hundred = {f"user{number}": str(number) for number in range(100)}
     await enrolling.enrol("HDFC", **hundred)
-    with pytest.raises(ResourceExhausted, match="has yet to open"):
+    with pytest.raises(ResourceExhausted, match="has not yet opened"):
         await enrolling.enrol("HDFC", carol="c")
     monkeypatch.setattr(enrolment, "NAMES_MAX", 100)
     await enrolling.remove("HDFC", "user0")
-    with pytest.raises(FailedPrecondition, match="may use 100 names"):
+    with pytest.raises(FailedPrecondition, match="cannot enrol more than 100 customers"):
         await enrolling.enrol("HDFC", carol="c")
 
     async def flood():
         for _ in range(50):
             await enrolling.enrol("HDFC", **hundred)
 
-    with pytest.raises(ResourceExhausted, match="10 customers a second"):
+    with pytest.raises(ResourceExhausted, match="10 customers per second"):
         await flood()
     await enrolling.enrol("ICICI", carol="c")
 

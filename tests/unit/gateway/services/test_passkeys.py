@@ -443,7 +443,7 @@ async def test_a_user_has_at_most_ten_passkeys(switch):
 @pytest.mark.parametrize("is_secured", [False, True])
 async def test_an_operator_replaces_lost_passkeys_with_a_password(switch, is_secured):
     alice, lost = await switch.add_first()
-    with pytest.raises(InvalidArgument, match="needs a new password"):
+    with pytest.raises(InvalidArgument, match="requires a new password"):
         await switch.gateway.change("alice", remove_passkeys=True)
     if is_secured:
         assert (await switch.secure()).user.needs_password

@@ -113,7 +113,7 @@ async def test_a_customer_cannot_name_another_user(service):
 async def test_the_payer_field_selects_between_payments_with_the_same_id(service, gateway):
     gateway.engine.begin([Request(payment(4, "alice", "carol"), Mock())])
     await settle(gateway.engine)
-    with pytest.raises(InvalidArgument, match="is the id of 2 transactions"):
+    with pytest.raises(InvalidArgument, match="is the ID of 2 transactions"):
         await get_payment(service, 4)
     assert (await get_payment(service, 4, payer="alice")).outcome == pb.OUTCOME_PENDING
     assert (await get_payment(service, 4, payer="dave")).payer_account == "dave@ICICI"
@@ -316,7 +316,7 @@ async def test_the_errors_of_a_full_message_fit_the_clients_size_limit(call):
 
 async def test_no_payment_of_an_oversized_message_is_started(streams, call):
     call.send(*[request()] * (PAYMENTS_PER_MESSAGE_MAX + 1))
-    with pytest.raises(ResourceExhausted, match="none was started"):
+    with pytest.raises(ResourceExhausted, match="none of them was started"):
         await call.finish()
     assert not streams.in_flight
 

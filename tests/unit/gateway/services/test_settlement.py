@@ -119,7 +119,7 @@ async def test_sums_beyond_64_bits_are_exact_and_never_sent_to_a_bank(gateway):
     assert [int(bank.net_minor) for bank in window.banks] == [2**70 + 1, -(2**70) - 1]
     assert (await gateway.store.windows())[0].flows["SBI"]["HDFC"].gross_minor == 2**70 + 1
     [debt] = (await service.SettleWindow(SETTLE, None)).remaining
-    assert "largest amount" in debt.error
+    assert "maximum amount" in debt.error
 
 
 async def test_a_bank_cannot_keep_its_claim_by_voting_that_it_is_already_settled(gateway):

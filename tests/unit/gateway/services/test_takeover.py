@@ -288,10 +288,10 @@ async def test_under_a_provider_for_staff_only_the_certificate_gives_staff_a_pas
         {"name": "dave", "is_disabled": False},
         {"name": "grace", "subject": ""},
     ]
-    with pytest.raises(FailedPrecondition, match="provider for staff"):
+    with pytest.raises(FailedPrecondition, match="staff login provider"):
         await switch.call(staff, "AddUser", name="mallory", role=Role.OPERATOR, password_hash=NEW_HASH, **WHY)
     for change in changes:
-        with pytest.raises(FailedPrecondition, match="provider for staff"):
+        with pytest.raises(FailedPrecondition, match="staff login provider"):
             await switch.call(staff, "ChangeUser", **change, **WHY)
     for change in changes:
         await switch.gateway.change(**change)
