@@ -6,7 +6,7 @@ money aside in a *hold*, and votes yes, or else it votes no. In phase two, the g
 sends it to the banks, which post or release their holds. *Presumed abort* means that the gateway writes nothing
 before it decides: if it crashes first, the missing record counts as an abort.
 
-The glossary in docs/explanation/architecture.md defines the terms. The main modules are best read in this order:
+The glossary in docs/reference/glossary.md defines the terms. The main modules are best read in this order:
 
     kinds             the kinds of transaction, and how the rules treat each kind
     models            the messages and records that the gateway and the banks exchange

@@ -2,7 +2,7 @@
 
 A *transaction* is a requested operation: a payment, a refund, a freeze or any other `Kind`. The party that
 requested it is its *initiator*. An *attempt* is one round of two-phase commit for a transaction, within one epoch
-(one term of a gateway process). The glossary in docs/explanation/architecture.md defines the other terms.
+(one term of a gateway process). The glossary in docs/reference/glossary.md defines the other terms.
 
 A field that is declared with ``field(name=...)`` is stored under that name in the hash chains, the databases and
 the files.
