@@ -59,32 +59,41 @@ class Balances:
             if is_customer(account.name):
                 first_customers.setdefault(account.is_external, account.name)
             if account.name in opening:
-                yield f"account {account.name} exists, but a hold is about to open it"
+                yield (f"account {account.name} already exists, but a pending transaction is about to open it")
             yield from self._compare_account(account, held[account.name])
         if len(first_customers) > 1:  # No hash chain covers the mark, which would allow any overdraft.
             external, internal = first_customers[True], first_customers[False]
-            yield f"account {external} is marked as external, but account {internal} is not"
+            yield (
+                f"account {external} is marked as external (kept in the bank's own ledger), but account"
+                f" {internal} is not"
+            )
         for name in sorted(missing):
-            yield f"account {name} is missing, but the journal or a hold names it"
+            yield (f"account {name} is missing, but the journal or a hold refers to it")
         for currency, total_minor in totals.items():
             if total_minor:
-                yield f"the accounts in {currency} sum to {format_amount(total_minor, currency)}, not to 0"
+                yield (
+                    f"the accounts in {currency} sum to {format_amount(total_minor, currency)}, but should sum to"
+                    " 0"
+                )
 
     def _compare_account(self, account: Account, held_minor: int) -> Iterator[str]:
         name, currency = account.name, account.currency
         if not is_customer(name) and not name.endswith(f"/{currency}"):
-            yield f"account {name} is in {currency}"
+            yield (f"account {name} is in {currency}, which does not match the currency in its name")
         if account.reserved != self._reserved[name]:
             found, due = (format_amount(minor, currency) for minor in (account.reserved, self._reserved[name]))
-            yield f"account {name} has reserved {found}; the journal gives {due}"
+            yield (f"account {name} has {found} reserved, but according to the journal it should have {due}")
         if account.status != (status := self._statuses.get(name, AccountStatus.ACTIVE)):
-            yield f"account {name} is not {status.name.lower()}, as the journal has it"
+            yield (f"account {name} is not {status.name.lower()}, but according to the journal it should be")
         actual, expected = (account.posted, account.held), (self._posted.get(name, 0), held_minor)
         if actual != expected:
             found, due = (
                 " / ".join(format_amount(minor, currency) for minor in pair) for pair in (actual, expected)
             )
-            yield f"account {name} has posted / held {found}; journal and holds give {due}"
+            yield (
+                f"account {name} has posted / held amounts of {found}, but according to the journal and the holds"
+                f" they should be {due}"
+            )
         available_minor = account.posted - account.held - account.reserved
         if available_minor < 0 and is_customer(name) and not account.is_external:
             yield f"account {name} is overdrawn: {format_money(available_minor, currency)}"

@@ -233,13 +233,17 @@ class _JournalChecker:
         """Require that an entry without a payment id is the one opening balance of an account."""
         user = entry.initiator
         if (entry.debit_account, entry.credit_account) != (paid_in_account(entry.currency), user):
-            yield self._finding(f"entry {entry.sequence} belongs to no payment and opens no account")
+            yield self._finding(
+                f"journal entry {entry.sequence} neither belongs to a payment nor opens an account"
+            )
         else:
             yield from self._check_opened_once(entry)
 
     def _check_opened_once(self, entry: Entry) -> Iterator[Finding]:
         if entry.credit_account in self._opened:
-            yield self._finding(f"entry {entry.sequence} opens the account of {entry.credit_account} again")
+            yield self._finding(
+                f"journal entry {entry.sequence} opens the account of {entry.credit_account} a second time"
+            )
         self._opened.add(entry.credit_account)
 
     def finish(self) -> Iterator[Finding]:

@@ -38,7 +38,12 @@ class DecisionLogChecker:
             if (transaction.kind is not plain or transaction.reference) and decision.outcome == committed:
                 self._reserved[transaction.payer_bank, transaction.payer] += reserved_by(transaction)
                 if not transaction.reference and transaction.kind in NEED_REFERENCE:
-                    yield Finding("follow-up", GATEWAY, "committed, although it has no original", transaction.key)
+                    yield Finding(
+                        "follow-up",
+                        GATEWAY,
+                        "committed, although it does not refer to an original transaction",
+                        transaction.key,
+                    )
 
     def finish(self) -> Iterator[Finding]:
         """Check the remaining windows, the settlements and the follow-ups."""
@@ -55,5 +60,7 @@ class DecisionLogChecker:
         for account in bank.accounts:
             if account.reserved != (open_minor := expected[account.name] * is_customer(account.name)):
                 reserved, due = (format_money(each, account.currency) for each in (account.reserved, open_minor))
-                message = f"account {account.name} has {reserved} reserved; its open authorizations are {due}"
+                message = (
+                    f"account {account.name} has {reserved} reserved, but its open authorizations add up to {due}"
+                )
                 yield Finding("reservation", bank.name, message)

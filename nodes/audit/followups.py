@@ -159,7 +159,7 @@ class FollowupChecker:
             is_decided = True
             if decision.outcome == Outcome.COMMITTED:
                 if transaction.kind is Kind.AUTHORIZATION and key in history.ended:
-                    message = "an earlier transaction refers to it"
+                    message = "this authorization was committed after a transaction that refers to it"
                     yield decision.sequence, Finding("follow-up", GATEWAY, message, key)
                 history.originals[key] = transaction
         self.misfiled |= history.misfiled
@@ -210,7 +210,7 @@ class _History:
             return self._use_mandate(decision, reference)
         if kind is Kind.SETTLEMENT:
             return self._end_once("debt", reference, kind)
-        return "its kind refers to no other transaction"
+        return "this kind of transaction cannot refer to another transaction"
 
     def _end_once(self, noun: str, reference: IdempotencyKey, kind: Kind) -> str | None:
         if earlier := self.ended.get(reference):
@@ -221,7 +221,7 @@ class _History:
     def _refund(self, refund: Transaction, reference: IdempotencyKey) -> str | None:
         original = self.originals.get(reference)
         if original is None or original.kind not in _REFUNDABLE:
-            return "its original is not refundable"
+            return "its original transaction is not refundable"
         self._spent_minor[reference] += refund.amount_minor
         if refund.amount_minor <= 0:
             return "its amount is not positive"
@@ -232,13 +232,13 @@ class _History:
     def _end_authorization(self, decision: Decision, reference: IdempotencyKey) -> str | None:
         ending, authorization = decision.transaction, self.originals.get(reference)
         if authorization is None or authorization.kind is not Kind.AUTHORIZATION:
-            return "its original is not an authorization"
+            return "its original transaction is not an authorization"
         if error := self._end_once("authorization", reference, ending.kind):
             return error
         if ending.amount_minor > authorization.amount_minor:
             return _excess("its amount is", ending.amount_minor, authorization.amount_minor, authorization)
         if ending.amount_minor <= 0 or ending.amount_minor + ending.released_minor != authorization.amount_minor:
-            return "its amount and the released rest do not add up to the authorized amount"
+            return "its amount and the released remainder do not add up to the authorized amount"
         is_late = ending.kind is Kind.CAPTURE and _is_after(decision, authorization.expires_at_us)
         is_early = ending.kind is Kind.EXPIRY and _is_before(decision, authorization.expires_at_us)
         if is_late or is_early:
@@ -260,7 +260,7 @@ class _History:
         if request is None and is_inferred_approval and ending.payee == merchant:
             return None  # The request was lost with the gateway's database.
         if request is None or not _is_requested(ending, request):
-            return "its request asks for something else"
+            return "it does not match its payment request"
         # A request that a recovery has restored has neither terms nor its deadline.
         is_late = request.request_terms and _is_after(decision, request.expires_at_us)
         return "its payment request had expired" if is_late else None
@@ -279,7 +279,7 @@ class _History:
             return "its mandate was already revoked" if is_repeated else _compare_accounts(transaction, grant)
         _, merchant = grant.reference
         if transaction.initiator != merchant:
-            return "the merchant of its mandate did not order it"
+            return "it was not ordered by the merchant of its mandate"
         if is_revoked and transaction.memo != LOST_MEMO:
             return "its mandate had been revoked"
         return self._charge(decision, reference, grant, grant.mandate_terms)
@@ -429,7 +429,7 @@ def _compare_accounts(followup: Transaction, original: Transaction) -> str | Non
     if followup.kind is Kind.REFUND:
         accounts.reverse()
     if accounts != [(original.payer, original.payer_bank), (original.payee, original.payee_bank)]:
-        return "its accounts are not those of its original"
+        return "its accounts do not match the accounts of its original transaction"
     return None
 
 

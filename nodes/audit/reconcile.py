@@ -71,7 +71,10 @@ class Reconciliation:
                 key = decision.transaction.key
                 if key in self._decisions:
                     self._report(
-                        "exactly once", GATEWAY, key, f"decided twice, again as number {decision.sequence}"
+                        "exactly once",
+                        GATEWAY,
+                        key,
+                        f"the gateway decided it twice, the second time as decision {decision.sequence}",
                     )
                 self._decisions[key] = decision
 
@@ -89,23 +92,30 @@ class Reconciliation:
         for entry in (each for page in journal for each in page if each.key in self._keys):
             key = entry.key
             if entry.attempt in ended and entry.outcome != Outcome.COMMITTED:
-                self._report("exactly once", bank.name, key, f"ended more than once in epoch {entry.epoch}")
+                self._report(
+                    "exactly once",
+                    bank.name,
+                    key,
+                    f"this bank recorded more than one outcome for it in epoch {entry.epoch}",
+                )
             ended.add(entry.attempt)
             if entry.outcome == Outcome.COMMITTED:
                 if key in posted:
-                    self._report("exactly once", bank.name, key, "posted more than once")
+                    self._report("exactly once", bank.name, key, "this bank posted it more than once")
                 posted.add(key)
                 self._check_posted(bank.name, key, entry)
             elif self._commit_of(key, entry.epoch):
-                message = f"aborted here, committed by the gateway in epoch {entry.epoch}"
+                message = f"this bank aborted it, but the gateway committed it in epoch {entry.epoch}"
                 self._report("atomicity", bank.name, key, message)
         holds = {hold.key: hold for hold in bank.holds if hold.key in self._keys}
         for key, hold in holds.items():
             if key in posted:
-                self._report("holds", bank.name, key, "held here, although it is posted")
+                self._report(
+                    "holds", bank.name, key, "this bank still has a hold for it, although it is already posted"
+                )
                 continue
             if hold.attempt in ended:
-                self._report("holds", bank.name, key, "held here, although it was aborted")
+                self._report("holds", bank.name, key, "this bank still has a hold for it, although it was aborted")
             self._check_hold(bank.name, hold)
         for key, decision in self._decisions.items():
             if (
@@ -130,7 +140,10 @@ class Reconciliation:
         if commit := self._commit_of(key, entry.epoch):
             actual, expected = actual_posting(entry), expected_posting(bank, commit.transaction)
             if actual != expected:
-                message = f"posted as {_describe(actual)}; the decision was {_describe(expected)}"
+                message = (
+                    f"this bank posted it as {_describe(actual)}, but the gateway committed it as"
+                    f" {_describe(expected)}"
+                )
                 self._report("atomicity", bank, key, message)
         elif self._heuristic_commit.get(entry.attempt):
             # There is no decision to compare with. The money is in transit until the other bank posts it too.
@@ -139,24 +152,35 @@ class Reconciliation:
             self.undecided[bank].append(entry)
         elif decision := self._decisions.get(key):
             decided = f"{_name(Outcome, decision.outcome)} in epoch {decision.epoch}"
-            message = f"posted here for epoch {entry.epoch}; the gateway's decision is: {decided}"
+            message = f"this bank posted it for epoch {entry.epoch}, but the gateway recorded it as {decided}"
             self._report("atomicity", bank, key, message)
         else:
-            self._report("atomicity", bank, key, "posted here, but the gateway has no decision on it")
+            self._report("atomicity", bank, key, "this bank posted it, but the gateway has no decision on it")
 
     def _check_hold(self, bank: str, hold: Hold) -> None:
         if hold.epoch > self._epoch and hold.attempt not in self._heuristic_commit:
-            self._report("holds", bank, hold.key, f"held here for epoch {hold.epoch}, which has not started")
+            self._report(
+                "holds",
+                bank,
+                hold.key,
+                f"this bank has a hold for it from epoch {hold.epoch}, which has not started",
+            )
         elif commit := self._commit_of(hold.key, hold.epoch):
             actual, expected = actual_posting(hold), expected_posting(bank, commit.transaction)
             if actual != expected:
-                message = f"held as {_describe(actual)}; the decision was {_describe(expected)}"
+                message = (
+                    f"this bank holds it as {_describe(actual)}, but the gateway committed it as"
+                    f" {_describe(expected)}"
+                )
                 self._report("holds", bank, hold.key, message)
 
     def _check_unposted(self, bank: str, commit: Decision, hold: Hold | None) -> None:
         transaction = commit.transaction
         if hold is None or hold.epoch != commit.epoch:
-            message = f"committed by the gateway in epoch {commit.epoch}; neither posted nor held here"
+            message = (
+                f"the gateway committed it in epoch {commit.epoch}, but this bank has neither posted it nor"
+                " placed a hold for it"
+            )
             self._report("atomicity", bank, transaction.key, message)
         else:
             sign = (bank == transaction.payee_bank) - (bank == transaction.payer_bank)
@@ -172,18 +196,18 @@ class Reconciliation:
                 and decision.outcome == Outcome.COMMITTED
                 and _matches_receipt(decision.transaction, receipt)
             ):
-                return "the client has it as never started; on record: committed"
+                return "the client recorded it as never started, but the gateway recorded it as committed"
             return None
-        received = f"the client received {receipt.outcome.name.lower()}"
+        received = f"the client was told that it was {receipt.outcome.name.lower()}"
         if decision is None:
             # A recovery finds no trace of a decline that reached no bank. No money has moved.
             is_lost_decline = receipt.outcome is Outcome.DECLINED and self._was_recovered
-            return None if is_lost_decline else f"{received}; on record: no decision"
-        mismatch = f"{received}; on record: {_name(Outcome, decision.outcome)}"
+            return None if is_lost_decline else (f"{received}, but the gateway has no decision on it")
+        mismatch = f"{received}, but the gateway recorded it as {_name(Outcome, decision.outcome)}"
         if decision.outcome != receipt.outcome:
             return mismatch
         if not _matches_receipt(decision.transaction, receipt):
-            return f"{mismatch}, with different parties or amount"
+            return f"{mismatch} with a different payer, payee or amount"
         return None
 
     def _report(self, check: str, node: str, key: IdempotencyKey, message: str) -> None:

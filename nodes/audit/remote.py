@@ -188,7 +188,7 @@ class _RemoteReader:
         request = pb.FindRecordsRequest(payment_ids=payment_ids, until=until)
         while page := self._decode(self._client.find_records(request).page, list[Decision]):
             if not request.after < page[-1].sequence <= until:
-                raise Internal(f"{self.name} sent other records than those that were requested")
+                raise Internal(f"{self.name} sent records that were not requested")
             yield from page
             request.after = page[-1].sequence
 

@@ -170,7 +170,7 @@ class BankAuditService(_AuditService[BankStore]):
             snapshot = self._snapshots.get(request.snapshot_number)
             accounts, has_more = await self._query(lambda _: snapshot.read_accounts(start, RECORDS_PAGE))
         except SnapshotExpired:
-            raise Aborted(f"snapshot {request.snapshot_number} has expired; take another one") from None
+            raise Aborted(f"snapshot {request.snapshot_number} has expired; take a new snapshot") from None
         return pb.ReadSnapshotResponse(
             page=encode(StatePage(accounts, snapshot.holds[start:end])),
             next_start=end if has_more or len(snapshot.holds) > end else 0,

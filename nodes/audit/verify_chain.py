@@ -55,7 +55,7 @@ class ChainVerifier:
         """Verify the remaining chain entries, and report whatever no chain entry covers."""
         yield from self._verify(until_sequence=None)
         if self._pending:
-            yield self._uncovered(f"{len(self._pending)} records after {self._verified_sequence}")
+            yield self._uncovered(f"{len(self._pending)} records after record {self._verified_sequence}")
         if self._next_checkpoint is not None:
             yield self._uncovered(f"peer checkpoints after chain entry {self.head.number}")
         if self._actions:

@@ -93,9 +93,12 @@ class WindowChecker:
                 if self._counts[pair] or self._gross_minor[pair]
             }
         if (window.number, window.after, window.until) != (self._number, self._after, self._sequence):
-            yield _finding(window, f"is not window {self._number}, after decision {self._after}")
+            yield _finding(
+                window,
+                f"is out of sequence: expected window {self._number}, starting after decision {self._after}",
+            )
         elif reported != covered:
-            yield _finding(window, f"differs from decisions {window.after + 1} to {window.until}")
+            yield _finding(window, f"has totals that do not match decisions {window.after + 1} to {window.until}")
         for pair, (_, count, gross_minor) in covered.items():
             self._counts[pair] -= count
             self._gross_minor[pair] -= gross_minor
@@ -113,7 +116,12 @@ class WindowChecker:
             # A recovered window also stands for the lost ones before it.
             covering = number if number in paid else next((later for later in paid if later > number), None)
             if covering is None or not is_debt:
-                yield Finding("window", GATEWAY, "it settles no debt of a closed window", settlement.key)
+                yield Finding(
+                    "window",
+                    GATEWAY,
+                    "this settlement does not refer to a debt from a closed window",
+                    settlement.key,
+                )
             else:
                 paid[covering][pair] += settlement.amount_minor
         for number, window in windows.items():
@@ -125,8 +133,8 @@ class WindowChecker:
                         format_money(minor, flow.currency if flow else currency)
                         for minor in (owed[pair], paid[number][pair])
                     )
-                    amounts = f"{debt}, but {settled} were settled"
-                    yield _finding(window, f"has a debt of {' to '.join(pair)} of {amounts}")
+                    amounts = f"{debt}, but {settled} was settled"
+                    yield _finding(window, f"shows that {' owes '.join(pair)} {amounts}")
 
 
 def _debts(window: Window) -> Counter[_Pair]:

@@ -36,9 +36,11 @@ def parse_postgres_url(text: str) -> str:
     path, _, query = rest.partition("?")
     has_password = ":" in authority.rpartition("@")[0] or (":" in authority and "@" in path)
     if has_password or {"password", "sslpassword"} & parse_qs(query).keys():
-        raise ValueError("must not contain the password: put it into a file, or into the variable PGPASSWORD")
+        raise ValueError(
+            "must not contain the password: put it in a password file or in the PGPASSWORD environment variable"
+        )
     if not path:
-        raise ValueError(f"must name the database, as in {_EXAMPLE}")
+        raise ValueError(f"must include the database name, as in {_EXAMPLE}")
     return text
 
 

@@ -36,7 +36,9 @@ class ProxyError(OSError):
 def parse_proxy_url(text: str) -> str:
     """Return ``text``. Raises ValueError, which does not repeat it, because it may contain a password."""
     if "@" in text:
-        raise ValueError("must not contain a user or a password: put USER:PASSWORD into the credentials file")
+        raise ValueError(
+            "must not contain a user name or a password: put USER:PASSWORD in the credentials file instead"
+        )
     if not ((match := _URL.fullmatch(text)) and 0 < int(match[2]) < 65536):
         raise ValueError("must have the form http://HOST:PORT")
     urlsplit(text)  # It raises for an invalid IPv6 address.
@@ -83,7 +85,10 @@ class Proxy:
                 f"the credentials of the outgoing proxy cannot be read from {credentials_file}: {error.strerror}"
             ) from error
         if b":" not in credentials or b"\n" in credentials:
-            raise ConfigError(f"{credentials_file} must contain one line, USER:PASSWORD, for the outgoing proxy")
+            raise ConfigError(
+                f"{credentials_file} must contain the credentials for the outgoing proxy as one line in the form"
+                " USER:PASSWORD"
+            )
         return cls(url, credentials)
 
     async def open_tunnel(self, host: str, port: int) -> socket.socket:
@@ -101,7 +106,7 @@ class Proxy:
             if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
                 raise ProxyError("the outgoing proxy does not accept the cluster's credentials")
             if not HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
-                raise ProxyError(f"the outgoing proxy has refused the connection with the status {status}")
+                raise ProxyError(f"the outgoing proxy refused the connection with HTTP status {status}")
         except BaseException:
             tunnel.close()
             raise
@@ -135,5 +140,5 @@ async def _exchange(connection: socket.socket, request: bytes) -> int:
                 break
             response += received
     if b"\r\n\r\n" not in response or not (match := _STATUS_LINE.match(response)):
-        raise ProxyError("the outgoing proxy has sent no valid HTTP response")
+        raise ProxyError("the outgoing proxy did not send a valid HTTP response")
     return int(match[1])

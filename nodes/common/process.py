@@ -62,17 +62,17 @@ def parse_duration(text: str) -> float:
     """Return the seconds of ``500ms``, ``2s`` or ``1m``. Raises ValueError unless it is 1 ms to one day."""
     match = _DURATION.fullmatch(text)
     if match is None:
-        raise ValueError(f"{text!r} is not a duration; write it like 500ms, 2s or 1m")
+        raise ValueError(f"{text!r} is not a duration; use a number and a unit, such as 500ms, 2s or 1m")
     duration_s = float(match["number"]) * _SECONDS[match["unit"]]
     if not _DURATION_MIN_S <= duration_s <= _DURATION_MAX_S:
-        raise ValueError(f"{text!r} is out of range; write a duration of 1ms to 1440m")
+        raise ValueError(f"{text!r} is out of range; the duration must be between 1ms and 1440m")
     return duration_s
 
 
 def parse_address(text: str) -> str:
     """Return ``text``. Raises ValueError unless it has the form host:port."""
     if not is_address(text):
-        raise ValueError(f"{text!r} is not host:port with a port of 1 to 65535")
+        raise ValueError(f"{text!r} is not host:port with a port between 1 and 65535")
     return text
 
 

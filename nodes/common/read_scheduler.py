@@ -119,7 +119,9 @@ class Reader:
             # gRPC accepts calls one by one, so the payments that are behind this flood have not been seen yet.
             self._scheduler.note_payment()
             waiting = self._scheduler.count_waiting(lane)
-            raise QueueFull(f"{self.owner} has {waiting} reads waiting; send fewer at once, and retry later")
+            raise QueueFull(
+                f"{self.owner} already has {waiting} reads waiting; retry later, and send fewer requests at a time"
+            )
         self._admitted.add(kind)
         turn = await self._scheduler.wait_for_turn(lane)
         self._lane = lane

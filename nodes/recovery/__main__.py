@@ -148,7 +148,7 @@ def main(  # noqa: PLR0913 - one for each option
     """
     exit_with_parent(lifeline_fd)  # The parent holds the lock that keeps the cluster stopped.
     if not is_user_name(actor):
-        raise click.UsageError("--by must be a name")
+        raise click.UsageError("--by must be a valid user name")
     if not is_valid_justification(reason):
         raise click.UsageError(f"--reason must be one line of 1 to {JUSTIFICATION_MAX} characters")
     if progress_fd is not None:  # The context ends before click prints an error, so errors still go to stderr.
@@ -180,7 +180,10 @@ def main(  # noqa: PLR0913 - one for each option
             bank = LostBank(node, databases.pop(node), own_ledger)
             result = asyncio.run(recover_bank(bank, decisions, databases, actor, reason, dry_run=dry_run))
         else:
-            raise click.UsageError("the gateway needs --bank for every bank; a bank needs its own")
+            raise click.UsageError(
+                "--bank is missing: to recover the gateway, pass --bank for every bank; to recover a bank, pass"
+                " --bank for that bank"
+            )
     except ConfigError as error:
         raise click.ClickException(f"{error}{error.hint}") from error
     except (RecoveryError, LogDamaged, OSError, *STORE_FAILURES) as error:

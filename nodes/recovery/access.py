@@ -102,7 +102,7 @@ class LaterChanges:
 
         def read() -> Iterator[Decision]:
             nonlocal is_intact
-            with Progress("reading the present database", records.count) as progress:
+            with Progress("reading the current database", records.count) as progress:
                 for page in progress.track(records.decisions()):
                     is_intact = not list(verifier.feed(page)) and is_intact
                     yield from page
@@ -291,7 +291,10 @@ class UncertainAccess(Struct):
 
     def describe(self) -> str:
         """Return the cause and the first names of each list, on several lines."""
-        lines = [self.cause, "These may have been revoked, disabled or changed in the missing part:"]
+        lines = [
+            self.cause,
+            "The following may have been revoked, disabled or changed in the missing part of the history:",
+        ]
         for what, names in (
             ("users and their passwords", self.users),
             ("API keys", self.api_keys),
@@ -308,10 +311,14 @@ class ChoiceNeeded(RecoveryError):
 
     def __init__(self, uncertain: UncertainAccess) -> None:
         super().__init__(
-            f"part of the gateway's history is missing, so nothing was changed.\n{uncertain.describe()}\n"
-            "Put a complete commit log back if you have one. Otherwise repeat the command with one of these:\n"
-            "  --uncertain-access revoke   revokes all of them; each user then needs `cluster user passwd`\n"
-            "  --uncertain-access keep     keeps all of them, and accepts the risk"
+            "part of the gateway's history is missing, so nothing was changed.\n"
+            f"{uncertain.describe()}\n"
+            "If you have a complete copy of the commit log, put it back and run the command again. Otherwise, run"
+            " the command again with one of these options:\n"
+            "  --uncertain-access revoke   revoke everything listed above; each user then needs a new password"
+            " from `cluster user passwd`\n"
+            "  --uncertain-access keep     keep everything listed above, and accept the risk that revoked access"
+            " is valid again"
         )
 
 

@@ -47,7 +47,9 @@ from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage.copy import copy_bank, pages
 from nodes.storage.interface import BankStore, Database, DatabaseError, GatewayStore
 
-_DISCARD_OLD_COPY = "move the bank's database away to rebuild its ledger from the decisions alone"
+_DISCARD_OLD_COPY = (
+    "move the bank's database away and retry, which rebuilds its ledger from the gateway's decisions alone"
+)
 
 
 class LostBank(Struct):
@@ -99,7 +101,8 @@ async def recover_bank(
     """
     if not gateway.exists():
         raise RecoveryError(
-            f"there is no database {gateway}: the gateway's decisions are needed, but are lost too"
+            f"there is no database {gateway}: a bank's ledger is rebuilt from the gateway's decisions, so it"
+            " cannot be recovered while the gateway's database is also missing"
         )
     async with await gateway.open_gateway() as decisions:
         await _require_current_gateway(decisions, {**others, bank.name: bank.database})
@@ -138,8 +141,8 @@ async def _require_current_gateway(gateway: GatewayStore, banks: Mapping[str, Da
             continue
         if error := check_checkpoint(checkpoint, await gateway.chain_entry(checkpoint.number), bank):
             raise RecoveryError(
-                f"the gateway's database is an old copy, or the wrong one: {error}; replace it with the newest, or"
-                " run `cluster recover gateway --reason WHY` first"
+                f"the gateway's database is an old copy, or the wrong database: {error}; replace it with the"
+                " newest copy, or run `cluster recover gateway --reason WHY` first"
             )
 
 
@@ -205,7 +208,10 @@ def _has_own_ledger(bank: LostBank, gateway: GatewayRecords) -> bool:
             if any(each.is_customer for each in old.accounts):
                 if bank.has_own_ledger not in (None, old.has_own_ledger):
                     kind = "its own" if old.has_own_ledger else "the built-in"
-                    raise RecoveryError(f"{bank.database} shows that {bank.name} has {kind} ledger")
+                    raise RecoveryError(
+                        f"{bank.database} shows that {bank.name} has {kind} ledger, which contradicts the ledger"
+                        " type given for this recovery"
+                    )
                 return old.has_own_ledger
             if old.has_own_ledger and bank.has_own_ledger is None:
                 return True
@@ -214,7 +220,7 @@ def _has_own_ledger(bank: LostBank, gateway: GatewayRecords) -> bool:
     # Such a bank answers that each account exists, and declines all operations on accounts. A bank of release 1.0
     # whose accounts all began empty looks the same, until it commits such an operation.
     has_declined = False
-    for decision in _decisions_of(bank.name, gateway, f"finding out whether {bank.name} has its own ledger"):
+    for decision in _decisions_of(bank.name, gateway, f"checking whether {bank.name} has its own ledger"):
         transaction, exists = decision.transaction, decision.reason is Reason.ACCOUNT_EXISTS
         if (exists and transaction.amount_minor) or (
             decision.is_committed and transaction.kind in ACCOUNT_OPERATIONS
@@ -228,8 +234,8 @@ def _declared_accounts(bank: str, gateway: GatewayRecords) -> OpeningAccounts:
     registry = gateway.registry
     if not (currency := next((each.currency for each in reversed(registry.changes) if each.currency), "")):
         raise RecoveryError(
-            "the gateway's database does not know the accounts yet: start the gateway and apply users.json, as"
-            " `cluster up` does, then stop it and recover the bank"
+            "the gateway's database does not list the accounts yet: start the gateway and apply users.json"
+            " (`cluster up` does both), then stop the gateway and recover the bank again"
         )
     if error := next(check_users(registry.changes, registry.users), None):
         raise RecoveryError(f"the gateway's database is damaged: {error}")
@@ -253,8 +259,9 @@ def _require_unrefused(bank: str, opening_minor: Mapping[str, int], refused: Ite
     for transaction in refused:
         if opening_minor.get(user := transaction.payee) == transaction.amount_minor:
             raise RecoveryError(
-                f"{bank} had opened the account of {user} with another balance than users.json declares: correct"
-                " the file, apply it with `cluster up`, then stop the cluster and recover the bank"
+                f"{bank} originally opened the account of {user} with a different balance from the one in"
+                " users.json: correct the opening balance in users.json, apply the file with `cluster up`, then"
+                " stop the cluster and recover the bank again"
             )
 
 
@@ -326,7 +333,8 @@ async def _check_openings(
             if entry.amount_minor != accounts.opening_minor.get(user):
                 raise RecoveryError(
                     f"{bank.database} opened the account of {user} with a balance that differs from the declared"
-                    f" one, and no checkpoint at the gateway confirms it: {_DISCARD_OLD_COPY}"
+                    " opening balance, and none of the gateway's checkpoints of this bank confirms it:"
+                    f" {_DISCARD_OLD_COPY}"
                 )
             unconfirmed += 1
     return unconfirmed, total_minor
@@ -370,6 +378,6 @@ def _audit_result(bank: str, staged: Database, gateway: GatewayRecords) -> None:
         ]
     if findings:
         raise RecoveryError(
-            f"{bank}'s database contradicts the gateway's decisions: {summarize_findings(findings)}; if the"
-            f" gateway's is the newest, {_DISCARD_OLD_COPY}"
+            f"{bank}'s database contradicts the gateway's decisions: {summarize_findings(findings)}; if you are"
+            f" sure that the gateway's database is the newest copy, {_DISCARD_OLD_COPY}"
         )

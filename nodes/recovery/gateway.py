@@ -118,9 +118,10 @@ class _Start(Struct):
             lines.append(f"The existing database ends at {describe_position(self.copy.position.head)}.")
         if not self.log and any(log.start.head.number for log in self.logs):
             lines.append(
-                "A log whose first segments were deleted needs gateway.db from a backup that covers them."
+                "The first segments of the commit log were deleted. To replay the rest, you need gateway.db from"
+                " a backup that covers the deleted segments."
             )
-        return "\n".join([*lines, f"The history may go further, because {doubt}."])
+        return "\n".join([*lines, f"There may be later changes that are not known, because {doubt}."])
 
 
 async def recover_gateway(
@@ -210,7 +211,7 @@ async def _finish(
         raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
     doubt = heads.explain_doubt(position, start.known) or later_at_banks
     if not (doubt or start.log):
-        doubt = "neither a database nor a commit log has any of it"
+        doubt = "no history was found in a database or in a commit log"
 
     result = GatewayRecoveryResult(
         commit_log=str(start.log.folder) if start.log else None,
@@ -257,7 +258,10 @@ async def _find_later_at_banks(
         return f"the banks have posted later transactions ({posted:,})"
     for checkpoint in checkpoints:
         if await check_gateway_checkpoint(store, recoveries, checkpoint.node, checkpoint):
-            return f"{checkpoint.node} has seen chain entry {checkpoint.number:,}, which is not part of it"
+            return (
+                f"{checkpoint.node} has seen chain entry {checkpoint.number:,}, which is not part of the known"
+                " history"
+            )
     return "the banks have seen a later start of the gateway" if rebuilt.epoch > epoch else ""
 
 
@@ -323,7 +327,7 @@ def _validate_records(bank: str, records: Sequence[Entry | Hold]) -> None:
         validate_ledger_records(records)
     except ProtocolError as error:
         raise RecoveryError(
-            f"{bank}'s ledger has a record that no bank writes ({error}): it was altered"
+            f"{bank}'s ledger was altered: it contains a record that a bank would never write ({error})"
         ) from error
     _require_plausible(bank, "epoch", max((record.epoch for record in records), default=0))
 
@@ -335,7 +339,7 @@ def _require_plausible(bank: str, what: str, number: int) -> None:
     """
     if number > time.time_ns() // 1000:
         raise RecoveryError(
-            f"{bank}'s ledger refers to {what} {number} of the gateway, which is impossibly high: it was altered"
+            f"{bank}'s ledger was altered: it refers to {what} {number} of the gateway, which is impossibly high"
         )
 
 
@@ -361,12 +365,15 @@ def _audit_result(staged: Database, ledgers: Sequence[BankRecords], start: _Star
     if findings:
         message = f"the databases contradict each other: {summarize_findings(findings)}"
         if start.log:
-            confirmed = describe_position(start.log.confirmed) if start.log.confirmed else "no point"
+            confirmed = f"up to {describe_position(start.log.confirmed)}" if start.log.confirmed else "at no point"
             message += (
-                f"; the banks confirm the commit log in {start.log.folder} up to {confirmed}. Either a bank's"
-                " database is an old copy, which you must replace with the newest, or the log belongs to a"
-                " timeline that a restore has abandoned, and must be moved away"
+                f"; the banks confirm the commit log in {start.log.folder} {confirmed}. If a bank's"
+                " database is an old copy, replace it with the newest copy. Otherwise, the commit log belongs to"
+                " a timeline that was abandoned by a restore, and you must move the log away"
             )
         elif findings[0].check == "checkpoint":
-            message += "; if that ledger was recovered after this copy was made, move the copy away and retry"
+            message += (
+                "; if that bank's ledger was recovered after this copy of the gateway's database was made, move"
+                " the copy away and retry"
+            )
         raise RecoveryError(message)

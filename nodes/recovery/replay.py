@@ -97,9 +97,9 @@ class Heads:
             if recorded.head.number > position.head.number:
                 return f"{path} shows that the database had reached {describe_position(recorded.head)}"
             if recorded.is_after(position):
-                return f"{path} shows that the database had later changes of sessions, passwords or files"
+                return f"{path} shows that the database had later changes to sessions, passwords or payment files"
             if recorded.head.number and recorded.head not in known:
-                return f"{path} shows that the database had another history"
+                return f"{path} shows that the database had a different history"
         return ""
 
     def explain_doubt(self, position: LogPosition, known: Iterable[ChainHead]) -> str:
@@ -146,10 +146,13 @@ class TrustedLog(Struct):
 
     def describe(self) -> str:
         """Say how far the log can be trusted, and why no further."""
-        reach = f"up to {describe_position(self.end.head, self.at_us)}" if self.length else "nowhere"
+        if not self.length:
+            problem = self.problem or "it contains no commits"
+            return f"The commit log in {self.folder} cannot be used: {problem}."
+        end = describe_position(self.end.head, self.at_us)
         if not self.problem:
-            return f"The commit log in {self.folder} is intact {reach}, where it ends."
-        return f"The commit log in {self.folder} can be trusted {reach}: {self.problem}."
+            return f"The commit log in {self.folder} is intact up to {end}, where it ends."
+        return f"The commit log in {self.folder} can be trusted only up to {end}: {self.problem}."
 
 
 def examine_logs(
@@ -212,11 +215,13 @@ def _examine(
     log = _verify(folder, timeline, wanted, on_entry=checkpoints.compare)
     log.confirmed = checkpoints.confirmed
     if checkpoints.contradiction and checkpoints.confirmed:
-        problem = f"{checkpoints.contradiction}, so the rest was edited or belongs to an abandoned timeline"
+        problem = (
+            f"{checkpoints.contradiction}, so the rest of the log was edited or belongs to an abandoned timeline"
+        )
     elif checkpoints.contradiction:
         problem = "no bank has seen any of its history, so it was edited or belongs to another cluster"
     elif is_abandoned:
-        problem = "it belongs to a timeline that a restore or a recovery has abandoned, or to another cluster"
+        problem = "it belongs to another cluster, or to a timeline that was abandoned by a restore or a recovery"
     elif checkpoints.has_more() and not checkpoints.confirmed and not log.start.head.number:
         problem = f"{log.problem or 'it ends early'}, and no bank confirms that it belongs to this cluster"
     else:
@@ -257,7 +262,9 @@ class _Checkpoints:
             if number == entry.number and hash_ == entry.hash:
                 self.confirmed, self.contradiction = entry, ""
             elif number == entry.number and entry != self.confirmed:
-                self.contradiction = self.contradiction or f"{bank} has seen another chain entry {number:,}"
+                self.contradiction = self.contradiction or (
+                    f"{bank} has seen a different version of chain entry {number:,}"
+                )
 
 
 def _verify_after(folder: Path, timeline: int, wanted: set[ChainHead], first: ChainHead) -> TrustedLog | None:

@@ -230,8 +230,9 @@ class _TransactionHistory:
             other = next(each for each in transaction.banks if each != bank)
             raise RecoveryError(
                 f"payment {format_payment_id(transaction.payment_id)} of {entry.initiator} is posted at {bank},"
-                f" but {other} neither posted nor holds it: its database is an old copy; replace it with"
-                " the newest or, if that is lost, restore all nodes from one backup"
+                f" but {other} has neither posted it nor placed a hold for it, so that bank's database is an old"
+                " copy; replace it with the newest copy or, if the newest copy is lost, restore all nodes from"
+                " the same backup"
             )
         at_us = min(each.at_us for each in self.posted.values())
         return Decision(self._position, entry.epoch, transaction, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
@@ -292,7 +293,9 @@ def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry |
             return
         other = counterparty_bank(record.debit_account) or counterparty_bank(record.credit_account)
         if other and other not in journals:
-            raise RecoveryError(f"{bank} has payments with {other}, whose database is needed as well")
+            raise RecoveryError(
+                f"{bank} has payments with {other}, so the recovery also needs that bank's database"
+            )
         attempt, current = record.attempt, _NextRecord(_time(record), bank, record)
         if attempt in waiting:
             heappush(ready, waiting.pop(attempt))
@@ -348,7 +351,7 @@ def replay(participant: Participant, decision: Decision, recorded: Entry | None)
     )
     if conflict is None:
         return commit and not was_known
-    cause = f"has on record: {conflict.recorded}"
+    cause = f"has a conflicting record: {conflict.recorded}"
     if isinstance(vote, Vote) and vote.reason and (recorded is None or recorded.epoch < epoch):
         reason = vote.reason.name.lower().replace("_", " ")
         cause = f"declines it now ({reason}): its accounts must start with their original opening balances"

@@ -134,8 +134,8 @@ class HeadFile:
         except BlockingIOError:
             self.close()
             raise ConfigError(
-                f"another gateway is writing {self._path}: give each gateway its own folders for the commit log"
-                " and the audit log"
+                f"another gateway is writing {self._path}: give each gateway its own directories for the commit"
+                " log and the audit log"
             ) from None
         fsync_directory(self._path.parent)
         return not os.fstat(self._descriptor).st_size
@@ -249,7 +249,7 @@ def _explain_damage(segment: Path) -> Iterator[None]:
     try:
         yield
     except DecodeError as error:
-        raise LogDamaged(f"{segment} has a record that no gateway writes ({error})") from error
+        raise LogDamaged(f"{segment} contains a record that a gateway would never write ({error})") from error
     except OSError as error:
         raise LogDamaged(f"{segment} cannot be read: {error.strerror}" if error.errno else str(error)) from error
 
@@ -289,7 +289,9 @@ class LogWriter:
             )
             self.end = replace(self.end, serial=serial, head=next(heads, segment.header.start.head))
         except DecodeError as error:
-            raise OSError(f"{file} has a record that no gateway writes: move the folder away") from error
+            raise OSError(
+                f"{file} contains a record that a gateway would never write: move the commit log's directory away"
+            ) from error
         self._crc, self._size = segment.crc, segment.offset if file == self._path else 0
         return True
 

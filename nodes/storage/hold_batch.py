@@ -30,12 +30,15 @@ def from_rows(stored: Iterable[tuple[int, str, int]]) -> tuple[dict[int, list[Ho
         try:
             rows[number] = _decode(text)
         except DecodeError as error:
-            errors.append(f"row {number} of its holds cannot be read: {error}")
+            errors.append(f"row {number} of its table hold_batch cannot be read: {error}")
         else:
             if not are_valid(rows[number]):
-                errors.append(f"row {number} of its holds has one without a payment id or a positive amount")
+                errors.append(
+                    f"row {number} of its table hold_batch contains a hold that lacks a payment ID or a positive"
+                    " amount"
+                )
             elif crc32(text.encode()) != checksum:
-                errors.append(f"row {number} of its holds was altered")
+                errors.append(f"row {number} of its table hold_batch was altered")
     return rows, errors
 
 

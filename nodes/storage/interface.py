@@ -68,9 +68,11 @@ class TamperDetected(CorruptDatabase):
     """Something other than the node has modified the database."""
 
     def __init__(self, database: object, errors: Sequence[str]) -> None:
-        more = f" (and {len(errors) - 1} more; `cluster audit --files` lists all)" if len(errors) > 1 else ""
+        more = (
+            (f" (and {len(errors) - 1} more; `cluster audit --files` lists them all)") if len(errors) > 1 else ""
+        )
         super().__init__(
-            f"{database} was changed by something other than its node, which refuses to serve it:"
+            f"{database} was changed by something other than its node, so the node refuses to use it:"
             f" {errors[0]}{more}; restore the newest intact copy"
         )
 
@@ -79,7 +81,9 @@ class NotInChain(DatabaseError):
     """Records were requested after a chain entry that the node's hash chain does not contain."""
 
     def __init__(self, node: str, after: ChainHead) -> None:
-        super().__init__(f"the hash chain of {node} does not contain the entry {after.number:,} that was verified")
+        super().__init__(
+            f"the hash chain of {node} does not contain entry {after.number:,}, which was verified earlier"
+        )
 
 
 class DatabaseUnavailable(DatabaseError, TransientError):

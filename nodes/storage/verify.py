@@ -38,9 +38,9 @@ async def check_decisions(store: GatewayStore, last_sequence: int, last_epoch: i
     errors += await check_chain(store, store.read_decisions, last_sequence, actions + changes)
     counters = await store.counters()
     if (decided := counters.committed + counters.declined) != last_sequence:
-        errors.append(f"{decided} decisions were counted, but the newest is number {last_sequence}")
+        errors.append(f"the counters show {decided} decisions, but the newest decision is number {last_sequence}")
     if last_epoch > epoch:
-        errors.append(f"the newest decision is of epoch {last_epoch}, which has not started")
+        errors.append(f"the newest decision belongs to epoch {last_epoch}, which has not started")
     return errors
 
 
@@ -74,7 +74,7 @@ def check_holds(holds: Sequence[Hold], entries: Sequence[Entry]) -> list[str]:
     if ended := {hold.attempt for hold in holds} & {entry.attempt for entry in entries}:
         errors.append(f"{len(ended)} transactions have both a hold and a journal entry")
     if repeated := len(holds) - len({hold.key for hold in holds}):
-        errors.append(f"{repeated} holds are of a payment that has another")
+        errors.append(f"{repeated} holds belong to a payment that already has a hold")
     return errors
 
 
@@ -115,10 +115,10 @@ async def check_chain(
         previous = entry
 
     if last_sequence > head.last_sequence:
-        errors.append(f"records {head.last_sequence + 1} to {last_sequence} were never chained")
+        errors.append(f"records {head.last_sequence + 1} to {last_sequence} are not covered by the hash chain")
     # The checkpoints of a deleted entry would collide with those of the next entry that gets its number.
     if max(checkpoints, default=0) > head.number:
-        errors.append(f"peer checkpoints after chain entry {head.number} were never chained")
+        errors.append(f"peer checkpoints after chain entry {head.number} are not covered by the hash chain")
     if unchained := sum(action.entry > head.number for action in actions):
         errors.append(f"{unchained} recorded operator actions are not covered by the hash chain")
     return errors

@@ -187,7 +187,9 @@ def open_file(file: Path) -> Iterator[BufferedIOBase]:
         with stream:
             yield stream
     except (zstd.ZstdError, EOFError) as error:
-        raise OSError(f"{file}{_SUFFIX} is damaged ({error}): put a copy back, or move it away") from error
+        raise OSError(
+            f"{file}{_SUFFIX} is damaged ({error}): replace it with an intact copy, or move it away"
+        ) from error
 
 
 def _list_names(folder: Path) -> list[str]:

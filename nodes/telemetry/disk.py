@@ -55,6 +55,6 @@ class DiskMonitor:
         if usage.free >= (needed if self._warning else reserve):
             return ""
         return (
-            f"the disk of {folder} is nearly full, so new payments are refused:"
-            f" they resume once {needed / _MIB:,.0f} MiB are free"
+            f"the disk that contains {folder} is nearly full, so new payments are refused until"
+            f" {needed / _MIB:,.0f} MiB are free"
         )

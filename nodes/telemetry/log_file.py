@@ -104,7 +104,9 @@ class LogFile:
             self._move_away()
             self._reopen()
         except OSError as error:
-            print_error(f"warning: cannot rotate the log {self._path} ({error.strerror}): it keeps growing")
+            print_error(
+                f"warning: cannot rotate the log {self._path} ({error.strerror}), so the file will keep growing"
+            )
 
 
 def log_errors() -> list[str]:

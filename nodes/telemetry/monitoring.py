@@ -29,41 +29,94 @@ _ACCEPT_INTERVAL_S = 0.005
 _METRICS_TTL_S = 0.25
 
 METRICS = {
-    "node_ready": "Whether the node serves.",
-    "node_leader": "Whether this replica holds the lease. Always 1 on SQLite.",
-    "node_leases_taken_total": "How often this process has taken the lease.",
-    "node_certificate_expiry_seconds": "Unix time at which the certificate expires.",
-    "authority_expiry_seconds": "Unix time at which the certificate authority expires.",
-    "client_certificate_expiry_seconds": "Unix time at which the certificate of a recent caller expires.",
-    "warnings": "Problems that need an operator; `cluster status` marks them with !.",
-    "node_clock_error_seconds": "How far the process's clock is ahead (negative: behind) if it is wrong, or 0.",
-    "disk_free_bytes": "Free space on the fuller of the disks with the SQLite database and the permanent logs.",
-    "disk_size_bytes": "The size of that disk.",
-    "commit_log_lag_seconds": "For how long a gateway's commit log has lacked commits of its database.",
-    "last_backup_seconds": "Unix time of the last backup that this replica was told of; 0 if there is none.",
-    "gateway_epoch": "The epoch. It increases with each start or failover of the gateway.",
-    "gateway_bank_connected": "Whether the gateway is connected to the bank, according to the gateway.",
-    "gateway_bank_clock_error_seconds": "How far the bank's clock is ahead of the gateway's if it is wrong, or 0.",
-    "payments_total": "Payments with a final outcome.",
-    "payments_in_flight": "Payments that have started and are not decided.",
-    "payment_seconds": "Time from receiving a payment to reporting its outcome, in this epoch.",
-    "rejected_requests_total": "Requests that exceeded a client's limit.",
-    "limit_declines_total": "Requests that a user's limit or a bank's cap has declined, in this epoch.",
-    "net_debit_cap_minor": "The net debit cap of the bank.",
-    "net_debit_cap_used_minor": "What counts towards that cap; negative if the open window owes the bank more.",
-    "daily_limit_used_max_ratio": "The largest share of a daily limit that any user has used.",
-    "users_near_daily_limit": "Users who have used at least 80 % of their daily limit.",
-    "money_conserved": "Whether the ledgers balanced at the last check.",
-    "money_conserved_age_seconds": "Age of that check.",
-    "bank_connected": "Whether the gateway is connected to the bank, according to the bank.",
-    "bank_in_doubt": "Prepared transactions whose decision the bank does not know.",
-    "bank_in_doubt_seconds": "Age of the oldest transaction in doubt.",
-    "bank_net_due_minor": "What the bank owes all other banks in total.",
-    "own_ledger_outbox": "Transfers that the bank's own ledger has not answered.",
-    "own_ledger_outbox_seconds": "Age of the oldest of them.",
-    "own_ledger_failing": "Whether calls of the bank's connector have failed in the last minute.",
-    "own_ledger_stopped": "Whether the bank declines payments until its own ledger is reconciled.",
-    "own_ledger_unapplied_total": "Transfers that went to @unapplied in place of a customer's account.",
+    "node_ready": "1 if the node is ready to serve requests, otherwise 0.",
+    "node_leader": "1 if this replica is the leader (it holds the lease), otherwise 0. Always 1 on SQLite.",
+    "node_leases_taken_total": (
+        "The number of times that this process has acquired the lease and become the leader."
+    ),
+    "node_certificate_expiry_seconds": "The Unix time at which this process's TLS certificate expires.",
+    "authority_expiry_seconds": (
+        "The Unix time at which the certificate of the cluster's certificate authority expires."
+    ),
+    "client_certificate_expiry_seconds": (
+        "The Unix time at which the certificate of a client that recently called the gateway expires."
+    ),
+    "warnings": "The number of problems that need an operator's attention. `cluster status` marks each with `!`.",
+    "node_clock_error_seconds": (
+        "The error of this process's clock, in seconds: positive if the clock is ahead, negative if it is behind,"
+        " and 0 if it is not considered wrong."
+    ),
+    "disk_free_bytes": (
+        "The free space, in bytes, on the disk that contains the SQLite database or the disk that contains the"
+        " permanent logs, whichever is fuller."
+    ),
+    "disk_size_bytes": "The total size, in bytes, of the disk whose free space interbank_disk_free_bytes reports.",
+    "commit_log_lag_seconds": (
+        "How long the gateway's commit log has been missing commits that are in its database, in seconds. 0 while"
+        " the log is complete."
+    ),
+    "last_backup_seconds": (
+        "The Unix time of the most recent backup that was reported to this replica, or 0 if none was reported."
+    ),
+    "gateway_epoch": "The gateway's epoch, a counter that increases each time the gateway starts or fails over.",
+    "gateway_bank_connected": "1 if the gateway reports that it is connected to the bank, otherwise 0.",
+    "gateway_bank_clock_error_seconds": (
+        "How far the bank's clock is ahead of the gateway's clock, in seconds (negative if it is behind). 0 if"
+        " the clock is not considered wrong."
+    ),
+    "payments_total": "The number of payments that have been decided, by outcome (committed or declined).",
+    "payments_in_flight": "The number of payments that have started but have not been decided yet.",
+    "payment_seconds": (
+        "The time from receiving a payment to reporting its outcome, in seconds, for payments in the gateway's"
+        " current epoch."
+    ),
+    "rejected_requests_total": (
+        "The number of requests that were rejected because a client exceeded one of its limits."
+    ),
+    "limit_declines_total": (
+        "The number of requests that were declined in the gateway's current epoch because of a user's limit or a"
+        " bank's net debit cap."
+    ),
+    "net_debit_cap_minor": "The bank's net debit cap (the most that it may owe the other banks), in minor units.",
+    "net_debit_cap_used_minor": (
+        "The amount that counts towards the bank's net debit cap, in minor units. Negative if the bank is owed"
+        " more than it owes in the open settlement window."
+    ),
+    "daily_limit_used_max_ratio": (
+        "The largest fraction of a daily limit that any user has used, where 1 is the whole limit."
+    ),
+    "users_near_daily_limit": "The number of users who have used at least 80% of their daily limit.",
+    "money_conserved": "1 if the banks' ledgers balanced at the most recent balance check, otherwise 0.",
+    "money_conserved_age_seconds": (
+        "The time since the most recent check that the banks' ledgers balance, in seconds."
+    ),
+    "bank_connected": "1 if the bank reports that the gateway is connected to it, otherwise 0.",
+    "bank_in_doubt": (
+        "The number of transactions that are in doubt: the bank has voted yes, but has not received the gateway's"
+        " decision."
+    ),
+    "bank_in_doubt_seconds": (
+        "The age of the bank's oldest in-doubt transaction, in seconds, or 0 if there is none."
+    ),
+    "bank_net_due_minor": (
+        "The net amount that the bank owes all other banks, in minor units. Negative if the bank is owed money."
+    ),
+    "own_ledger_outbox": (
+        "The number of transfers that the bank's node has ordered and the bank's own ledger has not answered yet."
+    ),
+    "own_ledger_outbox_seconds": (
+        "The age of the oldest transfer that the bank's own ledger has not answered yet, in seconds."
+    ),
+    "own_ledger_failing": (
+        "1 if calls to the connector for the bank's own ledger have failed in the last minute, otherwise 0."
+    ),
+    "own_ledger_stopped": (
+        "1 if the bank is declining payments until its own ledger has been reconciled, otherwise 0."
+    ),
+    "own_ledger_unapplied_total": (
+        "The number of transfers that were redirected to the internal account @unapplied because a customer's"
+        " account rejected them."
+    ),
 }
 """The description of each metric, by its name after ``interbank_``."""
 

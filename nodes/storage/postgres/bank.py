@@ -107,7 +107,7 @@ class PostgresBankStore(PostgresStore, BankStore):
             self._row_of |= dict.fromkeys(self._rows[number], number)
             rows.append(HoldRow(number, *to_row(batch)))
         if len(self._row_of) != expected or not are_valid(placed):
-            self._lose("a payment can have only one hold, which needs a payment id and a positive amount")
+            self._lose("a payment can have only one hold, and a hold needs a payment ID and a positive amount")
         return [(_DELETE_HOLDS, [array(changed)]) if changed else None, HOLD_BATCH.insert(rows)]
 
     # -- reads ------------------------------------------------------------------

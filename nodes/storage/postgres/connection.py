@@ -39,10 +39,13 @@ SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_b
 _REMEDIES = {
     "password": "check the user in the URL, and the password in the password file or in PGPASSWORD",
     "certificate|not support SSL": (
-        "the server needs a TLS certificate for the host in the URL, from the CA that ?sslrootcert=FILE names"
+        "the server needs a TLS certificate that is valid for the host in the URL, and is issued by the CA given"
+        " in the URL's ?sslrootcert=FILE parameter"
     ),
-    "pg_hba.conf|authentication failed|permission denied|not permitted": "let this user connect from this host",
-    '" does not exist': "create it, or correct the URL",
+    "pg_hba.conf|authentication failed|permission denied|not permitted": (
+        "configure the server to let this user connect from this host"
+    ),
+    '" does not exist': "create the missing database or role, or correct the URL",
     "invalid .*(value|port)|bad value|could not match": "correct the URL",
 }
 """By a pattern in the message, because libpq has no codes for errors in connecting. Any other may go away."""
@@ -239,7 +242,7 @@ def _read_password(location: PostgresLocation) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         cause = error.strerror if isinstance(error, OSError) else "it is not text"
         raise DatabaseError(
-            f"cannot read the password file {location.password_file} ({cause}): put the password for {location}"
-            " into it, and let this user read it"
+            f"cannot read the password file {location.password_file} ({cause}): make sure that it contains the"
+            f" password for {location}, and that the user who runs this process can read it"
         ) from None
     return {"password": password}

@@ -96,10 +96,11 @@ async def _begin_snapshot(connection: Connection, node: str) -> str:
     location, (owner, version) = connection.location, await schema.read_owner(connection, node)
     if not owner:
         raise DatabaseError(
-            f"{location} is empty: if it was lost, restore it, or let `cluster recover` rebuild it"
+            f"{location} is empty: if the database was lost, restore it from a backup, or run `cluster recover`"
+            " to rebuild it"
         )
     if version < len(schema.migrations(node)):
-        raise SchemaVersionError(f"{location} has an older schema: start {owner} once, which migrates it")
+        raise SchemaVersionError(f"{location} has an older schema: start {owner} once to migrate it")
     await await_expiry(connection)
     begin = "SET idle_in_transaction_session_timeout = 0; BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
     await connection.execute(begin, prepare=False)

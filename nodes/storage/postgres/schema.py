@@ -77,14 +77,20 @@ async def check_server(connection: Connection) -> None:
     names = [*_REQUIRED, "server_version_num", "synchronous_standby_names", "transaction_read_only"]
     settings = dict[str, str](await connection.execute(_SETTINGS, names))
     if (version := int(settings["server_version_num"]) // 10_000) < _VERSION_MIN:
-        raise DatabaseError(f"{location} is PostgreSQL {version}: use version {_VERSION_MIN} or newer")
+        raise DatabaseError(
+            f"{location} runs PostgreSQL {version}, which is too old: use version {_VERSION_MIN} or newer"
+        )
     if await connection.value(_PIN, settings["synchronous_commit"]):
-        raise DatabaseUnavailable(f"{location} is a standby, or in recovery: the URL must include the primary")
+        raise DatabaseUnavailable(
+            f"{location} is a standby or is in recovery: the URL must include the primary server"
+        )
     if settings["transaction_read_only"] == "on":
         raise DatabaseUnavailable(f"{location} is read-only: turn default_transaction_read_only off")
     for name, allowed in _REQUIRED.items():
         if settings[name] not in allowed:
-            raise DatabaseError(f"{location} has {name} = {settings[name]}, which can lose data: use {allowed[0]}")
+            raise DatabaseError(
+                f"{location} has {name} = {settings[name]}, which can lose data: set it to {allowed[0]}"
+            )
     if location.require_standby and not settings["synchronous_standby_names"]:
         raise DatabaseError(f"{location}: {NO_STANDBY}")
 
@@ -98,10 +104,16 @@ async def check(connection: Connection, node: str) -> list[str]:
         await _require_tables(connection, _table_names(node, version))
     [(may_create, standbys)] = await connection.execute(_CHECK)
     if not owner and not may_create:
-        raise DatabaseError(f"{location} does not let its user create a schema: make the user its owner")
+        raise DatabaseError(
+            f"{location} does not allow the user in the URL to create a schema: make that user the owner of the"
+            " database"
+        )
     if standbys:
         return []
-    return [f"{location} has no synchronous standby: unless its storage is replicated, losing its host loses data"]
+    return [
+        f"{location} has no synchronous standby: unless its storage is replicated, you will lose data if its host"
+        " is lost"
+    ]
 
 
 def _require_owner(connection: Connection, owner: str, node: str) -> None:
@@ -128,12 +140,12 @@ async def read_owner(connection: Connection, node: str | None = None) -> tuple[s
     cluster_id, owner, version = rows[0][:3] if rows else ("none", "", 0)
     if cluster_id != location.cluster_id:
         raise DatabaseError(
-            f"{location} belongs to another cluster: give each node a database of its own or, if that cluster is"
-            f" this one, write its id {cluster_id} into certs/ca/cluster-id"
+            f"{location} belongs to another cluster: give each node its own database or, if the database does"
+            f" belong to this cluster, write the cluster ID {cluster_id} into certs/ca/cluster-id"
         )
     if node and _kind(node) != _kind(owner):
         wanted = "the API" if node == API else f"a {_kind(node)}"
-        raise DatabaseError(f"{location} is not the database of {wanted}, but of {owner}: correct the URL")
+        raise DatabaseError(f"{location} is not the database of {wanted}; it belongs to {owner}: correct the URL")
     if version > (expected := len(migrations(owner))):
         raise SchemaVersionError(
             f"{location} was written by a newer version of this program (schema version {version}, expected"
@@ -170,7 +182,7 @@ async def _require_tables(connection: Connection, tables: list[str]) -> None:
     """Raise `DatabaseError` now for what would otherwise fail each payment of a node that seems ready."""
     location = connection.location
     if table := await connection.value(_MISSING_TABLE, tables):
-        raise DatabaseError(f"{location} lacks the table {table}: restore the newest intact copy")
+        raise DatabaseError(f"{location} is missing the table {table}: restore the newest intact copy")
     if privilege := await connection.value(_MISSING_PRIVILEGE, tables):
         raise DatabaseError(f"{location}: permission denied for {privilege}; grant it to the user in the URL")
 

@@ -135,7 +135,7 @@ def decode_bucket(encoded: bytes) -> Bucket:
     except DecodeError as error:
         raise CorruptDatabase(
             f"the gateway's table search_index is damaged ({error}): stop the gateway and delete all rows of that"
-            " table, which the gateway then builds again"
+            " table; the gateway rebuilds the index when it starts"
         ) from error
 
 
@@ -149,7 +149,9 @@ class SearchTables:
     async def read_state(self) -> IndexState:
         """Return the state of the index. Raises `CorruptDatabase`."""
         if len(rows := await self._query(_READ_STATE)) != 1:
-            raise CorruptDatabase(f"the gateway's table search_secret has {len(rows)} rows, not one")
+            raise CorruptDatabase(
+                f"the gateway's table search_secret has {len(rows)} rows, but should have exactly one"
+            )
         [(secret, last_id)] = rows
         return IndexState(secret, 0 if last_id is None else last_id // count_buckets(0) + 1)
 

@@ -82,7 +82,7 @@ async def check_index(tables: SearchTables, last_sequence: int) -> list[str]:
 
     A wrong row can hide a decision from searches. It cannot show a decision to the wrong user, or change it.
     """
-    remedy = "delete all rows of that table while the gateway is stopped, and the gateway builds them again"
+    remedy = "stop the gateway and delete all rows of that table; the gateway rebuilds the index when it starts"
     try:
         state, size = await tables.read_state(), tree.node_size(0)
         if state.last_sequence > last_sequence:

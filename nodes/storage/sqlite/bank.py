@@ -68,7 +68,9 @@ class SqliteBankStore(SqliteStore, BankStore):
             if owner is None:
                 connection.execute("INSERT INTO bank (name) VALUES (?)", (bank,))
             elif owner != bank:
-                raise DatabaseError(f"{path} is the ledger of {owner}, not of {bank}: use the right --database")
+                raise DatabaseError(
+                    f"{path} is the ledger of {owner}, not of {bank}: correct the --database option"
+                )
             store = cls(connection, path)
             require_untampered(path, await store.check_tampering())
         return store

@@ -76,9 +76,9 @@ def open_database(path: Path, schema: Schema) -> apsw.Connection:
             connection.close()
             raise
     except apsw.BusyError as error:
-        raise DatabaseInUse(f"{path} is in use by another process: stop that one first") from error
+        raise DatabaseInUse(f"{path} is in use by another process: stop that process first") from error
     except (apsw.NotADBError, apsw.CorruptError, apsw.SQLError) as error:
-        raise CorruptDatabase(f"{path} is corrupt, or not a database: restore the newest intact copy") from error
+        raise CorruptDatabase(f"{path} is corrupt or is not a database: restore the newest intact copy") from error
     except (apsw.Error, OSError) as error:
         cause = _root_cause(path, error)
         raise DatabaseError(f"cannot open the database {path}: {cause}") from cause
@@ -127,7 +127,10 @@ def create_private(path: Path) -> None:
 def _root_cause(path: Path, error: Exception) -> Exception:
     """Return the cause behind SQLite's "unable to open database file", or else ``error`` itself."""
     if isinstance(error, apsw.Error) and not os.access(path, os.R_OK | os.W_OK):
-        return PermissionError(f"user {os.geteuid()} may not read and write it: chown or chmod it")
+        return PermissionError(
+            f"user {os.geteuid()} does not have permission to read and write it: change its owner (chown) or its"
+            " mode (chmod)"
+        )
     return error
 
 
@@ -145,7 +148,10 @@ def _configure(connection: apsw.Connection) -> None:
     connection.set_wal_hook(_checkpoint_if_due)
     found = connection.pragma("journal_mode"), connection.pragma("synchronous")
     if found != ("wal", 2):
-        raise DatabaseError(f"{connection.filename} has journal mode and synchronous {found}, not ('wal', 2)")
+        raise DatabaseError(
+            f"{connection.filename} cannot be configured for durable commits: its journal mode and synchronous"
+            f" settings are {found}, but must be ('wal', 2)"
+        )
 
 
 def _recover_and_migrate(connection: apsw.Connection, schema: Schema) -> None:

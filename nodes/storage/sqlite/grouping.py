@@ -55,5 +55,5 @@ def _explain_errors() -> Iterator[None]:
         yield
     except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as error:
         raise DatabaseError(
-            f"a temporary file cannot be written ({error}): set TMPDIR to a folder with more free space"
+            f"a temporary file cannot be written ({error}): set TMPDIR to a directory with more free space"
         ) from error

@@ -26,7 +26,7 @@ class HoldTable:
     def add(self, holds: Collection[Hold]) -> None:
         """Store holds. Raises `apsw.ConstraintError` for an invalid one, or for a second one of a payment."""
         if not are_valid(holds):
-            raise apsw.ConstraintError("a hold needs a payment id and a positive amount")
+            raise apsw.ConstraintError("a hold needs a payment ID and a positive amount")
         expected, remaining = len(self._row_of) + len(holds), iter(holds)
         while batch := list(islice(remaining, _HOLDS_PER_ROW)):
             cursor = self._execute("INSERT INTO hold_batch (holds, checksum) VALUES (?, ?)", to_row(batch))

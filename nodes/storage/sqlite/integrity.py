@@ -73,7 +73,7 @@ def check_counters(connection: apsw.Connection) -> list[str]:
     for table in ("epoch", "counters", "history_progress", "turnover_progress"):
         count = connection.execute(f"SELECT count(*) FROM {table}").get  # noqa: S608 - the names are constants
         if count != 1:
-            errors.append(f"its table {table} has {count} rows, not one")
+            errors.append(f"its table {table} has {count} rows, but should have exactly one")
     epoch = connection.execute("SELECT coalesce(max(number), 0) FROM epoch").get
     if epoch > _EPOCH_MAX:
         errors.append(f"its epoch {epoch} is impossibly high")
@@ -86,13 +86,18 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
     committed, declined, newest_epoch = connection.execute(_COUNT_DECISIONS).get
     for counters in connection.execute("SELECT committed, declined FROM counters"):
         if counters != (committed, declined):
-            errors.append(f"its table counters has {counters}, but the decisions are {committed, declined}")
+            errors.append(
+                f"its table counters records {counters} committed and declined decisions, but the actual numbers"
+                f" are {committed, declined}"
+            )
     for (epoch,) in connection.execute("SELECT number FROM epoch"):
         if epoch < newest_epoch:
-            errors.append(f"a decision is of epoch {newest_epoch}, but only {epoch} have started")
+            errors.append(
+                f"a decision belongs to epoch {newest_epoch}, but the gateway has only reached epoch {epoch}"
+            )
     missing, wrong = connection.execute(_COMPARE_HISTORY_INDEX).get
     if missing or wrong:
-        errors.append(f"the payment history index lacks {missing} rows and has {wrong} wrong ones")
+        errors.append(f"the payment history index is missing {missing} rows and contains {wrong} incorrect rows")
     if connection.execute(COUNT_WRONG_DUE_ROWS).get:
         errors.append(WRONG_DUE_ROWS)
     if connection.execute(COUNT_WRONG_TURNOVER).get:

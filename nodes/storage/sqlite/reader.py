@@ -189,7 +189,7 @@ def _connect(stack: ExitStack, path: Path, schema: Schema | None, *, busy_ms: in
     """Return a connection that cannot write, and that is open until ``stack`` closes."""
     if not path.is_file():
         raise DatabaseError(
-            f"there is no database {path}: if it was lost, put it back, or let `cluster recover` rebuild it"
+            f"there is no database {path}: if it was lost, put a copy back, or run `cluster recover` to rebuild it"
         )
     if os.access(path, os.R_OK) and not os.access(path.parent, os.W_OK):
         # SQLite reads a WAL only where it can write.
@@ -214,12 +214,12 @@ def _explain_errors(path: Path) -> Iterator[None]:
         yield
     except (apsw.BusyError, BlockingIOError) as error:
         raise DatabaseInUse(
-            f"{path} is in use by its running node: audit the running cluster, or stop it"
+            f"{path} is in use by its running node: audit the running cluster instead, or stop the cluster first"
         ) from error
     except (apsw.CantOpenError, apsw.IOError) as error:
         raise DatabaseError(
-            f"cannot open {path} ({error}): SQLite must be able to read it and to write next to it; copy it into a"
-            " folder of your own"
+            f"cannot open {path} ({error}): SQLite must be able to read the file and to write to its directory;"
+            " copy the file into a directory that you own"
         ) from error
     except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError, UnicodeDecodeError) as error:
         raise DatabaseError(f"{path} cannot be read as a node's database: {error}") from error

@@ -57,21 +57,21 @@ def check_version(connection: apsw.Connection, path: Path, schema: Schema | None
         writer = f"an older version of this program (schema version {version}, which cannot be migrated)"
     elif found is None or schema not in (None, found) or version < 0:
         owner = "the API" if schema == "api" else f"a {schema or 'node'}"
-        raise DatabaseError(f"{path} is not the database of {owner}: use the right --database")
+        raise DatabaseError(f"{path} is not the database of {owner}: correct the --database option")
     elif version > (expected := len(_migrations(found))):
         writer = f"a newer version of this program (schema version {version}, expected {expected})"
     else:
         return
     raise SchemaVersionError(
         f"{path} was written by {writer} and was left unchanged: run the version that wrote it, or start over in"
-        " a new folder"
+        " a new directory"
     )
 
 
 def check_schema(connection: apsw.Connection, schema: Schema) -> list[str]:
     """Compare all tables, indexes and triggers with those that the migrations create, and return the errors."""
     found, expected = _definitions(connection), _expected_definitions(schema)
-    errors = [f"its schema lacks {name}" for name in expected if name not in found]
+    errors = [f"its schema is missing {name}" for name in expected if name not in found]
     unexpected = (name for name, definition in found.items() if expected.get(name) != definition)
     return errors + [f"{name} in its schema was not created by this program" for name in unexpected]
 

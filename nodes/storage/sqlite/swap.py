@@ -77,14 +77,18 @@ def guard_database(watch: FileWatch, database: Path, copy_to: Callable[[Path], N
                 previous = swap_in(staging, database)
         except FileNotFoundError as error:
             raise ConfigError(
-                f"{database} is gone with its folder: move the folder back, or run `cluster down` and `up` in it"
+                f"{database} has disappeared together with its directory: move the directory back, or run"
+                " `cluster down` and then `cluster up` in its new location"
             ) from error
         except (OSError, apsw.Error) as error:
             raise ConfigError(
-                f"{database} was removed or replaced, cannot be written back ({error}), and is lost when process"
-                f" {os.getpid()} exits: fix this, then run `touch {database}` to retry"
+                f"{database} was removed or replaced, and the node cannot write its open copy back ({error}). The"
+                f" data will be lost when process {os.getpid()} exits, so do not stop it: fix the cause, then run"
+                f" `touch {database}` to retry"
             ) from error
-        moved = f"; the file found in its place is now {previous}" if previous else ""
-        raise DatabaseReplaced(f"{database} was removed or replaced while in use, and was written back{moved}")
+        moved = (f"; the file that was found in its place has been renamed to {previous}") if previous else ""
+        raise DatabaseReplaced(
+            f"{database} was removed or replaced while in use, so the node wrote its open copy back{moved}"
+        )
 
     watch.add(write_back_if_replaced, database, wal)

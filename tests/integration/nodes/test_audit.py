@@ -84,7 +84,7 @@ def test_an_audit_under_load_finds_one_altered_record_and_nothing_else_while_pay
             paid_meanwhile = earlier + len(streams.outcomes) - report.decisions
     posting, chain = sorted(map(str, report.findings))
     assert chain == "chain: gateway: records 1 to 9 were altered (chain entry 1)"
-    assert "the decision was ₹0.07" in posting
+    assert "the gateway committed it as ₹0.07" in posting
     assert report.money["INR"].is_conserved
     assert report.money["INR"].paid_in == 9 * OPENING_MINOR
     assert report.decisions > earlier + 100

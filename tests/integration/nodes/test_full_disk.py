@@ -100,7 +100,7 @@ def test_a_node_whose_disk_is_nearly_full_refuses_new_payments_until_there_is_sp
         leave_free(5)
         refusal = f"UNAVAILABLE: {name} is short of disk space; the payment was not started"
         wait_until(lambda: try_to_pay().startswith(refusal), "a refusal")
-        assert "they resume once 10 MiB are free" in nodes.status(name).warnings[0]
+        assert "until 10 MiB are free" in nodes.status(name).warnings[0]
         assert caller.pay("bob@HDFC", 1, payment_id=earlier.payment_id).decided_at == earlier.decided_at
         if name == "HDFC":
             assert caller.pay("charlie@SBI", 1).outcome == OUTCOME_COMMITTED

@@ -76,56 +76,56 @@ def test_a_payment_that_timed_out_at_an_unavailable_bank_is_no_finding(cluster):
 
 ID = "{}"
 TAMPERINGS = [
-    ("balance", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "double entry: HDFC: account bob has posted / held 11.05 / 0.00; journal and holds give 11.00 / 0.00"),
+    ("balance", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "double entry: HDFC: account bob has posted / held amounts of 11.05 / 0.00, but according to the journal and the holds they should be 11.00 / 0.00"),
     ("money created", "HDFC", "UPDATE account SET posted = posted + 5 WHERE name = 'bob'", "money: INR: customers own ₹60.05, ₹0.00 is in transit, and ₹60.00 was paid in: ₹0.05 too much"),
-    ("two balances that cancel out", "HDFC", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "double entry: HDFC: account alice has posted / held 9.95"),
-    ("allowed an overdraft", "HDFC", "UPDATE account SET is_external = 1 WHERE name = 'bob'", "double entry: HDFC: account bob is marked as external, but account alice is not"),
+    ("two balances that cancel out", "HDFC", "UPDATE account SET posted = posted + iif(name = 'bob', 5, -5) WHERE name IN ('alice', 'bob')", "double entry: HDFC: account alice has posted / held amounts of 9.95"),
+    ("allowed an overdraft", "HDFC", "UPDATE account SET is_external = 1 WHERE name = 'bob'", "double entry: HDFC: account bob is marked as external (kept in the bank's own ledger), but account alice is not"),
     ("account deleted", "SBI", "DELETE FROM account WHERE name = 'bob'", "double entry: SBI: account bob is missing"),
     ("entry deleted", "HDFC", "DELETE FROM journal WHERE sequence = 3", "chain: HDFC: records 3 to 3: 0 found, 1 expected (chain entry 2)"),
-    ("entry deleted: which", "HDFC", "DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
-    ("amount altered", "HDFC", "UPDATE journal SET amount_minor = 900 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹9.00 from @ICICI/INR to bob; the decision was ₹1.00 from @ICICI/INR to bob"),
-    ("currency altered", "HDFC", "UPDATE journal SET currency = 'USD' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as $1.00 from @ICICI/INR to bob; the decision was ₹1.00 from @ICICI/INR to bob"),
-    ("kind altered", "HDFC", "UPDATE journal SET kind = 99 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to bob (kind 99); the decision was ₹1.00"),
-    ("reference added", "HDFC", "UPDATE journal SET reference_id = zeroblob(16), reference_payer = 'eve' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to bob with a reference to 00000000-0000-0000-0000-000000000000 of eve;"),
+    ("entry deleted: which", "HDFC", "DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: the gateway committed it in epoch 1, but this bank has neither posted it nor placed a hold for it"),
+    ("amount altered", "HDFC", "UPDATE journal SET amount_minor = 900 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: this bank posted it as ₹9.00 from @ICICI/INR to bob, but the gateway committed it as ₹1.00 from @ICICI/INR to bob"),
+    ("currency altered", "HDFC", "UPDATE journal SET currency = 'USD' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: this bank posted it as $1.00 from @ICICI/INR to bob, but the gateway committed it as ₹1.00 from @ICICI/INR to bob"),
+    ("kind altered", "HDFC", "UPDATE journal SET kind = 99 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: this bank posted it as ₹1.00 from @ICICI/INR to bob (kind 99), but the gateway committed it as ₹1.00"),
+    ("reference added", "HDFC", "UPDATE journal SET reference_id = zeroblob(16), reference_payer = 'eve' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: this bank posted it as ₹1.00 from @ICICI/INR to bob with a reference to 00000000-0000-0000-0000-000000000000 of eve, but"),
     ("unknown reason", "gateway", "UPDATE decision SET reason = 99", "chain: gateway: records 1 to 1 were altered (chain entry 1)"),
     ("entry inserted before the first", "SBI", f"{INTO_JOURNAL} VALUES (0, zeroblob(16), 'eve', 1, 3, 0, '', '', 0, '', 7)", "chain: SBI: records 1 to 2: 3 found, 2 expected"),
-    ("payee altered", "HDFC", "UPDATE journal SET credit_account = 'alice' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted as ₹1.00 from @ICICI/INR to alice"),
-    ("outcome altered", "HDFC", "UPDATE journal SET outcome = 3 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
-    ("epoch altered", "HDFC", "UPDATE journal SET epoch = 2 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: posted here for epoch 2; the gateway's decision is: committed in epoch 1"),
-    ("posted twice", "HDFC", f"{INTO_JOURNAL} SELECT 4, payment_id, payer, 2, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
-    ("posted twice, the same", "HDFC", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} SELECT 4, payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: posted more than once"),
-    ("posted and aborted", "HDFC", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} SELECT 4, payment_id, payer, epoch, 3, 0, '', '', 0, '', at_us FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: aborted here, committed by the gateway in epoch 1"),
-    ("entry inserted", "SBI", f"{INTO_JOURNAL} VALUES (9, zeroblob(16), 'eve', 1, 2, 0, 'bob', 'alice', 5, 'INR', 7)", "atomicity: SBI: payment 00000000-0000-0000-0000-000000000000 of eve: posted here, but the gateway has no decision on it"),
-    ("opening inserted", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
-    ("opening for another", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'alice', 5, 'INR', 7)", "double entry: SBI: entry 9 belongs to no payment and opens no account"),
-    ("opened once more", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: entry 9 opens the account of bob again"),
-    ("unchained entry", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after 2 are not covered by the hash chain"),
-    ("chain deleted", "SBI", "DELETE FROM chain_entry; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after 0 are not covered by the hash chain"),
-    ("hold inserted", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted / held 10.00 / 0.00; journal and holds give 10.00 / 0.05"),
-    ("hold of a future epoch", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: held here for epoch 2, which has not started"),
-    ("hold of a posted payment", "HDFC", f"{INTO_HOLD} SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it is posted"),
-    ("hold of another attempt in place of an entry", "HDFC", f"{INTO_HOLD} SELECT NULL, payment_id, payer, 0, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3; DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: committed by the gateway in epoch 1; neither posted nor held here"),
+    ("payee altered", "HDFC", "UPDATE journal SET credit_account = 'alice' WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: this bank posted it as ₹1.00 from @ICICI/INR to alice"),
+    ("outcome altered", "HDFC", "UPDATE journal SET outcome = 3 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: this bank aborted it, but the gateway committed it in epoch 1"),
+    ("epoch altered", "HDFC", "UPDATE journal SET epoch = 2 WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: this bank posted it for epoch 2, but the gateway recorded it as committed in epoch 1"),
+    ("posted twice", "HDFC", f"{INTO_JOURNAL} SELECT 4, payment_id, payer, 2, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: this bank posted it more than once"),
+    ("posted twice, the same", "HDFC", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} SELECT 4, payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"exactly once: HDFC: payment {ID} of alice: this bank posted it more than once"),
+    ("posted and aborted", "HDFC", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} SELECT 4, payment_id, payer, epoch, 3, 0, '', '', 0, '', at_us FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: this bank aborted it, but the gateway committed it in epoch 1"),
+    ("entry inserted", "SBI", f"{INTO_JOURNAL} VALUES (9, zeroblob(16), 'eve', 1, 2, 0, 'bob', 'alice', 5, 'INR', 7)", "atomicity: SBI: payment 00000000-0000-0000-0000-000000000000 of eve: this bank posted it, but the gateway has no decision on it"),
+    ("opening inserted", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "double entry: SBI: journal entry 9 neither belongs to a payment nor opens an account"),
+    ("opening for another", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'alice', 5, 'INR', 7)", "double entry: SBI: journal entry 9 neither belongs to a payment nor opens an account"),
+    ("opened once more", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, '@paid-in/INR', 'bob', 5, 'INR', 7)", "double entry: SBI: journal entry 9 opens the account of bob a second time"),
+    ("unchained entry", "SBI", f"DROP INDEX journal_by_transaction; {INTO_JOURNAL} VALUES (9, x'', 'bob', 0, 2, 0, 'alice', 'bob', 5, 'INR', 7)", "chain: SBI: 1 records after record 2 are not covered by the hash chain"),
+    ("chain deleted", "SBI", "DELETE FROM chain_entry; DELETE FROM peer_checkpoint", "chain: SBI: 2 records after record 0 are not covered by the hash chain"),
+    ("hold inserted", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 1, 'bob', '@ICICI/INR', 5, 'INR', 7)", "double entry: SBI: account bob has posted / held amounts of 10.00 / 0.00, but according to the journal and the holds they should be 10.00 / 0.05"),
+    ("hold of a future epoch", "SBI", f"{INTO_HOLD} VALUES (NULL, zeroblob(16), 'bob', 2, 'bob', '@ICICI/INR', 5, 'INR', 7)", "holds: SBI: payment 00000000-0000-0000-0000-000000000000 of bob: this bank has a hold for it from epoch 2, which has not started"),
+    ("hold of a posted payment", "HDFC", f"{INTO_HOLD} SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: this bank still has a hold for it, although it is already posted"),
+    ("hold of another attempt in place of an entry", "HDFC", f"{INTO_HOLD} SELECT NULL, payment_id, payer, 0, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3; DELETE FROM journal WHERE sequence = 3", f"atomicity: HDFC: payment {ID} of alice: the gateway committed it in epoch 1, but this bank has neither posted it nor placed a hold for it"),
     ("overdraft", "HDFC", "PRAGMA ignore_check_constraints = 1; UPDATE account SET posted = -5 WHERE name = 'bob'", "double entry: HDFC: account bob is overdrawn: -₹0.05"),
     ("overdraft through holds", "SBI", "PRAGMA ignore_check_constraints = 1; UPDATE account SET held = 1001 WHERE name = 'bob'", "double entry: SBI: account bob is overdrawn: -₹0.01"),
     ("chain entry deleted", "HDFC", "DELETE FROM chain_entry WHERE number = 1", "chain: HDFC: chain entries 1 to 1 are missing"),
     ("checkpoint inserted", "HDFC", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "chain: HDFC: peer checkpoints after chain entry 2 are not covered by the hash chain"),
     ("checkpoint altered", "HDFC", "UPDATE peer_checkpoint SET hash = zeroblob(32)", "chain: HDFC: records 3 to 3 were altered (chain entry 2)"),
     ("decision altered", "gateway", "UPDATE decision SET amount_minor = 5", "chain: gateway: records 1 to 1 were altered (chain entry 1)"),
-    ("decision reversed", "gateway", "UPDATE decision SET outcome = 3", f"atomicity: ICICI: payment {ID} of alice: posted here for epoch 1; the gateway's decision is: declined in epoch 1"),
-    ("decision deleted", "gateway", "DELETE FROM decision", f"atomicity: HDFC: payment {ID} of alice: posted here, but the gateway has no decision on it"),
-    ("decided twice", "gateway", f"DROP INDEX decision_by_payment; {INTO_DECISION} SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, 3, 1, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
-    ("decided twice, the same", "gateway", f"DROP INDEX decision_by_payment; {INTO_DECISION} SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, outcome, reason, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: decided twice, again as number 2"),
-    ("counters swapped", "gateway", "UPDATE counters SET committed = 0, declined = 1", "file: gateway: its table counters has (0, 1), but the decisions are (1, 0)"),
-    ("epoch lowered", "gateway", "UPDATE epoch SET number = 0", "file: gateway: a decision is of epoch 1, but only 0 have started"),
-    ("history index incomplete", "gateway", "UPDATE history_progress SET sequence = 1", "file: gateway: the payment history index lacks 2 rows and has 0 wrong ones"),
-    ("history of another user", "gateway", "INSERT INTO history VALUES ('eve', 1, '[1]')", "file: gateway: the payment history index lacks 0 rows and has 1 wrong ones"),
-    ("epoch deleted", "gateway", "DELETE FROM epoch", "file: gateway: its table epoch has 0 rows, not one"),
-    ("counters duplicated", "gateway", "INSERT INTO counters VALUES (0, 0)", "file: gateway: its table counters has 2 rows, not one"),
-    ("index deleted", "gateway", "DROP INDEX decision_by_payment", "file: gateway: its schema lacks decision_by_payment"),
-    ("trigger deleted", "SBI", "DROP TRIGGER journal_is_append_only_1", "file: SBI: its schema lacks journal_is_append_only_1"),
+    ("decision reversed", "gateway", "UPDATE decision SET outcome = 3", f"atomicity: ICICI: payment {ID} of alice: this bank posted it for epoch 1, but the gateway recorded it as declined in epoch 1"),
+    ("decision deleted", "gateway", "DELETE FROM decision", f"atomicity: HDFC: payment {ID} of alice: this bank posted it, but the gateway has no decision on it"),
+    ("decided twice", "gateway", f"DROP INDEX decision_by_payment; {INTO_DECISION} SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, 3, 1, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: the gateway decided it twice, the second time as decision 2"),
+    ("decided twice, the same", "gateway", f"DROP INDEX decision_by_payment; {INTO_DECISION} SELECT 2, epoch, payment_id, payer, payer_bank, payee, payee_bank, amount_minor, currency, memo, outcome, reason, created_at_us, decided_at_us FROM decision", f"exactly once: gateway: payment {ID} of alice: the gateway decided it twice, the second time as decision 2"),
+    ("counters swapped", "gateway", "UPDATE counters SET committed = 0, declined = 1", "file: gateway: its table counters records (0, 1) committed and declined decisions, but the actual numbers are (1, 0)"),
+    ("epoch lowered", "gateway", "UPDATE epoch SET number = 0", "file: gateway: a decision belongs to epoch 1, but the gateway has only reached epoch 0"),
+    ("history index incomplete", "gateway", "UPDATE history_progress SET sequence = 1", "file: gateway: the payment history index is missing 2 rows and contains 0 incorrect rows"),
+    ("history of another user", "gateway", "INSERT INTO history VALUES ('eve', 1, '[1]')", "file: gateway: the payment history index is missing 0 rows and contains 1 incorrect rows"),
+    ("epoch deleted", "gateway", "DELETE FROM epoch", "file: gateway: its table epoch has 0 rows, but should have exactly one"),
+    ("counters duplicated", "gateway", "INSERT INTO counters VALUES (0, 0)", "file: gateway: its table counters has 2 rows, but should have exactly one"),
+    ("index deleted", "gateway", "DROP INDEX decision_by_payment", "file: gateway: its schema is missing decision_by_payment"),
+    ("trigger deleted", "SBI", "DROP TRIGGER journal_is_append_only_1", "file: SBI: its schema is missing journal_is_append_only_1"),
     ("trigger with a reserved name", "SBI", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'account', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON account BEGIN DELETE FROM peer_checkpoint; END')", "file: SBI: sqlite_t in its schema was not created by this program"),
     ("another bank's name", "SBI", "UPDATE bank SET name = 'HDFC'", "file: SBI: it belongs to HDFC"),
-    ("hold of an aborted payment", "HDFC", f"UPDATE journal SET outcome = 3 WHERE sequence = 3; {INTO_HOLD} SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: held here, although it was aborted"),
+    ("hold of an aborted payment", "HDFC", f"UPDATE journal SET outcome = 3 WHERE sequence = 3; {INTO_HOLD} SELECT NULL, payment_id, payer, epoch, debit_account, credit_account, amount_minor, currency, at_us FROM journal WHERE sequence = 3", f"holds: HDFC: payment {ID} of alice: this bank still has a hold for it, although it was aborted"),
 ]  # fmt: skip
 """(name, node, SQL, the start of a finding). Alice has paid once, from ICICI to HDFC."""
 
@@ -171,7 +171,7 @@ def test_a_hold_that_would_credit_another_account_than_decided_is_found(cluster)
     payment_id = cluster.pay(missed_by="HDFC")
     cluster.stop()
     alter(cluster.paths["HDFC"], "UPDATE hold SET credit_account = 'alice'")
-    message = "held as ₹1.00 from @ICICI/INR to alice; the decision was ₹1.00 from @ICICI/INR to bob"
+    message = "this bank holds it as ₹1.00 from @ICICI/INR to alice, but the gateway committed it as ₹1.00 from @ICICI/INR to bob"
     assert f"holds: HDFC: payment {payment_id} of alice: {message}" in findings(cluster)
 
 
@@ -224,11 +224,11 @@ def test_a_contradiction_that_a_bank_reports_is_only_a_warning(in_doubt):
 @pytest.mark.parametrize(
     ("node", "statement", "message"),
     [
-        ("SBI", "UPDATE hold SET epoch = 10", "held here for epoch 10, which has not started"),
+        ("SBI", "UPDATE hold SET epoch = 10", "this bank has a hold for it from epoch 10, which has not started"),
         (
             "SBI",
             f"{INTO_JOURNAL} VALUES (9, zeroblob(16), 'bob', 9, 2, 0, 'bob', '@HDFC/INR', 5, 'INR', 7)",
-            "posted here, but the gateway has no decision on it",
+            "this bank posted it, but the gateway has no decision on it",
         ),
         (
             "gateway",
@@ -262,7 +262,7 @@ def test_a_consistently_truncated_journal_is_detected_through_the_decisions(clus
     )
     found = findings(cluster)
     assert not any(line.startswith(("chain", "double entry")) for line in found)
-    message = f"payment {second} of alice: committed by the gateway in epoch 1; neither posted nor held here"
+    message = f"payment {second} of alice: the gateway committed it in epoch 1, but this bank has neither posted it nor placed a hold for it"
     assert f"atomicity: HDFC: {message}" in found
     assert not any(str(first) in line for line in found)
 
@@ -337,17 +337,17 @@ def test_every_client_receipt_must_match_the_decision(cluster):
         replace(receipt(other_currency, Outcome.COMMITTED), currency="USD"),
     ]
     assert findings(cluster, *false_receipts) == [
-        f"receipt: client: payment {paid} of alice: the client received declined; on record: committed",
-        f"receipt: client: payment {declined} of alice: the client received committed; on record: declined",
-        f"receipt: client: payment {unknown} of alice: the client received committed; on record: no decision",
+        f"receipt: client: payment {paid} of alice: the client was told that it was declined, but the gateway recorded it as committed",
+        f"receipt: client: payment {declined} of alice: the client was told that it was committed, but the gateway recorded it as declined",
+        f"receipt: client: payment {unknown} of alice: the client was told that it was committed, but the gateway has no decision on it",
         *(
-            f"receipt: client: payment {each} of alice: the client received committed; on record: committed, with different parties"
-            " or amount"
+            f"receipt: client: payment {each} of alice: the client was told that it was committed, but the gateway recorded it as committed"
+            " with a different payer, payee or amount"
             for each in (other_amount, other_currency)
         ),
     ]
     assert findings(cluster, receipt(paid, None)) == [
-        f"receipt: client: payment {paid} of alice: the client has it as never started; on record: committed"
+        f"receipt: client: payment {paid} of alice: the client recorded it as never started, but the gateway recorded it as committed"
     ]
 
 
@@ -359,7 +359,11 @@ def test_each_of_many_discrepancies_is_found(cluster):
     cluster.stop()
     assert findings(cluster) == []
     alter(cluster.paths["HDFC"], "DELETE FROM journal WHERE sequence > 3")
-    lost = [line for line in findings(cluster) if line.endswith("neither posted nor held here")]
+    lost = [
+        line
+        for line in findings(cluster)
+        if line.endswith("this bank has neither posted it nor placed a hold for it")
+    ]
     assert sorted(str(payment_id) in "".join(lost) for payment_id in paid) == [False] + 7 * [True]
     assert len(lost) == 7
     again = f"{INTO_DECISION} SELECT sequence + 8, epoch, payment_id, payer, payer_bank, payee, payee_bank,"
@@ -368,4 +372,4 @@ def test_each_of_many_discrepancies_is_found(cluster):
         "DROP INDEX decision_by_payment",
         f"{again} amount_minor, currency, memo, 3, 1, created_at_us, decided_at_us FROM decision",
     )
-    assert sum("decided twice" in line for line in findings(cluster)) == 8
+    assert sum("decided it twice" in line for line in findings(cluster)) == 8

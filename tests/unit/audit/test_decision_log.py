@@ -50,7 +50,11 @@ def test_only_a_transfer_that_a_bank_has_missed_is_in_transit(tmp_path, kind, mo
 
 REFUND, AUTHORIZATION, CAPTURE, VOID = (f"kind = {kind} AND outcome = 2" for kind in (2, 3, 4, 5))
 ACCOUNTS = [
-    ("ICICI", "UPDATE account SET reserved = 0", "account alice has reserved 0.00; the journal gives 0.70"),
+    (
+        "ICICI",
+        "UPDATE account SET reserved = 0",
+        "account alice has reserved 0.00, but according to the journal it should be 0.70",
+    ),
     ("SBI", "UPDATE account SET status = 1 WHERE name = 'alice'", "account alice is not frozen"),
     ("SBI", "UPDATE account SET status = 2 WHERE name = 'bob'", "account bob is not closed"),
     ("HDFC", "UPDATE account SET status = 2 WHERE name = 'bob'", "account bob is not active"),
@@ -58,24 +62,24 @@ ACCOUNTS = [
 TAMPERINGS = [
     *((node, statement, "double entry", message) for node, statement, message in ACCOUNTS),
     ("gateway", "UPDATE decision SET kind = 99 WHERE sequence = 1", "chain", "records 1 to 1 were altered"),
-    ("ICICI", "UPDATE account SET reserved = 0", "reservation", "alice has ₹0.00 reserved; its open authorizations are ₹0.70"),
-    ("gateway", f"UPDATE decision SET outcome = 3 WHERE {VOID}", "reservation", "its open authorizations are ₹1.20"),
-    ("HDFC", f"UPDATE journal SET released_minor = 1 WHERE {CAPTURE}", "atomicity", "releasing ₹0.01; the decision was"),
-    ("HDFC", f"UPDATE journal SET expires_at_us = 9 WHERE {AUTHORIZATION}", "atomicity", "expires_at_us 9; the decision was"),
+    ("ICICI", "UPDATE account SET reserved = 0", "reservation", "alice has ₹0.00 reserved, but its open authorizations add up to ₹0.70"),
+    ("gateway", f"UPDATE decision SET outcome = 3 WHERE {VOID}", "reservation", "its open authorizations add up to ₹1.20"),
+    ("HDFC", f"UPDATE journal SET released_minor = 1 WHERE {CAPTURE}", "atomicity", "releasing ₹0.01, but the gateway committed it as"),
+    ("HDFC", f"UPDATE journal SET expires_at_us = 9 WHERE {AUTHORIZATION}", "atomicity", "expires_at_us 9, but the gateway committed it as"),
     ("gateway", f"UPDATE decision SET amount_minor = 301 WHERE {REFUND}", "follow-up", "add up to ₹3.01, which exceeds the limit of ₹3.00"),
     ("gateway", "UPDATE decision SET outcome = 2, amount_minor = 1 WHERE kind = 2 AND outcome = 3", "follow-up", "add up to ₹1.51, which exceeds"),
     ("gateway", "UPDATE decision SET outcome = 3 WHERE sequence = 1", "follow-up", "not refundable"),
-    ("gateway", f"UPDATE decision SET payee = 'eve' WHERE {REFUND}", "follow-up", "not those of its original"),
-    ("gateway", f"UPDATE decision SET payee_bank = 'SBI' WHERE {CAPTURE}", "follow-up", "not those of its original"),
+    ("gateway", f"UPDATE decision SET payee = 'eve' WHERE {REFUND}", "follow-up", "do not match the accounts of its original transaction"),
+    ("gateway", f"UPDATE decision SET payee_bank = 'SBI' WHERE {CAPTURE}", "follow-up", "do not match the accounts of its original transaction"),
     ("gateway", "UPDATE decision SET outcome = 2 WHERE kind = 5", "follow-up", "already captured"),
     ("gateway", f"UPDATE decision SET released_minor = 0 WHERE {CAPTURE}", "follow-up", "do not add up to the authorized amount"),
-    ("gateway", f"UPDATE decision SET reference_id = NULL, reference_payer = NULL WHERE {REFUND}", "follow-up", "it has no original"),
-    ("gateway", f"UPDATE decision SET kind = 7 WHERE {VOID}", "follow-up", "its kind refers to no other transaction"),
+    ("gateway", f"UPDATE decision SET reference_id = NULL, reference_payer = NULL WHERE {REFUND}", "follow-up", "it does not refer to an original transaction"),
+    ("gateway", f"UPDATE decision SET kind = 7 WHERE {VOID}", "follow-up", "this kind of transaction cannot refer to another transaction"),
     ("gateway", "UPDATE decision SET reference_id = (SELECT min(reference_id) FROM decision WHERE kind = 9) WHERE kind = 9", "follow-up", "already settled"),
-    ("gateway", "UPDATE decision SET amount_minor = 199 WHERE kind = 9", "window", "window 1 has a debt of ICICI to HDFC of ₹2.00, but ₹1.99 were settled"),
-    ("gateway", "UPDATE decision SET outcome = 3 WHERE kind = 9", "window", "window 2 has a debt of HDFC to ICICI of ₹0.30, but ₹0.00 were settled"),
-    ("gateway", "UPDATE decision SET payer_bank = 'SBI' WHERE kind = 9", "window", "it settles no debt of a closed window"),
-    ("gateway", "UPDATE decision SET amount_minor = 21 WHERE amount_minor = 20", "window", "window 3 differs from decisions 23 to 24"),
+    ("gateway", "UPDATE decision SET amount_minor = 199 WHERE kind = 9", "window", "window 1 shows that ICICI owes HDFC ₹2.00, but ₹1.99 was settled"),
+    ("gateway", "UPDATE decision SET outcome = 3 WHERE kind = 9", "window", "window 2 shows that HDFC owes ICICI ₹0.30, but ₹0.00 was settled"),
+    ("gateway", "UPDATE decision SET payer_bank = 'SBI' WHERE kind = 9", "window", "this settlement does not refer to a debt from a closed window"),
+    ("gateway", "UPDATE decision SET amount_minor = 21 WHERE amount_minor = 20", "window", "window 3 has totals that do not match decisions 23 to 24"),
 ]  # fmt: skip
 
 
@@ -100,11 +104,11 @@ def test_a_bank_does_not_start_with_an_altered_reservation_or_status(history, tm
     [
         (1, {"flows": {}}, "window 1 was changed after it had closed"),
         (1, {"closed_by": "bob"}, "window 1 was changed after it had closed"),
-        (4, {"flows": {"ICICI": {"HDFC": Flow("INR", 2, 20)}}}, "window 3 differs from decisions"),
-        (4, {"after": 1}, "window 3 is not window 3, after decision"),
-        (4, {"until": 99}, "window 3 is not window 3, after decision"),
-        (4, {"number": 4}, "window 4 is not window 3"),
-        (4, {"is_recovered": True, "settled_at_us": 1}, "of ₹0.20, but ₹0.00 were settled"),
+        (4, {"flows": {"ICICI": {"HDFC": Flow("INR", 2, 20)}}}, "window 3 has totals that do not match decisions"),
+        (4, {"after": 1}, "window 3 is out of sequence: expected window 3, starting after decision"),
+        (4, {"until": 99}, "window 3 is out of sequence: expected window 3, starting after decision"),
+        (4, {"number": 4}, "window 4 is out of sequence: expected window 3"),
+        (4, {"is_recovered": True, "settled_at_us": 1}, " ₹0.20, but ₹0.00 was settled"),
     ],
 )
 def test_a_false_window_is_detected_without_the_hash_chain(history, index, changes, message):

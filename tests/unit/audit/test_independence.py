@@ -154,7 +154,7 @@ def charges_after_a_revocation(cluster):
 
 @exposes(
     "lets anybody charge",
-    "did not order it",
+    "was not ordered by the merchant",
     (followups, "_check_mandate_use", "transaction.initiator != merchant", "False"),
 )
 def charges_as_a_stranger(cluster):
@@ -253,7 +253,7 @@ def approves_twice(cluster):
 
 @exposes(
     "accepts any amount",
-    "asks for something else",
+    "does not match its payment request",
     (coordinator, "is_approval_of", "(approval.amount_minor,", "(request.amount_minor,"),
 )
 def approves_another_amount(cluster):
@@ -265,17 +265,17 @@ def approves_another_amount(cluster):
 
 @exposes(
     "posts twice the amount",
-    "journal and holds give",
+    "according to the journal and the holds",
     (ledger, "post_to", "record.kind, record.amount_minor", "record.kind, 2 * record.amount_minor"),
 )
 @exposes(
     "does not post a deposit",
-    "journal and holds give",
+    "according to the journal and the holds",
     (ledger, "post_to", "in TRANSFERS:", "in TRANSFERS - {Kind.DEPOSIT}:"),
 )
 @exposes(
     "does not post a settlement",
-    "journal and holds give",
+    "according to the journal and the holds",
     (ledger, "post_to", "in TRANSFERS:", "in TRANSFERS - {Kind.SETTLEMENT}:"),
 )
 @exposes(
@@ -285,13 +285,15 @@ def approves_another_amount(cluster):
 )
 @exposes(
     "omits refunds from their window",
-    "differs from decisions",
+    "has totals that do not match decisions",
     (Totals, "add", "elif kind not in CUSTOMER_TRANSFERS:", "else:"),
 )
 @exposes(
-    "repeats a window in the next one", "differs from decisions", (Windows, "current", " - self._gross[pair]", "")
+    "repeats a window in the next one",
+    "has totals that do not match decisions",
+    (Windows, "current", " - self._gross[pair]", ""),
 )
-@exposes("settles gross amounts", "were settled", (Window, "debts", " - (back.gross_minor if back else 0)", ""))
+@exposes("settles gross amounts", "was settled", (Window, "debts", " - (back.gross_minor if back else 0)", ""))
 def pays_and_settles(cluster):
     submit(cluster, paid := payment(100), refund_of(paid, new_id(), 30))
     submit(cluster, order(Kind.DEPOSIT, "bob", 5), order(Kind.FREEZE, "bob"))

@@ -142,9 +142,11 @@ def test_the_audit_finds_an_account_that_is_opened_twice_or_too_early(cluster):
     with database_at(cluster.paths["SBI"]).read_bank("SBI") as ledger:
         *legacy, opened = [entry for page in ledger.entries() for entry in page]
         twice = replace(ledger, entries=lambda: iter([[*legacy, replace(opened, credit_account="bob")]]))
-        assert "entry 3 opens the account of bob again" in [each.message for each in check_journal(twice)]
+        assert "journal entry 3 opens the account of bob a second time" in [
+            each.message for each in check_journal(twice)
+        ]
         [error] = check_accounts([*ledger.accounts, Account("dave", "INR")], ledger.holds, None)
-        assert error == "account dave exists, but a hold is about to open it"
+        assert error == "account dave already exists, but a pending transaction is about to open it"
 
 
 def test_the_audit_passes_without_a_bank_that_has_only_opened_accounts(cluster, monkeypatch):

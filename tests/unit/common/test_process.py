@@ -27,7 +27,7 @@ def test_a_duration_needs_a_unit(text, seconds):
     "text", ["", "2", "s", "-1s", "1h", "1e9s", "0s", "0.1ms", "1441m", "9" * 400 + "s", "\u0662s"]
 )
 def test_an_invalid_duration_is_rejected_with_an_example(text):
-    with pytest.raises(ValueError, match="write"):
+    with pytest.raises(ValueError, match=r"such as 500ms, 2s or 1m|between 1ms and 1440m"):
         parse_duration(text)
 
 
@@ -35,7 +35,7 @@ def test_an_invalid_option_is_named():
     command = click.command()(node_options(lambda **_: None))
     result = CliRunner().invoke(command, ["--listen", "localhost:99999"])
     assert result.exit_code == 2
-    assert "'--listen': 'localhost:99999' is not host:port with a port of 1 to 65535" in result.stderr
+    assert "'--listen': 'localhost:99999' is not host:port with a port between 1 and 65535" in result.stderr
 
 
 @pytest.mark.parametrize(

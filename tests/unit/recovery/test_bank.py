@@ -381,7 +381,7 @@ def test_a_gateway_copy_older_than_a_recovered_ledger_must_be_moved_away(cluster
     again.stop()
     shutil.move(tmp_path / "gateway-copy.db", cluster.paths["gateway"])
     with pytest.raises(
-        RecoveryError, match=r"checkpoint: HDFC: its chain was .*; if that ledger was recovered after"
+        RecoveryError, match=r"checkpoint: HDFC: its chain was .*; if that bank's ledger was recovered after"
     ):
         rebuild_gateway(cluster.paths)
     lose(cluster, "gateway")
@@ -466,7 +466,7 @@ def test_a_gateway_database_older_than_any_banks_checkpoint_is_refused(cluster, 
     again.stop()
     shutil.move(tmp_path / "gateway-copy.db", cluster.paths["gateway"])
     lose(cluster, *(other for other in BANKS if other != bank))
-    message = f"the gateway's database is an old copy, or the wrong one: its chain was truncated: {bank} has a checkpoint"
+    message = f"the gateway's database is an old copy, or the wrong database: its chain was truncated: {bank} has a checkpoint"
     assert_refused(cluster, message, bank="SBI" if bank == "HDFC" else "HDFC")
     assert_refused(cluster, message)
 
@@ -477,7 +477,7 @@ def test_no_ledger_is_rebuilt_from_a_gateway_that_has_no_accounts_yet(tmp_path):
     cluster.stop()
     lose(cluster)
     lost = LostBank("HDFC", database_at(cluster.paths["HDFC"]))
-    with pytest.raises(RecoveryError, match="does not know the accounts yet"):
+    with pytest.raises(RecoveryError, match="does not list the accounts yet"):
         asyncio.run(recover_bank(lost, database_at(cluster.paths["gateway"]), {}, "eve", "disk lost"))
     assert not cluster.paths["HDFC"].exists()
 
@@ -490,14 +490,14 @@ def test_an_altered_opening_balance_in_the_registry_does_not_reach_a_ledger(clus
 
 def test_no_ledger_can_be_rebuilt_without_the_gateways_database(cluster):
     lose(cluster, "HDFC", "gateway")
-    assert_refused(cluster, "the gateway's decisions are needed, but are lost too")
+    assert_refused(cluster, "it cannot be recovered while the gateway's database is also missing")
     assert not cluster.paths["gateway"].exists()
 
 
 @pytest.mark.parametrize(
     ("statements", "message"),
     [
-        (["UPDATE journal SET amount_minor = 5 WHERE amount_minor = 600"], "posted as ₹0.05 from alice"),
+        (["UPDATE journal SET amount_minor = 5 WHERE amount_minor = 600"], "posted it as ₹0.05 from alice"),
         (
             [
                 "INSERT INTO journal (payment_id, payer, epoch, outcome, reason, debit_account, credit_account,"
@@ -505,7 +505,7 @@ def test_no_ledger_can_be_rebuilt_without_the_gateways_database(cluster):
                 "UPDATE chain_entry SET last_sequence = last_sequence + 1"
                 " WHERE number = (SELECT max(number) FROM chain_entry)",
             ],
-            "posted here, but the gateway has no decision on it",
+            "this bank posted it, but the gateway has no decision on it",
         ),
     ],
     ids=["a payment", "a payment more"],
@@ -536,7 +536,9 @@ def test_damage_that_only_a_check_of_the_whole_file_finds_is_refused(cluster, mo
 def test_accounts_that_a_copy_has_opened_since_must_be_in_the_registry(cluster):
     put_back_old_copy(cluster)
     open_accounts(cluster, carol=70)
-    assert_refused(cluster, "opened the account of carol with a balance that differs from the declared one")
+    assert_refused(
+        cluster, "opened the account of carol with a balance that differs from the declared opening balance"
+    )
     assert recover(cluster, opening={**OPENING, "carol": 70}).opened == 1
 
 
@@ -601,7 +603,7 @@ def test_an_opening_balance_that_the_lost_ledger_had_refused_is_not_recovered(tm
     cluster.pay()
     cluster.stop()
     lose(cluster)
-    with pytest.raises(RecoveryError, match="account of bob with another balance"):
+    with pytest.raises(RecoveryError, match="account of bob with a different balance"):
         recover(cluster, opening={**OPENING, "bob": declared})
 
 

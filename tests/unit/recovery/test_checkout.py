@@ -109,7 +109,7 @@ def test_a_bank_cannot_forge_the_payment_of_a_request_before_a_recovery(tmp_path
     cluster.send("SBI", [], [DecisionMessage(*forged.key, 1, commit=True)])
     cluster.stop()
     cluster.paths["gateway"].unlink()
-    with pytest.raises(RecoveryError, match="its request asks for something else"):
+    with pytest.raises(RecoveryError, match="it does not match its payment request"):
         rebuild_gateway(cluster.paths, log_location(tmp_path), choice=AccessChoice.KEEP)
 
 
@@ -142,6 +142,7 @@ def test_a_restore_repeats_later_revocations_and_cancellations_once_and_adds_no_
 
 
 WIDER = "mandate_terms = replace(mandate_terms, ':100', ':900')"
+NOT_REQUESTED = "does not match its payment request"
 NO_ZONE = "mandate_terms = replace(mandate_terms, 'UTC', 'Nowhere')"
 
 
@@ -152,8 +153,8 @@ NO_ZONE = "mandate_terms = replace(mandate_terms, 'UTC', 'Nowhere')"
         ("gateway", "UPDATE decision SET outcome = 2 WHERE reason = 30", "follow-up", "had been revoked"),
         ("gateway", "UPDATE decision SET amount_minor = 61 WHERE amount_minor = 60", "follow-up", "the charge is"),
         ("gateway", f"UPDATE decision SET {NO_ZONE}", "follow-up", "its period cannot be determined"),
-        ("gateway", "UPDATE decision SET amount_minor = 9 WHERE kind = 17", "follow-up", "asks for something"),
-        ("gateway", f"UPDATE decision SET {WIDER} WHERE kind = 14", "follow-up", "asks for something else"),
+        ("gateway", "UPDATE decision SET amount_minor = 9 WHERE kind = 17", "follow-up", NOT_REQUESTED),
+        ("gateway", f"UPDATE decision SET {WIDER} WHERE kind = 14", "follow-up", NOT_REQUESTED),
         ("gateway", "UPDATE decision SET request_terms = 'x' WHERE kind = 17", "chain", "were altered"),
         ("gateway", "UPDATE decision SET metadata = '' WHERE kind = 17", "chain", "were altered"),
         ("gateway", "DELETE FROM open_authorization WHERE payer_bank = ''", "file", "does not match"),

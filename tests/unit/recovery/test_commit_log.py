@@ -304,7 +304,7 @@ def test_segments_that_a_backup_covers_can_be_deleted(segmented):
         path.with_name(f"{path.name}.zst").unlink()
     before = segmented.tables()
     segmented.database.unlink()
-    segmented.assert_refused("needs gateway.db from a backup")
+    segmented.assert_refused("need gateway.db from a backup")
     (segmented.folder / "copy").rename(segmented.database)
     assert segmented.recover().uncertain is None
     for name in ("decision", "user_record", "password", "registered_file", "settlement_window"):
@@ -315,9 +315,9 @@ def test_a_missing_or_corrupt_segment_is_named(segmented):
     segmented.database.unlink()
     middle = sorted(segmented.location.folder.glob("*.zst"))[2]
     middle.write_bytes(middle.read_bytes()[:-9] + bytes(9))
-    segmented.assert_refused(f"can be trusted up to transaction .*{middle.name} is damaged")
+    segmented.assert_refused(f"can be trusted only up to transaction .*{middle.name} is damaged")
     middle.unlink()
-    segmented.assert_refused("can be trusted up to transaction .* the segment before .* is missing")
+    segmented.assert_refused("can be trusted only up to transaction .* the segment before .* is missing")
 
 
 # -- a log that is not the whole history ----------------------------------------
@@ -360,9 +360,9 @@ GAPS = {
     "truncated in a record": (damage(lambda data, at: data[: at + 20]), "ends in the middle of a record"),
     "a flipped bit": (
         damage(lambda data, at: data[: at + 20] + bytes([data[at + 20] ^ 1]) + data[at + 21 :]),
-        "can be trusted up to transaction 7 .* has a wrong checksum at byte",
+        "can be trusted only up to transaction 7 .* has a wrong checksum at byte",
     ),
-    "edited": (drop_a_revocation, "can be trusted up to transaction 7 .* it was edited"),
+    "edited": (drop_a_revocation, "can be trusted only up to transaction 7 .* it was edited"),
 }
 
 
@@ -394,7 +394,7 @@ def test_a_rehashed_log_is_trusted_only_as_far_as_the_banks_confirm_it(used):
 
     rewrite(used, forge)
     used.database.unlink()
-    used.assert_refused("trusted up to transaction [1-5] .* has seen another chain entry")
+    used.assert_refused("trusted only up to transaction [1-5] .* has seen a different version of chain entry")
 
 
 def test_the_log_of_another_cluster_contributes_nothing(used, tmp_path):
@@ -405,7 +405,7 @@ def test_the_log_of_another_cluster_contributes_nothing(used, tmp_path):
     shutil.rmtree(used.location.folder)
     shutil.copytree(other.location.folder, used.location.folder)
     used.database.unlink()
-    used.assert_refused("can be trusted nowhere: .* another cluster")
+    used.assert_refused("cannot be used: .* another cluster")
     result = used.recover(choice=AccessChoice.KEEP)
     assert (result.commit_log, result.uncertain.users, result.committed) == (None, [], 4)
 
@@ -417,7 +417,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
     abandoned = shutil.copytree(used.folder / "commit-log", tmp_path / "abandoned")
     witness = used.location.head_files[1].read_bytes()
     backup.copy(used.folder)
-    used.assert_refused("the log belongs to a timeline that a restore has abandoned", RecoveryError)
+    used.assert_refused("the commit log belongs to a timeline that was abandoned by a restore", RecoveryError)
 
     shutil.rmtree(used.location.folder)
     used.recover(choice=AccessChoice.KEEP)
@@ -427,7 +427,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
     shutil.rmtree(used.folder / "commit-log")
     shutil.copytree(abandoned, used.folder / "commit-log")
     used.database.unlink()
-    used.assert_refused("can be trusted up to transaction .* abandoned")
+    used.assert_refused("can be trusted only up to transaction .* abandoned")
     used.recover(choice=AccessChoice.KEEP)
     with open_store(used.database) as store:
         assert complete(store.load_decisions([undone.key])) == {}

@@ -125,7 +125,9 @@ def test_a_compromised_bank_cannot_exhaust_the_gateways_counters(cluster, forger
     cluster.paths["gateway"].unlink()
     alter(cluster.paths["HDFC"], forgery)
     rehash_chain(cluster.paths["HDFC"], "HDFC")
-    with pytest.raises(RecoveryError, match=f"HDFC's ledger refers to {message} {2**56} of the gateway"):
+    with pytest.raises(
+        RecoveryError, match=f"HDFC's ledger was altered: it refers to {message} {2**56} of the gateway"
+    ):
         recover(cluster)
     assert not cluster.paths["gateway"].exists()
 
@@ -144,7 +146,9 @@ def test_a_compromised_bank_cannot_insert_an_impossible_record(cluster, forgery)
     cluster.paths["gateway"].unlink()
     alter(cluster.paths["ICICI"], f"UPDATE journal SET {forgery} WHERE outcome = {Outcome.DECLINED}")
     rehash_chain(cluster.paths["ICICI"], "ICICI")
-    with pytest.raises(RecoveryError, match="ICICI's ledger has a record that no bank writes"):
+    with pytest.raises(
+        RecoveryError, match="ICICI's ledger was altered: it contains a record that a bank would never write"
+    ):
         recover(cluster)
     assert not cluster.paths["gateway"].exists()
 
@@ -190,7 +194,9 @@ def test_a_heuristic_decision_that_overrules_a_receipt_is_a_warning_but_no_findi
     receipt = ClientReceipt((cluster.lost.bytes, "alice"), "alice@ICICI", "bob@HDFC", 9, "INR", Outcome.COMMITTED)
     report = cluster.audit((receipt,))
     assert report.findings == []
-    assert [found.message for found in report.warnings] == ["the client received committed; on record: declined"]
+    assert [found.message for found in report.warnings] == [
+        "the client was told that it was committed, but the gateway recorded it as declined"
+    ]
 
 
 def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(cluster):
@@ -260,7 +266,7 @@ def test_a_decline_that_reached_no_bank_is_no_finding_after_the_recovery(tmp_pat
     recover(cluster)
     assert cluster.audit((receipt,)).findings == []
     [found] = cluster.audit((replace(receipt, outcome=Outcome.COMMITTED),)).findings
-    assert found.message == "the client received committed; on record: no decision"
+    assert found.message == "the client was told that it was committed, but the gateway has no decision on it"
 
 
 def test_a_removed_bank_that_never_paid_is_not_needed_though_payments_with_it_were_declined(tmp_path):
@@ -432,7 +438,7 @@ def test_an_old_copy_that_has_decided_otherwise_since_is_refused(cluster):
         chain = HashChain(complete(store.chain_head()))
         chain.append([declined], 0)
         complete(store.commit(GatewayChanges([declined], chain=chain.take_changes())))
-    with pytest.raises(RecoveryError, match=r"contradict each other: .* the gateway's decision is: declined"):
+    with pytest.raises(RecoveryError, match=r"contradict each other: .* the gateway recorded it as declined"):
         recover(cluster)
 
 

@@ -39,7 +39,9 @@ def test_the_result_is_printed_as_json(cluster, node):
 def test_an_error_is_one_line(cluster):
     result = recover(cluster, "gateway", banks=["HDFC"])
     assert result.exit_code == 1
-    assert result.stderr == "Error: HDFC has payments with ICICI, whose database is needed as well\n"
+    assert (
+        result.stderr == "Error: HDFC has payments with ICICI, so the recovery also needs that bank's database\n"
+    )
 
 
 def test_a_corrupt_database_must_be_moved_away(cluster):

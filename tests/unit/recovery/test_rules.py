@@ -197,9 +197,14 @@ def test_a_hold_alone_shows_that_its_epoch_has_started():
 
 
 def test_a_missing_or_outdated_ledger_is_named():
-    with pytest.raises(RecoveryError, match="SBI has payments with HDFC, whose database is needed as well"):
+    with pytest.raises(
+        RecoveryError, match="SBI has payments with HDFC, so the recovery also needs that bank's database"
+    ):
         infer([ledger("SBI", posted("SBI"))])
-    message = "is posted at SBI, but HDFC neither posted nor holds it: its database is an old copy"
+    message = (
+        "is posted at SBI, but HDFC has neither posted it nor placed a hold for it,"
+        " so that bank's database is an old copy"
+    )
     with pytest.raises(RecoveryError, match=message):
         rebuild([posted("SBI")])
 
@@ -269,16 +274,16 @@ def test_each_row_of_the_replay_table(before, outcome, expected):
 LATER = replace(PREPARE, epoch=4)
 OTHER = Prepare(replace(RENT, amount_minor=99), 3)
 CONTRADICTIONS = [
-    ("committed, aborted", [PREPARE, abort()], COMMITTED, "HDFC has on record: aborted in epoch 3"),
-    ("committed, a later attempt", [LATER], COMMITTED, "HDFC has on record: held by epoch 4"),
+    ("committed, aborted", [PREPARE, abort()], COMMITTED, "HDFC has a conflicting record: aborted in epoch 3"),
+    ("committed, a later attempt", [LATER], COMMITTED, "HDFC has a conflicting record: held by epoch 4"),
     (
         "committed, posted by a later attempt",
         [LATER, commit(4)],
         COMMITTED,
-        "HDFC has on record: committed in epoch 4",
+        "HDFC has a conflicting record: committed in epoch 4",
     ),
-    ("committed, held with another amount", [OTHER], COMMITTED, "HDFC has on record: held"),
-    ("declined, posted", [PREPARE, commit()], DECLINED, "HDFC has on record: committed in epoch 3"),
+    ("committed, held with another amount", [OTHER], COMMITTED, "HDFC has a conflicting record: held"),
+    ("declined, posted", [PREPARE, commit()], DECLINED, "HDFC has a conflicting record: committed in epoch 3"),
 ]
 
 

@@ -50,7 +50,7 @@ def test_the_database_itself_refuses_to_change_the_journal_and_the_chain(table, 
 
 def test_a_file_that_is_not_a_database_is_named(tmp_path):
     (tmp_path / "ICICI.db").write_text("not a database, but long enough to be looked at as one " * 20)
-    with pytest.raises(DatabaseError, match=r"ICICI\.db is corrupt, or not a database"):
+    with pytest.raises(DatabaseError, match=r"ICICI\.db is corrupt or is not a database"):
         reopen(tmp_path / "ICICI.db")
 
 
@@ -61,16 +61,16 @@ ALTERATIONS = [
     ("the currency", "UPDATE account SET currency = 'USD'", "account @HDFC/INR is in USD", "account @ICICI/INR is in USD"),
     ("a hold is inserted", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 3, 'bob', '@ICICI/INR', 5, 'INR', 7)", "account bob has", "account bob has"),
     ("a hold loses its account", "DELETE FROM account WHERE name = '@ICICI/INR'", "account @ICICI/INR is missing", "account @ICICI/INR is missing"),
-    ("a hold is unreadable", "UPDATE hold_batch SET holds = '[1]'", "row 1 of its holds cannot be read", "row 1 of its holds cannot be read"),
-    ("a hold is redirected", "UPDATE hold_batch SET holds = replace(holds, '@ICICI/INR', 'bob')", "of its holds was altered", "of its holds was altered"),
+    ("a hold is unreadable", "UPDATE hold_batch SET holds = '[1]'", "row 1 of its table hold_batch cannot be read", "row 1 of its table hold_batch cannot be read"),
+    ("a hold is redirected", "UPDATE hold_batch SET holds = replace(holds, '@ICICI/INR', 'bob')", "of its table hold_batch was altered", "of its table hold_batch was altered"),
     ("a hold of nothing", "INSERT INTO hold VALUES (NULL, zeroblob(16), 'bob', 3, 'bob', '@ICICI/INR', 0, 'INR', 7)", "or a positive amount", "or a positive amount"),
-    ("a hold is doubled", "INSERT INTO hold_batch (holds, checksum) SELECT holds, checksum FROM hold_batch; UPDATE account SET held = 2 * held", "1 holds are of a payment that has another", "1 holds are of a payment that has another"),
+    ("a hold is doubled", "INSERT INTO hold_batch (holds, checksum) SELECT holds, checksum FROM hold_batch; UPDATE account SET held = 2 * held", "1 holds belong to a payment that already has a hold", "1 holds belong to a payment that already has a hold"),
     ("held money is released", "UPDATE account SET held = 0", "account alice has", "account alice has"),
     ("an entry is altered", "UPDATE journal SET amount_minor = 500 WHERE sequence = 3", "records 3 to 3 were altered", "records 3 to 3 were altered"),
     ("an entry is gone", "DELETE FROM journal WHERE sequence = 3", "records 3 to 3: 0 found", "records 3 to 3: 0 found"),
-    ("an entry is inserted", "INSERT INTO journal (sequence, payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us) VALUES (9, zeroblob(16), 'bob', 3, 3, 0, '', '', 0, '', 7)", "records 4 to 9 were never", "records 4 to 9 were never"),
+    ("an entry is inserted", "INSERT INTO journal (sequence, payment_id, payer, epoch, outcome, reason, debit_account, credit_account, amount_minor, currency, at_us) VALUES (9, zeroblob(16), 'bob', 3, 3, 0, '', '', 0, '', 7)", "records 4 to 9 are not covered by the hash chain", "records 4 to 9 are not covered by the hash chain"),
     ("a chain entry is gone", "DELETE FROM chain_entry WHERE number = 1", "chain entries before entry 2 are missing", "chain entries before entry 2 are missing"),
-    ("a checkpoint is inserted", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "peer checkpoints after chain entry 2 were never", "peer checkpoints after chain entry 2 were never"),
+    ("a checkpoint is inserted", "INSERT INTO peer_checkpoint VALUES ('gateway', 9, 9, zeroblob(32))", "peer checkpoints after chain entry 2 are not covered by the hash chain", "peer checkpoints after chain entry 2 are not covered by the hash chain"),
     ("a payment that has ended is held", "INSERT INTO hold SELECT NULL, payment_id, payer, epoch, 'bob', '@HDFC/INR', 5, 'INR', 7 FROM journal WHERE sequence = 3; UPDATE account SET held = 5 WHERE name = 'bob'", "1 transactions have both a hold and a journal entry", "1 transactions have both a hold and a journal entry"),
     ("a rule", "PRAGMA writable_schema = 1; UPDATE sqlite_schema SET sql = replace(sql, 'posted >= held OR', 'true OR') WHERE name = 'account'", "account in its schema was not created by this program", "account in its schema was not created by this program"),
     ("a trigger by a name of SQLite's", "PRAGMA writable_schema = 1; INSERT INTO sqlite_schema VALUES ('trigger', 'sqlite_t', 'account', 0, 'CREATE TRIGGER sqlite_t AFTER INSERT ON account BEGIN DELETE FROM peer_checkpoint; END')", "sqlite_t in its schema was not created by this program", "sqlite_t in its schema was not created by this program"),

@@ -145,7 +145,7 @@ def test_a_file_that_belongs_to_another_user_is_reported_as_such(tmp_path):
     code += "open_it(pathlib.Path(sys.argv[1]), 'bank')"
     command = [*DROP_CAPABILITIES, sys.executable, "-c", code, str(tmp_path / "x.db")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert f"user {os.geteuid()} may not read and write it: chown or chmod it" in done.stderr
+    assert f"user {os.geteuid()} does not have permission to read and write it: change its owner" in done.stderr
 
 
 def test_a_full_disk_is_not_reported_as_a_lack_of_permission(tmp_path, monkeypatch):

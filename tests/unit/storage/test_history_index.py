@@ -99,4 +99,4 @@ async def test_an_audit_of_the_file_finds_a_changed_history(monkeypatch, stateme
     await store.commit(GatewayChanges([paid(n, "alice", "bob") for n in (1, 2, 3)]))
     store._execute(statement)
     [error] = check_derived_tables(store._connection)
-    assert error == f"the payment history index lacks {missing} rows and has {wrong} wrong ones"
+    assert error == f"the payment history index is missing {missing} rows and contains {wrong} incorrect rows"

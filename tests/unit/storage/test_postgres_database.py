@@ -160,7 +160,7 @@ async def test_another_clusters_or_a_newer_database_is_left_alone(postgres, gate
         ("REVOKE DELETE ON session FROM node", "DELETE on the table session"),
         ("REVOKE SELECT ON bank FROM node", "SELECT on the table bank"),
         ("REVOKE USAGE ON SCHEMA interbank FROM node", "permission denied for schema"),
-        ("DROP TABLE session", "lacks the table session"),
+        ("DROP TABLE session", "is missing the table session"),
     ],
 )
 async def test_a_missing_privilege_or_table_is_named_by_the_node_and_the_check(
@@ -249,7 +249,7 @@ def test_records_are_written_once(request, postgres, fixture, table, statement):
     ("statement", "error"),
     [
         ("UPDATE decision SET memo = 'forged' WHERE sequence = 2", "records 2 to 2 were altered"),
-        ("UPDATE counters SET committed = 9", "9 decisions were counted"),
+        ("UPDATE counters SET committed = 9", "the counters show 9 decisions"),
         ("UPDATE epoch SET number = 0", "has not started"),
     ],
 )
@@ -270,7 +270,7 @@ async def test_an_altered_gateway_is_not_served_but_can_be_read(postgres, gatewa
             "alice",
             99,
         ),
-        ("UPDATE hold_batch SET holds = replace(holds, 'INR', 'USD')", "holds was altered", 99),
+        ("UPDATE hold_batch SET holds = replace(holds, 'INR', 'USD')", "hold_batch was altered", 99),
         ("UPDATE account SET held = 0", "account alice has", 2),
     ],
 )

@@ -57,7 +57,9 @@ def test_a_database_that_sqlite_cannot_open_is_reported_with_a_remedy(cluster):
     cluster.stop()
     path = cluster.paths["HDFC"]
     path.with_name(f"{path.name}-wal").mkdir()
-    with pytest.raises(DatabaseError, match=r"cannot open .*HDFC\.db .*copy it into a folder of your own"):
+    with pytest.raises(
+        DatabaseError, match=r"cannot open .*HDFC\.db .*copy the file into a directory that you own"
+    ):
         cluster.audit()
 
 

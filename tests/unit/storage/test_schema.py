@@ -99,8 +99,8 @@ async def test_a_dropped_trigger_is_detected_although_a_migration_alters_its_tab
         await (await database.open_gateway()).close()
     alter(database.path, "DROP TRIGGER decision_is_written_once_1")
     with database.read_gateway() as records:
-        assert records.file_errors == ["its schema lacks decision_is_written_once_1"]
-    with pytest.raises(TamperDetected, match="its schema lacks decision_is_written_once_1"):
+        assert records.file_errors == ["its schema is missing decision_is_written_once_1"]
+    with pytest.raises(TamperDetected, match="its schema is missing decision_is_written_once_1"):
         await database.open_gateway()
 
 

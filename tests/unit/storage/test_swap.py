@@ -36,7 +36,8 @@ def test_a_database_is_written_back_when_its_whole_folder_was_removed(database, 
         file.unlink()
     database.parent.rmdir()
     with pytest.raises(
-        DatabaseReplaced, match=r"HDFC\.db was removed or replaced while in use, and was written back"
+        DatabaseReplaced,
+        match=r"HDFC\.db was removed or replaced while in use, so the node wrote its open copy back",
     ):
         watch.poll()
     assert read(database) == [(7,)]
@@ -52,7 +53,10 @@ def test_a_database_is_written_back_when_only_its_wal_was_removed(database, watc
 def test_another_file_that_was_put_in_its_place_is_kept_beside_it(database, watch):
     open_with_items(database.with_name("old.db")).close()
     database.with_name("old.db").replace(database)
-    with pytest.raises(DatabaseReplaced, match=r"the file found in its place is now .*HDFC\.db\.before-recovery-"):
+    with pytest.raises(
+        DatabaseReplaced,
+        match=r"the file that was found in its place has been renamed to .*HDFC\.db\.before-recovery-",
+    ):
         watch.poll()
     assert read(database) == [(7,)]
     (beside,) = (path for path in database.parent.glob("*.before-recovery-*") if not path.name.endswith("-wal"))
@@ -74,7 +78,10 @@ def test_a_cluster_whose_folder_was_moved_is_not_recreated_at_its_old_place(data
     cluster = database.parent.parent
     cluster.rename(cluster.with_name("moved"))
     watch.poll()
-    assert "is gone with its folder: move the folder back, or run `cluster down`" in watch.errors[0]
+    assert (
+        "has disappeared together with its directory: move the directory back, or run `cluster down`"
+        in watch.errors[0]
+    )
     assert not cluster.exists()
     cluster.with_name("moved").rename(cluster)
     watch.poll()
@@ -89,7 +96,7 @@ def test_a_failure_to_write_back_is_reported_and_the_attempt_repeated(database, 
     with monkeypatch.context() as full:
         full.setattr("nodes.storage.sqlite.swap.swap_in", fail)
         watch.poll()
-    assert "cannot be written back ([Errno 28] No space left on device)" in watch.errors[0]
+    assert "cannot write its open copy back ([Errno 28] No space left on device)" in watch.errors[0]
     database.touch()  # as the message says
     with pytest.raises(DatabaseReplaced):
         watch.poll()

@@ -21,7 +21,7 @@ async def store():
 
 async def test_a_record_that_bypassed_the_chain_is_found(store):
     store._execute("DELETE FROM chain_entry WHERE number = 6")
-    assert await store.check_tampering() == ["records 6 to 6 were never chained"]
+    assert await store.check_tampering() == ["records 6 to 6 are not covered by the hash chain"]
 
 
 @pytest.mark.parametrize("limit", ["_ENTRIES_MAX", "_RECORDS_MAX"])

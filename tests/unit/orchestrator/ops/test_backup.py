@@ -390,7 +390,7 @@ def test_a_backup_has_no_bank_addresses(folder):
     ("node", "statement", "finding"),
     [
         ("gateway", "UPDATE counters SET committed = 7", "file: gateway: its table counters"),
-        ("HDFC", "DROP INDEX journal_by_transaction", "file: HDFC: its schema lacks"),
+        ("HDFC", "DROP INDEX journal_by_transaction", "file: HDFC: its schema is missing"),
         ("HDFC", "UPDATE journal SET kind = 9", "chain: HDFC: records 1 to 2 were altered"),
     ],
 )

@@ -206,7 +206,7 @@ def test_a_bank_that_repeats_an_old_abort_does_not_spoil_the_backups_of_the_othe
     # A running bank does not show its schema.
     with patch("nodes.storage.sqlite.reader.check_schema", return_value=[]):
         report_abort_again(2)
-        with pytest.raises(CommandError, match="ended more than once in epoch"):
+        with pytest.raises(CommandError, match="recorded more than one outcome for it in epoch"):
             save(folder, "tuesday", since="monday")
         folder.database("HDFC").write_bytes(honest)
         report_abort_again(1)

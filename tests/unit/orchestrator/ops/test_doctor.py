@@ -205,7 +205,11 @@ def test_an_exposed_cluster_needs_a_second_approver_and_that_needs_two_people(fo
         ("}\noutgoing_proxy: {url: 'http://127.0.0.1:1'}", "fail", "the outgoing proxy cannot be reached"),
         (", bypass_proxy: true}\noutgoing_proxy: {url: 'http://127.0.0.1:1'}", "fail", "reached; check the URL"),
         ("}\noutgoing_proxy: {url: 'http://proxy:1', credentials_file: users}", "fail", "cannot be read from"),
-        ("}\noutgoing_proxy: {url: 'http://me:hunter2@proxy:1'}", "fail", "must not contain a user or a password"),
+        (
+            "}\noutgoing_proxy: {url: 'http://me:hunter2@proxy:1'}",
+            "fail",
+            "must not contain a user name or a password",
+        ),
         (", client_secret_file: missing}", "fail", "was not tested; cannot read missing, which"),
         (", discovery_url: 'http://id.example/'}", "fail", "must be an https URL"),
         (", fresh_login: assumed}", "warn", "has `fresh_login: assumed`"),
