@@ -1,4 +1,4 @@
-"""What each credential opens, as the table in SECURITY.md says: those that a bank sees, and the console's."""
+"""What a bank's and the console's credentials give access to, as docs/reference/credentials.md describes it."""
 
 import re
 import ssl
