@@ -146,7 +146,7 @@ def test_the_audit_finds_an_account_that_is_opened_twice_or_too_early(cluster):
             each.message for each in check_journal(twice)
         ]
         [error] = check_accounts([*ledger.accounts, Account("dave", "INR")], ledger.holds, None)
-        assert error == "account dave already exists, but a pending transaction is about to open it"
+        assert error == "account dave exists, but a hold is about to open it"
 
 
 def test_the_audit_passes_without_a_bank_that_has_only_opened_accounts(cluster, monkeypatch):

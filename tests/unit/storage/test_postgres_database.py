@@ -90,7 +90,7 @@ async def test_a_wrong_password_certificate_or_url_is_refused_with_a_remedy(loca
         ({"url": f"{location}?sslrootcert={Authority(tmp_path).ca}"}, "sslrootcert"),
         ({"url": url.replace("localhost", "other.test") + "&hostaddr=127.0.0.1"}, "for the host in the URL"),
         ({"url": f"{url}&sslmode=disable"}, "let this user connect"),
-        ({"url": url.replace("/node?", "/nothing?")}, "create it"),
+        ({"url": url.replace("/node?", "/nothing?")}, "create the missing database or role"),
         ({"url": url.replace("/node?", "/postgres?")}, "make the user the owner"),
         ({"url": f"{url}&sslmood=require"}, "correct the URL"),
         ({"url": f"{url}&sslmode=yes"}, "correct the URL"),

@@ -120,7 +120,7 @@ async def test_a_full_queue_refuses_the_lists_of_all_credentials_of_its_user_and
     calls = await gateway.fill("alice")
     error = await fails(gateway.call("ListPayments", "alice:another"))
     assert (error.code(), retry_delay_ms(error)) == (CODE.RESOURCE_EXHAUSTED, 500)
-    assert "alice has 64 reads waiting" in error.details()
+    assert "alice already has 64 reads waiting" in error.details()
     assert gateway.server.rejections == {("client/shell", "queued_reads"): 1}
     await gateway.call("ListPayments", "bob")
     await pay(gateway.channel, *bearer("alice:0"))
