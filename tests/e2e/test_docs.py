@@ -10,6 +10,7 @@ The code blocks of a page run in order, in a new cluster folder with free ports:
     js        is saved under the name in its first line, if that is a comment such as ``// pay.test.mjs``
     sh        needs another host, root or much time: only its ``cluster`` options and ``make`` targets are checked
 
+Shell functions and the commands ``cd``, ``export`` and ``unset`` stay in effect for the rest of the page.
 The API and the console run only for a page that mentions the default address of either.
 
 Every line of output that a page shows must appear, in that order. Numbers and ids may differ, except amounts of
@@ -28,7 +29,7 @@ import click
 import pytest
 
 from orchestrator.cli.main import cluster as cluster_command
-from tests.support.running_cluster import RunningCluster, environment, forked_command
+from tests.support.running_cluster import RunningCluster, call, environment, forked_command, require_postgres
 from tests.support.tools import require_programs
 
 ROOT = Path(__file__).parents[2]
@@ -90,7 +91,7 @@ class Reader:
 
     def __init__(self, cluster):
         self.cluster = cluster
-        self.functions = ""  # of the shell, for later blocks too
+        self.functions = ""  # of the shell, with its directory and environment, for later blocks too
         self.response = None  # the output of the last command, if the page has not shown it yet
         launcher = cluster.folder / "cluster"
         launcher.write_text(f'#!/bin/sh\nexec {shlex.join(forked_command())} "$@"\n')
@@ -113,9 +114,10 @@ class Reader:
         for command, expected in re.findall(r"^\$ (.*(?:\n    .*)*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE):
             status = re.search(r"# exits (\d+)", command)
             script = definitions + self.cluster.with_own_ports(command)
-            if re.match(r"\w+(\(\) |=\$\()", command):
+            is_lasting = re.match(r"\w+\(\) |cd \S+$|(export|unset) ", command)
+            if is_lasting or re.match(r"\w+=\$\(", command):
                 definitions = f"{script}\n"
-            if re.match(r"\w+\(\) ", command):
+            if is_lasting:
                 self.functions += f"{self.cluster.with_own_ports(command)}\n"
             output = self.run("bash", "-o", "pipefail", "-c", script, expect=int(status[1]) if status else 0)
             assert_shows(expected, output)
@@ -162,13 +164,21 @@ class Reader:
 @pages_with("console", "session", "python", but=("postgresql.md",), guide_marks=pytest.mark.slow)
 def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     commands = "".join(block for language, block in code_blocks(page) if language == "console")
-    require_programs(*(name for name in ("grpcurl", "jq", "node") if re.search(rf"\b{name} ", commands)))
+    require_programs(*(name for name in ("grpcurl", "jq", "node", "psql") if re.search(rf"\b{name} ", commands)))
     (tmp_path / "payments").mkdir()
+    if "--own-ledger" in commands:  # The bank's tutorial also uses these parts of a checkout.
+        require_postgres()
+        (tmp_path / "payments/.venv").symlink_to(sys.prefix)
+        (tmp_path / "payments/connectors").symlink_to(ROOT / "connectors")
     is_web = re.search(r"localhost:(5443|5080)", page.read_text()) is not None
     with RunningCluster(tmp_path / "payments", is_web=is_web) as cluster:
         config = cluster.folder / "cluster.yaml"  # as a reader has it
         config.write_text(config.read_text().replace("allow_demo_passwords: true\n", ""))
-        Reader(cluster).follow(page)
+        try:
+            Reader(cluster).follow(page)
+        finally:
+            for lock in cluster.folder.glob("*/state/supervisor.lock"):  # of a cluster that the page has created
+                call(lock.parents[1], "down")
 
 
 @pages_with("sh")
