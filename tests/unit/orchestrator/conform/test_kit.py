@@ -232,7 +232,11 @@ def test_the_settings_that_init_writes_are_valid_and_each_mistake_in_them_has_it
         conform.main(["--init", str(folder)], standalone_mode=False)
 
 
-def test_the_guide_names_every_case_and_shows_the_examples_real_schema():
+def test_the_reference_describes_every_case():
+    reference = (Path(__file__).parents[4] / "docs/reference/conformance-kit.md").read_text()
+    assert [case.name for case in CASES if f"- **`{case.name}`**: " not in reference] == []
+
+
+def test_the_guide_shows_the_examples_real_schema():
     guide = (Path(__file__).parents[4] / "docs/how-to/own-ledger.md").read_text()
-    assert [each.name for each in CASES if f"`{each.name}`" not in guide] == []
     assert [line for line in SCHEMA.splitlines() if not line.startswith("--") and line not in guide] == []
