@@ -1,31 +1,36 @@
-"""The audit: reconciles the gateway's decisions, every bank's ledger, and the outcomes that clients received.
+"""The audit, which reconciles the gateway's decisions, every bank's ledger, and the outcomes reported to clients.
 
-`checks.audit` is the entry point. It takes the records of one instant in the shape of `nodes.core.records`, from
-either of two readers: `nodes.storage.interface.Database` for stopped nodes, and `remote` for a consistent
-snapshot of running ones, which `service` serves. It trusts no record. Each finding names one of these checks:
+`checks.audit` is the entry point. It accepts the records of all nodes as of one instant, in the form defined by
+`nodes.core.records`. For stopped nodes, the records come from `nodes.storage.interface.Database`. For running
+nodes, `remote` reads them from a consistent snapshot, which each node serves through `service`.
 
-    file          the database is intact below its records: indexes, constraints, counters (stopped nodes only)
-    chain         no record was changed, removed or inserted after it was written
-    checkpoint    no hash chain was truncated or rewritten: each matches the other nodes' checkpoints of it
-    double entry  each account is what its journal entries give, and all balances sum to zero
-    holds         every hold belongs to an attempt that can still end
-    atomicity     a committed transaction is posted or held at each of its banks, and any other transaction at none
-    exactly once  no transaction is decided twice, or posted twice at one bank
-    follow-up     refunds, captures and charges keep their limits, deadlines and accounts; nothing ends twice
-    reservation   each account's reserved money is the sum of its open authorizations at the gateway
-    window        a closed window is the sum of its decisions and never changes; each debt is settled exactly
-    money         customers' balances plus the money in transit equal the money paid in, net of withdrawals
-    receipt       every outcome that a client received matches the decision
+The audit does not trust any record. Each finding is labelled with the check that produced it:
 
-The audit computes money with its own arithmetic, and imports none of the rules that it checks. Otherwise a bug in
-a rule would make the audit accept the records that the same bug has written (docs/decisions/0025).
+    file          The database's indexes, constraints and counters are intact (checked on stopped nodes only).
+    chain         No record was changed, removed or inserted after it was written.
+    checkpoint    No hash chain was truncated or rewritten: each chain matches the other nodes' checkpoints of it.
+    double entry  Each account's balance matches its journal entries, and all balances sum to zero.
+    holds         Every hold belongs to an attempt that can still be committed or aborted.
+    atomicity     A committed transaction is posted or held at each of its banks, and no other is posted anywhere.
+    exactly once  No transaction is decided twice, or posted twice at one bank.
+    follow-up     Refunds, captures and charges respect their limits, deadlines and accounts, and no
+                  authorization, payment request or debt is completed twice.
+    reservation   The money reserved in each account equals the sum of its open authorizations at the gateway.
+    window        A closed settlement window equals the sum of its decisions and never changes, and each debt is
+                  settled for exactly the amount owed.
+    money         Customers' balances plus the money in transit equal the money paid in, net of withdrawals.
+    receipt       Every outcome that was reported to a client matches the gateway's decision.
 
-A full audit reads every record. An incremental audit continues from the `checkpoint` of a clean audit, and reads
-only the newer records and the older ones that those refer to. It therefore cannot notice that an older record has
-been altered since. In both, memory depends on the number of accounts: whatever must be remembered about each
-transaction goes into a temporary file.
+The audit calculates amounts with its own arithmetic, and does not import any of the rules that it checks.
+Otherwise, a bug in a rule would make the audit accept the incorrect records that the same bug had written
+(docs/decisions/0025).
 
-A transaction in flight is not a finding, because a bank that has not received the decision still has the hold. A
-contradiction that a bank once reported is only a warning. If it is real, the ledgers show it as a finding;
-otherwise one faulty bank could make every later audit fail.
+A full audit reads every record. An incremental audit continues from the `checkpoint` of an audit that passed, and
+reads only the newer records and the older records that they refer to. It therefore cannot detect that an older
+record has been altered since the checkpoint. In both kinds of audit, memory use depends only on the number of
+accounts, because the data about individual transactions is kept in a temporary file.
+
+A transaction that is still in flight does not cause a finding, because a bank that has not received the decision
+still has the hold. A contradiction that a bank reported in the past causes only a warning, so that one faulty bank
+cannot make every later audit fail. If the contradiction is real, the ledgers also produce a finding.
 """

@@ -17,7 +17,10 @@ _STATUS_AFTER = {
 
 
 class Balances:
-    """Pass the pages of one journal to `add` in order, and then call `compare`."""
+    """Recomputes a bank's balances from its journal.
+
+    Pass the pages of the journal to `add` in order, and then call `compare`.
+    """
 
     def __init__(self, since: LedgerCheckpoint) -> None:
         self._posted = defaultdict[str, int](int, since.posted)
@@ -26,7 +29,7 @@ class Balances:
         self._statuses = dict(since.statuses)
 
     def checkpoint(self) -> LedgerCheckpoint:
-        """Return the sums so far."""
+        """Return the sums accumulated so far, for use in an audit checkpoint."""
         return LedgerCheckpoint(self._posted, +self._reserved, self._statuses)
 
     def add(self, page: Iterable[Entry]) -> None:
@@ -100,6 +103,10 @@ class Balances:
 
 
 def _held_by(hold: Hold) -> int:
-    """Return what a hold sets aside. A release moves nothing, and the payer's bank has reserved a capture."""
+    """Return the amount that a hold sets aside, in minor units.
+
+    A void or an expiry sets nothing aside. Neither does a capture at the payer's bank, where the money is already
+    reserved.
+    """
     is_reserved = hold.kind is Kind.CAPTURE and is_customer(hold.debit_account)
     return 0 if is_reserved or hold.kind in (Kind.VOID, Kind.EXPIRY) else hold.amount_minor

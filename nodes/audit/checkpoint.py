@@ -1,8 +1,8 @@
-"""An audit checkpoint: what a clean audit has verified, in a form from which the next audit can continue.
+"""An audit checkpoint, which records what a successful audit has verified so that the next can continue from it.
 
-It has the head of each node's hash chain, and the audit's own sums up to those heads. Its size depends on the
-number of accounts, and not on the number of payments. Do not confuse it with a *peer checkpoint*, which is the
-chain head that one node stores of another (`nodes.core.hash_chain`).
+The checkpoint contains the head of each node's hash chain, and the sums that the audit calculated up to those
+heads. Its size depends on the number of accounts, not on the number of payments. Do not confuse it with a *peer
+checkpoint*, which is one node's stored copy of another node's chain head (`nodes.core.hash_chain`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,20 +12,23 @@ from nodes.core.hash_chain import ChainHead
 from nodes.core.models import IdempotencyKey, Record, Transaction
 
 CHECKPOINT_KIND = "audit checkpoint"
-"""How a file that contains one identifies itself."""
+"""The label that identifies a file as an audit checkpoint."""
 
 
 class LedgerCheckpoint(Record, frozen=True):
-    """The state of the audit of one bank. Amounts are in minor units, by account."""
+    """The state of the audit of one bank. The mappings are keyed by account, and amounts are in minor units."""
 
     posted: Mapping[str, int] = {}
     reserved: Mapping[str, int] = {}
     statuses: Mapping[str, AccountStatus] = {}
     opened: Sequence[str] = ()
     unposted: Sequence[IdempotencyKey] = ()
-    """The committed transactions that the bank still held. It had posted all its other committed transactions."""
+    """The committed transactions that the bank was still holding, and had not yet posted.
+
+    The bank had posted all of its other committed transactions.
+    """
     undecided: Sequence[Entry] = ()
-    """The heuristic commits that the bank had posted without a decision."""
+    """The heuristic commits that the bank had posted, and for which the gateway has no decision record."""
 
 
 class WindowCheckpoint(Record, frozen=True):
@@ -34,26 +37,32 @@ class WindowCheckpoint(Record, frozen=True):
     number: int = 1
     """The number of the open window."""
     after: int = 0
-    """The decision after which the open window begins."""
+    """The sequence number of the decision after which the open window begins."""
     transfers: Sequence[tuple[str, str, str, int, int]] = ()
-    """The (payer's bank, payee's bank, currency, count, gross amount) of the transfers in the open window."""
+    """The transfers in the open window, as (payer's bank, payee's bank, currency, count, gross amount)."""
     settlements: Sequence[Transaction] = ()
 
 
 class AuditCheckpoint(Record, frozen=True):
-    """The state of an audit. The default is the state before the first record."""
+    """The saved state of an audit. The default values represent the state before the first record."""
 
     heads: Mapping[str, ChainHead] = {}
-    """By node."""
+    """The last verified entry of each node's hash chain, keyed by node name."""
     actions_sha256: bytes = b""
-    """The digest of the gateway's operator actions, which an incremental audit reads again but cannot rehash."""
+    """The SHA-256 digest of the gateway's operator actions up to the checkpoint.
+
+    An incremental audit reads these actions again, but cannot verify them against the older part of the chain.
+    """
     ledgers: Mapping[str, LedgerCheckpoint] = {}
     windows: WindowCheckpoint = WindowCheckpoint()
     authorized: Sequence[tuple[str, str, int]] = ()
-    """The (bank, user, amount) of the open authorizations at the gateway."""
+    """The open authorizations at the gateway, as (bank, user, total amount in minor units)."""
     misfiled: Sequence[bytes] = ()
-    """The payment ids of the charges and revocations that do not have the reference that the audit computes, and
-    that a later audit would therefore not find under it. A correct gateway leaves this empty."""
+    """The payment IDs of the charges and revocations whose reference differs from the one that the audit computes.
+
+    A later audit could not find these transactions by their reference, so they are listed here. The list is empty
+    if the gateway works correctly.
+    """
 
     def ledger(self, bank: str) -> LedgerCheckpoint:
         """Return the state of the audit of ``bank``."""

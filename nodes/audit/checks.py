@@ -29,13 +29,19 @@ from nodes.storage import Grouping
 
 
 class MoneyTotals(NamedTuple):
-    """The totals of one currency over all banks, in minor units. ``in_transit`` is debited but not credited."""
+    """The totals for one currency across all banks, in minor units.
+
+    ``in_transit`` is the money that has been debited at one bank but not yet credited at the other.
+    """
 
     paid_in: int
     customers: int
     in_transit: int
     external_flow: int = 0
-    """What the customers of banks with their own ledgers have received, net. ``customers`` excludes them."""
+    """The net amount received by customers of banks that have their own ledgers.
+
+    These customers are not included in ``customers``.
+    """
 
     @property
     def is_conserved(self) -> bool:
@@ -44,7 +50,7 @@ class MoneyTotals(NamedTuple):
 
 
 class AuditReport(NamedTuple):
-    """The result of an audit. It has passed if there are no ``findings``."""
+    """The result of an audit. The audit has passed if ``findings`` is empty."""
 
     findings: list[Finding]
     money: dict[str, MoneyTotals]
@@ -57,17 +63,17 @@ class AuditReport(NamedTuple):
     warnings: Sequence[Finding] = ()
     """Unresolved contradictions that nodes reported, and receipts that a heuristic decision overruled."""
     own_ledgers: Sequence[str] = ()
-    """The banks that have their own ledgers, about which these records say nothing."""
+    """The banks that have their own ledgers. The audit does not read or check those ledgers."""
     is_incremental: bool = False
     """Whether the audit continued from a checkpoint. ``decisions`` and ``entries`` count all records even then."""
     checked: tuple[int, int] = (0, 0)
-    """The numbers of the decisions and of the journal entries that this audit has checked."""
+    """The number of decisions and the number of journal entries that this audit checked."""
     checkpoint: AuditCheckpoint | None = None
-    """Where the next audit can continue. It is None unless the audit has passed."""
+    """The checkpoint from which the next audit can continue, or None if this audit did not pass."""
 
     @property
     def findings_and_warnings(self) -> list[Finding]:
-        """Everything that cannot occur in a cluster whose nodes are all honest and have lost no data."""
+        """All findings and warnings. The list is empty if every node is honest and has lost no data."""
         return [*self.findings, *self.warnings]
 
 
@@ -77,10 +83,11 @@ def audit(
     receipts: Iterable[ClientReceipt] = (),
     since: AuditCheckpoint | None = None,
 ) -> AuditReport:
-    """Check the records of each node against themselves, against the other nodes', and against the receipts.
+    """Check each node's records for consistency, and compare them with the other nodes' records and the receipts.
 
-    For an incremental audit, pass the records that follow the heads of the checkpoint ``since``.
-    Raises `nodes.storage.interface.DatabaseError` if there is no space for the temporary files.
+    For an incremental audit, pass the previous checkpoint as ``since``, and pass only the records that follow the
+    chain heads in that checkpoint. Raises `nodes.storage.interface.DatabaseError` if there is no space for the
+    temporary files.
     """
     is_incremental, since = since is not None, since or AuditCheckpoint()
     chains = {GATEWAY: gateway.chain, **{bank.name: bank.chain for bank in banks}}
@@ -230,7 +237,7 @@ class _JournalChecker:
                 yield from self._check_opened_once(entry)
 
     def _check_opening(self, entry: Entry) -> Iterator[Finding]:
-        """Require that an entry without a payment id is the one opening balance of an account."""
+        """Require that an entry without a payment ID is the one opening balance of an account."""
         user = entry.initiator
         if (entry.debit_account, entry.credit_account) != (paid_in_account(entry.currency), user):
             yield self._finding(

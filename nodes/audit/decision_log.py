@@ -15,7 +15,11 @@ from nodes.storage import Grouping
 
 
 class DecisionLogChecker:
-    """Pass the gateway's pages to `feed` in order, then call `finish`, and `check_reservations` for each bank."""
+    """Checks the rules that involve more than one decision.
+
+    Pass the pages of the gateway's decisions to `feed` in order. Then call `finish`, and call `check_reservations`
+    for each bank.
+    """
 
     def __init__(self, gateway: GatewayRecords, since: AuditCheckpoint, families: Grouping) -> None:
         self.windows = WindowChecker(gateway.windows, gateway.chain.start, since.windows)
@@ -51,7 +55,10 @@ class DecisionLogChecker:
         yield from self.followups.finish()
 
     def check_reservations(self, bank: BankRecords, reconciliation: Reconciliation) -> Iterator[Finding]:
-        """Compare a bank's reservations with the open authorizations, as far as their decisions have arrived."""
+        """Compare the money that a bank has reserved with the open authorizations at the gateway.
+
+        The comparison allows for decisions that have not reached the bank yet.
+        """
         expected = Counter({user: minor for (name, user), minor in self._reserved.items() if name == bank.name})
         for transaction in reconciliation.unposted[bank.name]:
             expected[transaction.payer] -= reserved_by(transaction) * (transaction.payer_bank == bank.name)

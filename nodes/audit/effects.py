@@ -1,15 +1,16 @@
-"""What each kind of transaction does to money, and what a bank's own accounts are called.
+"""Defines how each kind of transaction affects money, and how a bank's internal accounts are named.
 
-This module deliberately repeats `nodes.core.kinds` and `nodes.core.ledger`, so that a mistake there is a finding.
+This module deliberately duplicates parts of `nodes.core.kinds` and `nodes.core.ledger`, so that a mistake in those
+modules causes an audit finding.
 """
 
 from nodes.audit.record_types import Entry
 from nodes.core.models import Kind, Transaction
 
 CUSTOMER_TRANSFERS = frozenset({Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE, Kind.CHARGE})
-"""The kinds that a settlement window counts."""
+"""The kinds of transaction that count towards a settlement window."""
 TRANSFERS = CUSTOMER_TRANSFERS | {Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT, Kind.OPEN}
-"""The kinds that move their amount from the payer to the payee."""
+"""The kinds of transaction that move their amount from the payer to the payee."""
 AUTHORIZATION_ENDINGS = frozenset({Kind.CAPTURE, Kind.VOID, Kind.EXPIRY})
 GATEWAY_ONLY = frozenset({Kind.REQUEST, Kind.CANCELLATION, Kind.REQUEST_EXPIRY, Kind.REVOCATION})
 
@@ -23,7 +24,7 @@ def banks_of(transaction: Transaction) -> tuple[str, ...]:
 
 
 def reserved_by(record: Transaction | Entry) -> int:
-    """Return the minor units that a commit adds to the payer's reservation. The result may be negative."""
+    """Return the change (possibly negative) in the payer's reserved minor units when a record commits."""
     if record.kind in AUTHORIZATION_ENDINGS:
         return -record.amount_minor - record.released_minor
     return record.amount_minor if record.kind is Kind.AUTHORIZATION else 0
@@ -35,12 +36,12 @@ def paid_in_account(currency: str) -> str:
 
 
 def clearing_account(bank: str, currency: str) -> str:
-    """Return the name of the account that records what is owed to ``bank``."""
+    """Return the name of the clearing account that records the amount owed to ``bank``."""
     return f"@{bank}/{currency}"
 
 
 def is_clearing(account: str) -> bool:
-    """Return whether an account records what is owed to another bank."""
+    """Return whether an account is a clearing account, which records the amount owed to another bank."""
     return account.startswith("@") and not account.startswith("@paid-in/")
 
 

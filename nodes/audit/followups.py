@@ -1,16 +1,19 @@
-"""Checks each committed follow-up against its original, and against the follow-ups that committed before it.
+"""Checks each committed follow-up against its original transaction and against earlier follow-ups.
 
-    refund       The refunds of a payment, a capture or a charge add up to at most its amount.
-    capture      One capture, void or expiry ends an authorization, and accounts for exactly its amount. A capture
-                 precedes the deadline, and an expiry does not.
-    approval     One approval, cancellation or expiry ends a payment request. An approval precedes the deadline,
-                 and gives exactly what the request asks for. An anchored mandate starts on the day of approval.
-    charge       The merchant orders it before the mandate expires or is revoked. It is within the limit for one
-                 charge, and the charges of a period in the mandate's time zone are within the allowance.
-    settlement   One settlement cancels a debt. `nodes.audit.windows` checks its amount.
+    refund       The refunds of a payment, a capture or a charge add up to no more than its amount.
+    capture      An authorization is completed by at most one capture, void or expiry, which accounts for exactly
+                 the authorized amount. A capture must come before the deadline, and an expiry must not.
+    approval     A payment request is completed by at most one approval, cancellation or expiry. An approval comes
+                 before the deadline, and matches the request exactly. An anchored mandate starts on the day of
+                 its approval.
+    charge       The merchant orders the charge before the mandate expires or is revoked. The charge is within the
+                 limit for a single charge, and all charges in a period, measured in the mandate's time zone, are
+                 within the limit for that period.
+    settlement   A debt is settled at most once. `nodes.audit.windows` checks the amount.
 
-A decision that a recovery or an operator inferred from the banks' records has neither its original time nor its
-place among the records that only the gateway had. The rules that depend on those two are not applied to it.
+Some decisions were inferred from the banks' records by a recovery or by an operator. Their original time is lost,
+and so is their order relative to the records that only the gateway kept. The rules that depend on time or on that
+order are not applied to these decisions.
 """
 
 from collections import Counter
@@ -73,15 +76,18 @@ _decode_key = msgpack.Decoder(IdempotencyKey).decode
 
 
 class FollowupChecker:
-    """Pass the gateway's pages to `feed`, and then call `finish`. That also fills ``duplicates``.
+    """Checks follow-ups, and detects transactions that were decided twice.
 
-    Every rule concerns one *family*: an original with its follow-ups, or a mandate with its uses. The decisions
-    are therefore grouped by family in ``families``, and only one family is in memory at a time.
+    Pass the pages of the gateway's decisions to `feed`, and then call `finish`, which also fills ``duplicates``.
+
+    Every rule applies within one *family*: an original transaction with its follow-ups, or a mandate with the
+    transactions that use it. The decisions are therefore grouped by family in ``families``, and only one family is
+    in memory at a time.
     """
 
     def __init__(self, gateway: GatewayRecords, since: AuditCheckpoint, families: Grouping) -> None:
         self.duplicates: set[IdempotencyKey] = set()
-        """The keys that were decided twice."""
+        """The idempotency keys of the transactions that were decided twice."""
         self.misfiled = set(since.misfiled)
         """See `AuditCheckpoint.misfiled`."""
         self._gateway = gateway
@@ -106,7 +112,7 @@ class FollowupChecker:
         self._add_earlier(allowances - related)
 
     def _add_earlier(self, payment_ids: Iterable[bytes]) -> dict[IdempotencyKey, MandateTerms]:
-        """Add the decisions before the checkpoint that concern the ids, and return the terms of their mandates."""
+        """Add the decisions before the checkpoint that concern the IDs, and return the terms of their mandates."""
         terms_of: dict[IdempotencyKey, MandateTerms] = {}
         for some_ids in pages(payment_ids):
             for earlier in pages(self._gateway.find_earlier(some_ids)):
@@ -176,7 +182,7 @@ def _family_of(decision: Decision) -> IdempotencyKey | None:
 
 
 def _related_ids(decision: Decision) -> list[bytes]:
-    """Return the payment ids under which the earlier decisions that limit a follow-up are found."""
+    """Return the payment IDs under which the earlier decisions that limit a follow-up are found."""
     transaction = decision.transaction
     if not (transaction.reference and (family := _family_of(decision))):
         return []
@@ -187,7 +193,7 @@ def _related_ids(decision: Decision) -> list[bytes]:
 
 
 class _History:
-    """One family so far. Each method records a follow-up, and returns the rule that it breaks."""
+    """The state of one family so far. Each method records a follow-up, and describes any rule that it breaks."""
 
     def __init__(self) -> None:
         self.originals: dict[IdempotencyKey, Transaction] = {}

@@ -1,7 +1,8 @@
-"""Bulk matching: finds the few transactions whose decision and journal entries do not cancel each other out.
+"""Matches decisions with journal entries in bulk, to find the few transactions for which they disagree.
 
-A committed decision implies one posting at each of its banks, and a declined one an abort. Whatever remains after
-all records goes to `nodes.audit.reconcile`.
+A committed decision implies one posting at each of the transaction's banks, and a declined decision implies an
+abort. The transactions that are still unmatched after all records have been read are passed to
+`nodes.audit.reconcile`.
 """
 
 from collections.abc import Callable, Collection, Hashable, Sequence
@@ -22,7 +23,7 @@ _ITEMS_IN_MEMORY_MAX = 100_000
 Posting = tuple[
     str, str, int, str, Kind, IdempotencyKey | None, int, int, IdempotencyKey | None, MandateTerms | None
 ]
-"""What a transaction does within one bank: (debit account, credit account, *`_TERMS`)."""
+"""The effect of a transaction within one bank, as (debit account, credit account, *`_TERMS`)."""
 
 _TERMS = (
     "amount_minor",
@@ -36,11 +37,11 @@ _TERMS = (
 )
 
 actual_posting: Callable[[Entry | Hold], Posting] = attrgetter("debit_account", "credit_account", *_TERMS)
-"""Returns what a bank has posted or holds."""
+"""Returns the `Posting` that a journal entry or a hold records."""
 
 
 def expected_posting(bank: str, transaction: Transaction) -> Posting:
-    """Return what one of a transaction's banks must post if it commits."""
+    """Return the `Posting` that ``bank`` must record if the transaction commits."""
     currency = transaction.currency
     debit = (
         transaction.payer if transaction.payer_bank == bank else clearing_account(transaction.payer_bank, currency)
@@ -63,22 +64,23 @@ def expected_posting(bank: str, transaction: Transaction) -> Posting:
 
 
 class Matcher:
-    """Add pages of decisions and of the journals of ``banks`` in any order, and then call `unmatched`.
+    """Matches the gateway's decisions with the journal entries of ``banks``.
 
-    Items stay in memory until they are matched, so pages of the same period should be added close together. If too
-    many are waiting, as the aborts that an unavailable bank never saw do forever, they move to ``overflow``.
+    Add pages of decisions and of journal entries in any order, and then call `unmatched`. Items stay in memory
+    until they are matched, so add pages from the same period close together. If too many items are waiting, they
+    are moved to ``overflow``. For example, an abort that an unavailable bank never received waits forever.
     """
 
     def __init__(self, banks: Collection[str], overflow: Grouping) -> None:
         self._banks = banks
-        # How often each (payment id, initiator, epoch, bank, posting) is recorded, minus how often it is expected.
+        # How often each (payment ID, initiator, epoch, bank, posting) is recorded, minus how often it is expected.
         # The posting of an abort is None.
         self._counts: dict[tuple[bytes, str, int, str, Posting | None], int] = {}
         self._overflow = overflow
         self._spills = 0
 
     def add_decisions(self, page: Sequence[Decision]) -> None:
-        """Expect the postings or aborts that these decisions imply."""
+        """Register the postings or aborts that the banks should have recorded for these decisions."""
         counts, banks, committed = self._counts, self._banks, Outcome.COMMITTED
         for decision in page:
             transaction = decision.transaction
@@ -101,7 +103,7 @@ class Matcher:
             self._spill()
 
     def unmatched(self) -> set[IdempotencyKey]:
-        """Return the transactions that have an unmatched item."""
+        """Return the idempotency keys of the transactions that have an unmatched decision or journal entry."""
         self._spill()
         keys = set()
         for item, counts in self._overflow.groups():

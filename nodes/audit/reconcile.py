@@ -1,4 +1,4 @@
-"""Reconciles each transaction: the gateway's decision against journal entries, holds and client receipts."""
+"""Reconciles transactions one by one, comparing each decision with journal entries, holds and client receipts."""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -22,7 +22,11 @@ _FINDINGS_SHOWN = 5
 
 
 class Finding(NamedTuple):
-    """One discrepancy: the check that found it (see `nodes.audit`), the node, and the transaction, if any."""
+    """One discrepancy that an audit found.
+
+    ``check`` is the name of the check (see `nodes.audit`), ``node`` is the node concerned, and ``key`` identifies
+    the transaction, if there is one.
+    """
 
     check: str
     node: str
@@ -30,7 +34,7 @@ class Finding(NamedTuple):
     key: IdempotencyKey | None = None
 
     def __str__(self) -> str:
-        """Format it as one printable line."""
+        """Format the finding as one printable line."""
         payment_id, initiator = self.key or (b"", "")
         payment = f"payment {format_payment_id(payment_id)} of {initiator}: " if self.key else ""
         # Control characters in a faulty bank's account names could erase earlier findings from the terminal.
@@ -38,16 +42,20 @@ class Finding(NamedTuple):
 
 
 def summarize_findings(findings: Sequence[Finding]) -> str:
-    """Return the first findings of an audit as one line."""
+    """Return the first few findings of an audit as one line, followed by the number of further findings."""
     more = f" (and {len(findings) - _FINDINGS_SHOWN} more)" if len(findings) > _FINDINGS_SHOWN else ""
     return "; ".join(map(str, findings[:_FINDINGS_SHOWN])) + more
 
 
 class Reconciliation:
-    """Reconciles the transactions in ``keys``. Call `check_bank` for every bank, and `check_receipts`.
+    """Reconciles the transactions in ``keys``.
 
-    ``findings`` and ``in_transit`` (minor units by currency) then hold the result. By bank, ``unposted`` has the
-    commits that it still holds, and ``undecided`` the heuristic commits that it posted without a decision.
+    Call `check_bank` for every bank, and then `check_receipts`. The results are then in these attributes:
+
+        findings     the discrepancies
+        in_transit   the money in transit, in minor units by currency
+        unposted     for each bank, the committed transactions that it still holds and has not posted
+        undecided    for each bank, the heuristic commits that it posted without a decision record at the gateway
     """
 
     def __init__(self, gateway: GatewayRecords, keys: Collection[IdempotencyKey], progress: Progress) -> None:
@@ -220,7 +228,7 @@ def _name(enum: type[IntEnum], value: int) -> str:
 
 
 def _matches_receipt(transaction: Transaction, receipt: ClientReceipt) -> bool:
-    """Return whether a transaction has the fields that its client sent. A recovery may have kept only its id."""
+    """Return whether a transaction has the fields that its client sent. A recovery may have kept only its ID."""
     return transaction.payee == UNKNOWN_USER or (
         f"{transaction.payer}@{transaction.payer_bank}" == receipt.payer_account
         and f"{transaction.payee}@{transaction.payee_bank}" == receipt.payee_account

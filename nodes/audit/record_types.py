@@ -1,7 +1,8 @@
-"""The types of the records that the audit reads, which `nodes.core` defines in the same modules as its rules.
+"""Re-exports the record types that the audit reads.
 
-The import contracts allow only this module to import those modules. Read the fields of these records, and do not
-call the methods that compute money, such as ``Window.debts`` or ``Hold.held_minor``.
+`nodes.core` defines these types in the same modules as the rules that the audit checks, and the import contracts
+allow no other part of the audit to import those modules. Read the fields of these records, but do not call the
+methods that calculate amounts, such as ``Window.debts`` or ``Hold.held_minor``.
 """
 
 from nodes.core.heuristic import Resolution

@@ -1,8 +1,9 @@
-"""Reads the records of running nodes for an audit or a backup: takes a snapshot, then pages through each node.
+"""Reads the records of running nodes for an audit or a backup, by taking a snapshot and paging through each node.
 
-Payments continue meanwhile. Records are immutable, so a page read later still matches the snapshot, and records
-written after the snapshot are not requested. The audit has one request in flight at a time, so a
-payment waits for one page at most. Pages are spooled, because the audit iterates over them several times.
+Payments continue while the records are read. Records are immutable, so a page that is read later still matches the
+snapshot, and records written after the snapshot are never requested. Only one request is in flight at a time, so a
+payment waits for at most one page. The pages are spooled to a temporary file, because the audit iterates over them
+several times.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -39,10 +40,10 @@ _SNAPSHOT_ATTEMPTS = 5
 
 
 class NodeClient(Protocol):
-    """The calls that an audit makes. They raise `interbank.ClientError`."""
+    """The RPCs that an audit calls on a node. Each method raises `interbank.ClientError` if the call fails."""
 
     def take_snapshot(self, *, retain_state: bool) -> operator_pb2.CreateSnapshotResponse:
-        """Take a consistent snapshot of all nodes; called on the gateway only."""
+        """Take a consistent snapshot of all nodes. This is called only on the gateway."""
 
     def read_state(self, request: pb.ReadSnapshotRequest) -> pb.ReadSnapshotResponse:
         """Return one page of the node's mutable state as of a snapshot."""
@@ -54,7 +55,7 @@ class NodeClient(Protocol):
         """Return the first page of the chain entries with numbers in (after, until]."""
 
     def find_records(self, request: pb.FindRecordsRequest) -> pb.FindRecordsResponse:
-        """Return the first page of the decisions that concern some payment ids; called on the gateway only."""
+        """Return the first page of the decisions related to some payment IDs. Only the gateway serves this."""
 
 
 @contextmanager
@@ -65,11 +66,14 @@ def read_snapshot(
     *,
     include_passwords: bool = False,
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
-    """Take a snapshot and yield the records of all nodes as of it. They are readable until the block ends.
+    """Take a snapshot, and yield the records of all nodes as of that snapshot.
 
-    The records of each node in ``after`` start after that chain entry. Raises `NotInChain` if the node lacks it.
-    Raises `interbank.ClientError`: `NotFound` if the gateway has a bank that is not in ``banks``, and
-    `Internal`, also within the block, if a node sends unreadable records.
+    The records can be read until the ``with`` block ends. If ``after`` contains a chain entry for a node, that
+    node's records start after the entry, and `NotInChain` is raised if the node's chain does not contain it.
+
+    Raises `interbank.ClientError` if a call fails. In particular, it raises `NotFound` if the gateway has a bank
+    that is not in ``banks``, and `Internal` if a node sends unreadable records. `Internal` can also be raised
+    inside the block.
     """
     for attempt in range(1, _SNAPSHOT_ATTEMPTS + 1):
         snapshot = gateway.take_snapshot(retain_state=True)

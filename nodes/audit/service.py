@@ -1,9 +1,11 @@
 """The gRPC service through which an audit or a backup reads a running node's records, one page per call.
 
-Records and chain entries are immutable, so a page read after a snapshot still matches it. Accounts and holds
-change, so a bank retains them as of its newest snapshots. A page delays the node's next batch by about 10 ms.
+Records and chain entries are immutable, so a page that is read after a snapshot still matches the snapshot.
+Accounts and holds do change, so a bank retains their state as of its most recent snapshots. Reading a page delays
+the node's next batch by about 10 ms.
 
-Records travel in the encoding that the hash chain covers, so a new field needs no change here.
+Records are sent in the same encoding that the hash chain covers, so adding a field to a record requires no change
+here.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -30,19 +32,22 @@ from nodes.storage.interface import BankStore, GatewayStore, Store
 from nodes.telemetry.audit_log import AuditLog
 
 SNAPSHOTS_RETAINED = 3
-"""The number of audits that can read at once. Each costs a copy of the accounts that change while it runs."""
+"""The number of snapshots that a bank retains, and so the number of audits that can read at the same time.
+
+Each snapshot keeps a copy of the accounts that change while its audit runs.
+"""
 
 _PAGE_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
-"""Decisions with metadata can exceed it."""
+"""The maximum size of an encoded page. A full page of decisions with metadata can exceed it."""
 _WINDOWS_PAGE = 100
-"""Fewer than of other records, because a window has a flow for each pair of banks."""
+"""The number of windows in a page. It is small, because a window contains a flow for each pair of banks."""
 
 Result = TypeVar("Result")
 Store_co = TypeVar("Store_co", bound=Store, covariant=True)
 
 
 class StatePage(Record, frozen=True):
-    """A page of what a node stores besides its decisions or journal entries, and its hash chain."""
+    """A page of a node's stored data, other than its decisions, its journal entries and its hash chain."""
 
     accounts: Sequence[Account] = ()
     holds: Sequence[Hold] = ()
@@ -52,7 +57,11 @@ class StatePage(Record, frozen=True):
     passwords: Mapping[str, StoredPassword] = field(default={}, name="password_overrides")
     windows: Sequence[Window] = ()
     files: Sequence[RegisteredFile] = ()
-    """A registration between two pages can repeat one, but never hides one. The same holds for the rest."""
+    """The registered payment files.
+
+    If a file is registered between two pages, a file may appear twice, but none is skipped. The same is true of
+    the fields that follow.
+    """
     registry_changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
 
@@ -65,12 +74,15 @@ class SnapshotState(NamedTuple):
     """The mutable part of a bank's ledger, as of a snapshot."""
 
     read_accounts: Callable[[int, int], Awaitable[tuple[Sequence[Account], bool]]]
-    """Takes (offset, limit), and returns those accounts and whether more follow. Raises `SnapshotExpired`."""
+    """Accepts (offset, limit), and returns that page of accounts and whether more accounts follow.
+
+    Raises `SnapshotExpired` if the bank no longer retains the snapshot.
+    """
     holds: Sequence[Hold]
 
 
 class SnapshotCache:
-    """A bank's state as of its newest snapshots."""
+    """Retains a bank's state as of its most recent snapshots."""
 
     def __init__(self) -> None:
         # Evicted by age, not by number: a restarted gateway numbers its snapshots from 1 again.
@@ -81,7 +93,7 @@ class SnapshotCache:
         self._states[number] = state
 
     def get(self, number: int) -> SnapshotState:
-        """Return the state as of a snapshot. Raises `SnapshotExpired`."""
+        """Return the state as of a snapshot. Raises `SnapshotExpired` if the snapshot is not retained."""
         if number not in self._states:
             raise SnapshotExpired
         return self._states[number]
@@ -109,14 +121,14 @@ class _AuditService(audit_pb2_grpc.AuditServiceServicer, Generic[Store_co]):
 
 
 class GatewayAuditService(_AuditService[GatewayStore]):
-    """Implements ``interbank.v1.AuditService`` for the gateway. ``query`` is that of its engine."""
+    """Implements ``interbank.v1.AuditService`` for the gateway. ``query`` is the engine's ``query`` method."""
 
     def __init__(self, query: _Query[GatewayStore], audit_log: AuditLog) -> None:
         super().__init__(query)
         self._audit_log = audit_log
 
     async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
-        """Return a page of the records other than decisions. They are current, not as of the snapshot."""
+        """Return a page of the records other than decisions, in their current state and not as of the snapshot."""
         start, rows = min(request.start, EPOCH_MAX), slice(request.start, request.start + RECORDS_PAGE)
         first_window = request.start // RECORDS_PAGE * _WINDOWS_PAGE
 
@@ -148,7 +160,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
         return pb.ReadRecordsResponse(page=encoded, shortened_to=shortened_to)
 
     async def FindRecords(self, request: pb.FindRecordsRequest, context: Context) -> pb.FindRecordsResponse:
-        """Return a page of the decisions that concern some payment ids."""
+        """Return a page of the decisions that are related to the given payment IDs."""
         if len(payment_ids := list(request.payment_ids)) > RECORDS_PAGE:
             raise invalid_fields(("payment_ids", f"must have at most {RECORDS_PAGE} items"))
         after, until = min(request.after, EPOCH_MAX), min(request.until, EPOCH_MAX)
@@ -157,7 +169,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
 
 
 class BankAuditService(_AuditService[BankStore]):
-    """Implements ``interbank.v1.AuditService`` for a bank. ``query`` is that of its engine."""
+    """Implements ``interbank.v1.AuditService`` for a bank. ``query`` is the engine's ``query`` method."""
 
     def __init__(self, query: _Query[BankStore], snapshots: SnapshotCache) -> None:
         super().__init__(query)
@@ -182,7 +194,7 @@ class BankAuditService(_AuditService[BankStore]):
         return pb.ReadRecordsResponse(page=encode(page))
 
     async def FindRecords(self, request: pb.FindRecordsRequest, context: Context) -> pb.FindRecordsResponse:
-        """Refuse the call, because an audit needs no older records of a bank."""
+        """Reject the call, because an audit never needs to look up a bank's older records."""
         raise Unimplemented("only the gateway looks up records for an audit")
 
 

@@ -1,4 +1,4 @@
-"""Verifies hash chains (`nodes.core.hash_chain`): each against its records, and against its peers' checkpoints."""
+"""Verifies each hash chain (`nodes.core.hash_chain`) against its records and against its peers' checkpoints."""
 
 from bisect import bisect_right
 from collections import defaultdict
@@ -23,9 +23,10 @@ from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords, last
 
 
 class ChainVerifier:
-    """Recomputes one node's hash chain. Pass its pages to `feed` in order, then call `finish`.
+    """Recomputes one node's hash chain from its records.
 
-    ``records`` counts the records that were fed, and ``head`` is the newest chain entry so far.
+    Pass the pages of records to `feed` in order, and then call `finish`. ``records`` counts the records that have
+    been passed in, and ``head`` is the newest chain entry that has been processed.
     """
 
     def __init__(self, node: str, chain: Chain) -> None:
@@ -46,13 +47,13 @@ class ChainVerifier:
         self._verified_sequence = self.head.last_sequence
 
     def feed(self, page: Sequence[Decision | Entry]) -> Iterator[Finding]:
-        """Verify every chain entry whose records are now complete."""
+        """Add a page of records, and verify every chain entry whose records have now all been added."""
         self.records += len(page)
         self._pending += page
         yield from self._verify(until_sequence=page[-1].sequence)
 
     def finish(self) -> Iterator[Finding]:
-        """Verify the remaining chain entries, and report whatever no chain entry covers."""
+        """Verify the remaining chain entries, and report any records that no chain entry covers."""
         yield from self._verify(until_sequence=None)
         if self._pending:
             yield self._uncovered(f"{len(self._pending)} records after record {self._verified_sequence}")
@@ -101,7 +102,7 @@ def digest_actions(chain: Chain, until: ChainHead) -> bytes:
 
 
 def check_peer_checkpoints(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> Iterator[Finding]:
-    """Compare each chain with the checkpoints that peers have of it. Report each peer's oldest mismatch."""
+    """Compare each hash chain with its peers' checkpoints of it, and report each peer's oldest mismatch."""
     unmatched = _unmatched_checkpoints(gateway, banks)
     chains = {GATEWAY: gateway.chain, **{bank.name: bank.chain for bank in banks}}
     for node, chain in chains.items():

@@ -1,4 +1,4 @@
-"""Adds up the transfers of each settlement window again, and checks that its settlements cancel its debts."""
+"""Recomputes the totals of each settlement window, and checks that the settlements pay exactly its debts."""
 
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
@@ -20,9 +20,10 @@ _Pair = tuple[str, str]
 
 
 class WindowChecker:
-    """Pass the gateway's pages to `feed` in order, and then call `finish`.
+    """Checks the settlement windows against the gateway's decisions.
 
-    ``records`` are all stored windows. The pages begin after the chain entry ``start``.
+    Pass the pages of decisions to `feed` in order, and then call `finish`. ``records`` contains all stored
+    windows. The pages begin after the chain entry ``start``.
     """
 
     def __init__(self, records: Sequence[Window], start: ChainHead | None, since: WindowCheckpoint) -> None:
@@ -41,7 +42,7 @@ class WindowChecker:
         self._settlements = list(since.settlements)
 
     def checkpoint(self) -> WindowCheckpoint:
-        """Return the state after `finish`."""
+        """Return the state to save in an audit checkpoint. Call this after `finish`."""
         transfers = [
             (*pair, currency, self._counts[pair], self._gross_minor[pair])
             for pair, currency in sorted(self._currencies.items())
@@ -66,7 +67,7 @@ class WindowChecker:
                 self._currencies.setdefault(pair, transaction.currency)
 
     def finish(self) -> Iterator[Finding]:
-        """Check the remaining windows, that settling changed no window, and the settlements."""
+        """Check the remaining windows and all settlements, and check that settling did not alter any window."""
         while self._unchecked:
             yield from self._close(self._unchecked.popleft())
         windows: dict[int, Window] = {}

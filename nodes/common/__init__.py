@@ -1,1 +1,1 @@
-"""What every node shares: process life cycle, errors, failpoints, file reloading, queues and limits."""
+"""Code that all nodes share: process life cycle, errors, failpoints, file reloading, queues and rate limits."""

@@ -1,7 +1,8 @@
-"""The queue behind group commit: each batch takes everything that arrived while the previous one was processed.
+"""The queue that implements group commit.
 
-There is no timer and no threshold. An idle node handles the first item at once, and a busy node finds its next
-batch waiting when its commit returns.
+Each batch contains everything that arrived while the previous batch was being processed. There is no timer and no
+size threshold. An idle node processes the first item immediately, and a busy node finds its next batch waiting as
+soon as its commit returns.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ Result = TypeVar("Result")
 
 
 class BatchQueue(Generic[Item]):
-    """A first-in, first-out queue that is drained whole. For one event loop and one consumer."""
+    """A first-in, first-out queue that is emptied all at once. It supports one event loop and one consumer."""
 
     def __init__(self) -> None:
         self._items: list[Item] = []
@@ -46,9 +47,10 @@ class BatchQueue(Generic[Item]):
     async def batches(
         self, commit_delay: Callable[[], Awaitable[None]] | None = None
     ) -> AsyncIterator[list[Item]]:
-        """Yield batches forever, and let other tasks run between them.
+        """Yield batches forever, and let other tasks run between batches.
 
-        ``commit_delay`` is awaited once a batch has its first item, and may wait for more to arrive.
+        If ``commit_delay`` is given, it is awaited as soon as a batch has its first item. It can delay the batch
+        so that more items arrive.
         """
         while True:
             if commit_delay is not None:
@@ -60,9 +62,10 @@ class BatchQueue(Generic[Item]):
 
 
 class PendingQuery(Generic[State, Result]):
-    """A function that an engine runs on its state between two batches, and the future of its result.
+    """A function that an engine runs on its state between two batches, together with a future for its result.
 
-    An exception goes to the caller, except one of the ``fatal`` types, which ends the engine and its callers.
+    An exception from the function is passed to the caller, unless it is one of the ``fatal`` types. A fatal
+    exception stops the engine, which fails all of its callers.
     """
 
     def __init__(self, function: Callable[[State], Awaitable[Result]], fatal: tuple[type[Exception], ...]) -> None:
@@ -72,7 +75,7 @@ class PendingQuery(Generic[State, Result]):
         self._complete: Callable[[], None]
 
     async def run(self, state: State) -> None:
-        """Run the function to its end, even if the caller is cancelled: it may be writing."""
+        """Run the function to completion even if the caller is cancelled, because it may be writing."""
         try:
             self._complete = partial(self.result.set_result, await self._function(state))
         except self._fatal:
@@ -81,7 +84,7 @@ class PendingQuery(Generic[State, Result]):
             self._complete = partial(self.result.set_exception, error)
 
     def reply(self) -> None:
-        """Deliver what `run` returned or raised."""
+        """Deliver the result or the exception from `run` to the caller."""
         if not self.result.done():
             self._complete()
         del self._complete  # an exception and its traceback would form a reference cycle with this object

@@ -1,6 +1,8 @@
-"""The clock of this process. Whatever has a lasting effect takes its time from `clock`, never from `time`.
+"""The clock of this process.
 
-`nodes.core.clocks` has the rules, and `nodes.rpc.clock_service` exchanges the time with other processes.
+Any action that has a lasting effect must read the time from `clock`, never from the `time` module.
+`nodes.core.clocks` defines the rules for detecting a wrong clock, and `nodes.rpc.clock_service` exchanges clock
+readings with other processes.
 """
 
 import asyncio
@@ -27,9 +29,9 @@ def _read_monotonic_us() -> int:
 
 
 class Clock:
-    """A wall clock that is checked against the monotonic clock and against other processes.
+    """A wall clock that is checked against the monotonic clock and against the clocks of other processes.
 
-    Until `start` is called, as in a command, the wall clock is trusted without any check.
+    Until `start` is called, the wall clock is trusted without any check. Command-line programs use it this way.
     """
 
     def __init__(
@@ -38,14 +40,14 @@ class Clock:
         self.wall_us = wall_us
         self.monotonic_us = monotonic_us
         self.evidence = ClockCheck(MAX_OFFSET_DEFAULT_S * 1_000_000)
-        """Call `judge` after changing it."""
+        """The evidence about whether the wall clock is correct. Call `judge` after changing it."""
         self._is_started = False
         self._verdict = _TRUSTED
 
     def start(self, max_offset_s: float, fault_file: Path | None = None) -> None:
-        """Distrust the wall clock until a peer confirms it.
+        """Start checking the wall clock, which is then not trusted until a peer confirms it.
 
-        In a test cluster, ``fault_file`` may contain a number of seconds, which is added to the wall clock.
+        In a test cluster, ``fault_file`` can contain a number of seconds to add to the wall clock.
         """
         self.evidence, self._is_started = ClockCheck(int(max_offset_s * 1_000_000)), True
         if fault_file:
@@ -53,7 +55,7 @@ class Clock:
         self.judge()
 
     def read(self) -> Reading:
-        """Return the wall clock as it is, even if it is wrong, together with the monotonic clock."""
+        """Return the unadjusted wall clock, even if it is wrong, together with the monotonic clock."""
         return Reading(self.wall_us(), self.monotonic_us())
 
     def now_us(self) -> int:
@@ -71,14 +73,14 @@ class Clock:
         return self._verdict
 
     def verdict(self) -> Verdict:
-        """Like `judge`, but cheap enough for each call and each batch. It notices a jump at once."""
+        """Like `judge`, but cheap enough to run for every call and batch. It detects a clock jump at once."""
         if self._verdict.is_trusted and not self.evidence.jump_us(self.wall_us(), self.monotonic_us()):
             return self._verdict
         return self.judge()
 
     @property
     def is_trusted(self) -> bool:
-        """Whether the last verdict allows deletions. Any thread may read it."""
+        """Whether the latest verdict trusts the clock enough to delete old data. Any thread may read this."""
         return self._verdict.is_trusted
 
     def admit_prepare(self, accepted_at_us: int) -> bool:
@@ -87,7 +89,10 @@ class Clock:
         return not self._is_started or self.evidence.admit_prepare(accepted_at_us, self.read(), transit_max_us)
 
     def describe_problem(self) -> str:
-        """Return how this process's clock is wrong, as in ``40 days ahead of HDFC, SBI``; empty if it is not."""
+        """Describe how this process's clock is wrong, as in ``40 days ahead of HDFC, SBI``.
+
+        Returns an empty string if the clock is not known to be wrong.
+        """
         verdict = self.verdict()
         if not verdict.offset_us:
             return ""
@@ -98,12 +103,15 @@ class Clock:
         return f"{offset} of {names}" if verdict.offset_us > 0 else f"{offset} {names}"
 
     async def wait_until_known(self) -> None:
-        """Return once `now_us` no longer depends on a wall clock that no peer has been compared with."""
+        """Wait until the wall clock has been either confirmed by a peer or found to be wrong."""
         while not ((verdict := self.verdict()).is_confirmed or verdict.offset_us):  # noqa: ASYNC110 - at the start
             await asyncio.sleep(_RETRY_INTERVAL_S)
 
     async def wait_for_next_comparison(self) -> None:
-        """Return when a peer should be asked for its time again, which is sooner while this clock is in doubt."""
+        """Wait until it is time to ask a peer for its clock again.
+
+        The wait is shorter while this process's clock is not trusted.
+        """
         for _ in range(int(_COMPARISON_INTERVAL_S / _RETRY_INTERVAL_S)):
             await asyncio.sleep(_RETRY_INTERVAL_S)
             if not self.verdict().is_trusted:

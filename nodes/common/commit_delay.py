@@ -1,18 +1,20 @@
-"""Commit delay: a short wait before a batch, so that more payments share its group commit.
+"""Commit delay: a short wait before a batch starts, so that more payments share the batch's group commit.
 
-Unary Pay calls arrive one by one, and a batch of three costs as much as a batch of twenty. When many such
-clients are active, the engine therefore waits until they have all called again, or until nothing more
-arrives. Votes from many banks are collected in the same way: a payment needs two, so the first few decide
-little. With few clients, or with clients that use PayMany, there is no delay.
+Unary Pay calls arrive one at a time, and a batch of three payments costs as much as a batch of twenty. When many
+such clients are active, the engine therefore waits until they have all called again, or until no more calls
+arrive. Votes from many banks are collected in the same way, because a payment needs two votes and the first few
+votes decide few payments. There is no delay when there are few clients, or when the clients use PayMany.
 
-The delay is measured in idle time. Time in which the gateway accepts further calls is not lost, so a saturated
-gateway forms large batches. A longer delay on the wall clock would feed itself under moderate load: it keeps more
-calls in flight, and they lengthen the next delay.
+The delay is measured in idle time. Time that the gateway spends accepting more calls is not wasted, so it does not
+count, and a saturated gateway forms large batches. A longer delay measured on the wall clock would reinforce
+itself under moderate load: it would keep more calls in flight, and those calls would lengthen the next delay.
 
-Calls to distant banks stay in flight for long, so that even a light load has several in flight. With such banks,
-a few siblings cause a delay only if calls also arrive frequently.
+Calls that involve distant banks stay in flight for a long time, so several calls are in flight even under a light
+load. With such banks, a small number of concurrent calls (*siblings*) causes a delay only if calls also arrive
+frequently.
 
-A follower and the HTTP API wait in the same way before they forward a batch, and the leader then need not.
+A follower and the HTTP API wait in the same way before they forward a batch, so the leader does not need to wait
+again.
 
 Source: PostgreSQL's commit_delay and commit_siblings.
 """
@@ -35,7 +37,10 @@ _WINDOW_S = 0.125
 
 
 class CommitDelay:
-    """Decides how long the events in ``queue`` wait. ``count_awaited_banks`` counts the banks about to vote."""
+    """Decides how long the events in ``queue`` wait before they are processed as a batch.
+
+    ``count_awaited_banks`` returns the number of banks whose votes are expected soon.
+    """
 
     def __init__(
         self,
@@ -71,7 +76,7 @@ class CommitDelay:
         self._calls -= 1
 
     async def wait(self) -> None:
-        """Return when the queued events should be processed, after at most about 40 ms."""
+        """Wait until the queued events should be processed, which takes at most about 40 ms."""
         started_s = self._clock()
         # Busy clients call again as soon as they have their answers, so the recent peak predicts their number.
         regulars = self._peak.value(started_s)

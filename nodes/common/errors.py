@@ -10,7 +10,11 @@ _STDERR = 2
 
 
 class ConfigIssue(NamedTuple):
-    """One error in a configuration file, at a ``key`` such as ``users[2].role`` and a ``line``, where known."""
+    """One error in a configuration file.
+
+    ``key`` is the path of the setting, such as ``users[2].role``, and ``line`` is its line number. They are empty
+    and 0 if they are unknown.
+    """
 
     key: str
     message: str
@@ -34,7 +38,7 @@ class ConfigError(Exception):
 
     @classmethod
     def from_issues(cls, file: object, issues: Sequence[ConfigIssue], *, shown_max: int = 100) -> Self:
-        """Return an error whose message has a line for each of the first ``shown_max`` issues in ``file``."""
+        """Return an error whose message has one line for each issue in ``file``, up to ``shown_max`` lines."""
         message = "\n".join(issue.format(file) for issue in issues[:shown_max])
         hidden = len(issues) - shown_max
         error = cls(f"{message} (and {hidden:,} more)" if hidden > 0 else message)
@@ -47,7 +51,10 @@ class TransientError(ConfigError):
 
 
 class DiskError(Exception, metaclass=ABCMeta):
-    """The disk is full or failing. A store registers the errors of its driver as virtual subclasses."""
+    """The disk is full or failing.
+
+    Each store registers the corresponding errors of its database driver as virtual subclasses of this class.
+    """
 
 
 def print_error(text: str) -> None:

@@ -1,11 +1,12 @@
-"""Failpoints: named places in the code where a test can make the process die, fail or stall.
+"""Failpoints: named places in the code where a test can make the process crash, fail or stall.
 
-`failpoint` does nothing unless `enable_failpoints` was given a trigger file at start-up. Nodes get that file from
-the option --failpoints, which only a cluster with the test profile passes. Neither the environment nor the network
-can enable failpoints.
+`failpoint` does nothing unless a trigger file was passed to `enable_failpoints` at start-up. A node receives that
+file through the --failpoints option, which is passed only in clusters that use the test profile. Failpoints cannot
+be enabled through the environment or over the network.
 
-A process renames the trigger file before it acts, so a trigger fires once, however the process ends. A trigger
-also expires, so that a forgotten one does no harm. The orchestrator's chaos package lists all failpoints.
+A process renames the trigger file before it performs the action, so a trigger fires only once, even if the action
+kills the process. Triggers also expire, so a forgotten trigger does no harm. The orchestrator's chaos package
+lists all failpoints.
 """
 
 import json
@@ -21,12 +22,15 @@ _HOLD_POLL_INTERVAL_S = 0.01
 
 
 class FailpointError(Exception):
-    """Raised by the action ``raise``."""
+    """The error that the failpoint action ``raise`` raises."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trigger:
-    """Perform ``action`` on reaching ``point`` for the ``hit``-th time, until Unix time ``until_s``."""
+    """An instruction to perform ``action`` when the process reaches ``point`` for the ``hit``-th time.
+
+    The trigger expires at the Unix time ``until_s``.
+    """
 
     number: str
     """Identifies the trigger. Each process counts the hits of each trigger from zero."""
@@ -34,7 +38,7 @@ class Trigger:
     action: str
     """One of kill, kill-twice, raise, sleep, full, io-error, commit-then-error and hold.
 
-    Only hold stays armed: it blocks every process that reaches the point, until it is disarmed.
+    Only hold stays armed after it fires. It blocks every process that reaches the point until it is disarmed.
     """
     hit: int
     until_s: float
@@ -68,9 +72,10 @@ def fired_at_s(path: Path) -> float | None:
 def enable_failpoints(
     path: Path | None, *, full: type[Exception] = OSError, io_error: type[Exception] = OSError
 ) -> None:
-    """Make this process follow the trigger file at ``path``. None disables failpoints.
+    """Make this process obey the trigger file at ``path``, or disable failpoints if ``path`` is None.
 
-    ``full`` and ``io_error`` are what the process's database driver raises for a full and for a failing disk.
+    ``full`` and ``io_error`` are the exception types that the process's database driver raises for a full disk and
+    for a failing disk.
     """
     global _on_failpoint  # noqa: PLW0603 - a process has one trigger file
     _on_failpoint = None if path is None else _TriggerFile(path, full, io_error).check

@@ -1,7 +1,7 @@
-"""Hot reload of files that change while a node runs, by polling their metadata several times a second.
+"""Reloads files that change while a node is running, by polling their metadata several times a second.
 
-An invalid file changes nothing: its previous contents stay in use, and the node's status shows a warning until the
-file is fixed.
+If a changed file is invalid, the node keeps using its previous contents, and the node's status shows a warning
+until the file is fixed.
 """
 
 import asyncio
@@ -14,10 +14,10 @@ from nodes.common.errors import ConfigError, TransientError
 POLL_INTERVAL_S = 0.2
 
 FileVersions = tuple[tuple[int, int, int] | None, ...]
-"""For each file its inode, ctime (which a change of mode also updates) and size, or None if it is missing."""
+"""The inode, ctime and size of each file, or None for a missing file. A change of mode also updates the ctime."""
 
 Reload = Callable[[], None]
-"""Loads changed files, and raises `ConfigError` if they are invalid."""
+"""A function that loads the changed files, and raises `ConfigError` if they are invalid."""
 
 
 def file_versions(*paths: Path) -> FileVersions:
@@ -42,7 +42,7 @@ class _Watched:
 
 
 class FileWatch:
-    """The watched files of one process. ``on_error`` is called once with each new error message."""
+    """Watches the files of one process for changes. ``on_error`` is called once for each new error message."""
 
     def __init__(self, on_error: Callable[[str], None]) -> None:
         self._on_error = on_error

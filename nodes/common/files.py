@@ -1,4 +1,4 @@
-"""Atomic file writes: to a temporary file in the same folder, fsynced, then renamed into place."""
+"""Writes files atomically: to a temporary file in the same directory, which is fsynced and then renamed."""
 
 import os
 from pathlib import Path

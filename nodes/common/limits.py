@@ -7,7 +7,10 @@ from cachetools import LRUCache
 
 
 def source_of(host: str) -> str:
-    """Return the key under which an IP address is limited. For IPv6 that is its /48, which one site may own."""
+    """Return the key under which an IP address is rate limited.
+
+    For an IPv6 address, the key is its /48 network, because a single site may own that whole network.
+    """
     try:
         address = IPv6Address(host)
     except ValueError:
@@ -16,9 +19,10 @@ def source_of(host: str) -> str:
 
 
 class LeakyBuckets:
-    """One leaky bucket for each key. The level of a bucket falls by ``leak_rate`` each second, down to zero.
+    """A leaky bucket for each key. The level of a bucket falls by ``leak_rate`` per second, down to zero.
 
-    ``clock`` returns seconds. Beyond ``max_keys`` buckets, the least recently used one is forgotten.
+    ``clock`` returns the time in seconds. If there are more than ``max_keys`` buckets, the least recently used
+    bucket is discarded.
     """
 
     def __init__(self, clock: Callable[[], float], *, leak_rate: float, max_keys: int) -> None:
@@ -27,7 +31,7 @@ class LeakyBuckets:
         self._levels: LRUCache[Hashable, tuple[float, float]] = LRUCache(max_keys)
 
     def add(self, key: Hashable, amount: float = 1.0) -> float:
-        """Add ``amount`` to the bucket of ``key`` and return its level. A negative amount is a refund."""
+        """Add ``amount``, which may be negative, to the bucket for ``key``, and return the new level."""
         now = self._clock()
         level, updated_at = self._levels.pop(key, (0.0, now))
         # A wall clock can go backwards, which must not raise the level.

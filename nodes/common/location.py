@@ -1,4 +1,4 @@
-"""Where a node keeps its data: a SQLite file, or a PostgreSQL database."""
+"""Describes where a node keeps its data: in a SQLite file or in a PostgreSQL database."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,13 +10,13 @@ _EXAMPLE = "postgresql://USER@HOST:5432/DATABASE"
 
 @dataclass(frozen=True, slots=True)
 class PostgresLocation:
-    """A PostgreSQL database. ``url`` is a libpq connection URI that has passed `parse_postgres_url`."""
+    """The location of a PostgreSQL database. ``url`` is a libpq connection URI checked by `parse_postgres_url`."""
 
     url: str
     cluster_id: str
-    """The database records it when it is created, and refuses any other."""
+    """The ID of the cluster. A database records it at creation, and cannot then be opened with another ID."""
     password_file: Path | None = None
-    """A file with only the password. Without it, libpq looks at PGPASSWORD and ~/.pgpass."""
+    """A file that contains only the password. If it is None, libpq uses PGPASSWORD or ~/.pgpass."""
     require_standby: bool = False
     """Whether to refuse a server that acknowledges commits without a synchronous standby."""
 
@@ -28,7 +28,10 @@ Location = Path | PostgresLocation
 
 
 def parse_postgres_url(text: str) -> str:
-    """Return ``text``. Raises ValueError, which does not repeat it, unless it is a URL without a password."""
+    """Return ``text`` if it is a PostgreSQL URL that includes a database name and no password.
+
+    Otherwise, raise ValueError. The error does not quote ``text``, because it may contain a password.
+    """
     if not text.startswith(_SCHEMES) or not text.isprintable():
         raise ValueError(f"must be a URL such as {_EXAMPLE}")
     # As libpq does, end the user at an @ before the first slash. An @ in the path means a password with a slash.
@@ -45,18 +48,21 @@ def parse_postgres_url(text: str) -> str:
 
 
 def parse_database(text: str) -> str | Path:
-    """Return the URL of a PostgreSQL database, or the path of a SQLite file. Raises ValueError."""
+    """Return the URL of a PostgreSQL database or the path of a SQLite file. Raises ValueError for a bad URL."""
     return parse_postgres_url(text) if "://" in text else Path(text)
 
 
 @dataclass(frozen=True, slots=True)
 class LogLocation:
-    """The ``folder`` of one process's commit log (`nodes.storage.commit_log`), and the folder of its ``logs``."""
+    """The location of one process's commit log (`nodes.storage.commit_log`).
+
+    ``folder`` is the directory of the commit log, and ``logs`` is the directory of the process's other logs.
+    """
 
     folder: Path
     logs: Path
     prefix: str = ""
-    """Distinguishes the head files of processes that share the folder ``logs``."""
+    """A file name prefix that distinguishes the head files of processes that share the directory ``logs``."""
 
     @property
     def head_files(self) -> tuple[Path, Path]:
@@ -64,6 +70,6 @@ class LogLocation:
         return self.folder / "head", self.logs / f"{self.prefix}commit-log.head"
 
     def delete_heads(self) -> None:
-        """Keep the log from passing for complete, because the gateway continues on another host."""
+        """Delete the head files when the gateway moves to another host, so the log does not look complete."""
         for path in self.head_files:
             path.unlink(missing_ok=True)

@@ -1,7 +1,8 @@
-"""HTTP requests to a server that may be hostile, such as a webhook endpoint or an OpenID provider.
+"""Sends HTTP requests to a server that may be hostile, such as a webhook endpoint or an OpenID Connect provider.
 
-They follow no redirect, and ignore the proxies in the environment. httpx only builds a request: its client parses
-interim responses and chunks without end or pause, so that a server could occupy the event loop for seconds.
+Redirects are not followed, and proxy settings in the environment are ignored. httpx is used only to build
+requests. Its client parses any number of interim responses and chunks without yielding, so a server could use them
+to block the event loop for seconds.
 """
 
 import asyncio
@@ -17,9 +18,9 @@ import httpx
 from nodes.common.outgoing_proxy import Proxy
 
 _CONNECT_TIMEOUT_S = 5
-"""For each address, so that one that drops packets leaves time for the next."""
+"""The timeout for each address, so that an address that drops packets leaves time to try the next."""
 _PIECES_MAX = 256
-"""Of one response: its interim responses and its chunks, each of which takes the event loop's time."""
+"""The maximum number of interim responses and chunks in one response. Each one uses event loop time."""
 _READ_BYTES = 4096
 _IDLE_MAX = 256
 _IDLE_S = 4
@@ -28,20 +29,25 @@ _DISCARDED_BYTES_MAX = 16 * 1024
 
 
 Routes = Mapping[str, Proxy | None]
-"""The IP addresses of a host in the order to try, each with the proxy that leads there, if any.
+"""Maps each IP address of a host, in the order to try, to the proxy through which to reach it, or to None.
 
-With a proxy, the key may be the host's name instead, which the proxy then resolves. Only HTTPS can use a proxy.
+If a proxy is used, the key can be the host's name instead, and the proxy resolves it. Only HTTPS requests can use
+a proxy.
 """
 
 
 class InvalidResponse(Exception):
-    """The message says what the server has sent, as a noun phrase, and quotes none of it."""
+    """The server's response is invalid or exceeds a limit.
+
+    The message is a noun phrase that describes what the server sent. It never quotes the response.
+    """
 
 
 class Connection:
-    """A connection to ``address``, a key of `Routes`, for one request at a time. The caller sets deadlines.
+    """An HTTP connection to ``address``, which is a key of `Routes`. It carries one request at a time.
 
-    The caller also closes it. Its methods raise `InvalidResponse` and `OSError`.
+    The caller is responsible for setting deadlines and for closing the connection. The methods raise
+    `InvalidResponse` and `OSError`.
     """
 
     def __init__(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -54,7 +60,7 @@ class Connection:
 
     @classmethod
     async def open(cls, url: httpx.URL, routes: Routes, tls: ssl.SSLContext) -> Self:
-        """Connect to the URL's host by the first of the ``routes`` that works."""
+        """Connect to the URL's host, using the first of the ``routes`` that works."""
 
         async def connect(address: str) -> Self:
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
@@ -86,7 +92,7 @@ class Connection:
         return event
 
     async def read_body(self, body_max: int) -> bytes:
-        """Return the body of the response, which may have ``body_max`` bytes. It is not decompressed."""
+        """Return the response body without decompressing it. The body may be at most ``body_max`` bytes."""
         body = b""
         while isinstance(event := await self._next_event(), h11.Data):
             if len(body := body + event.data) > body_max:
@@ -94,18 +100,18 @@ class Connection:
         return body
 
     def prepare_reuse(self) -> bool:
-        """After `read_body`, return whether the connection can carry another request."""
+        """Prepare for another request, and return whether the connection is reusable. Call `read_body` first."""
         if set(self._http.states.values()) != {h11.DONE} or self._http.trailing_data != (b"", False):
             return False
         self._http.start_next_cycle()
         return True
 
     async def wait_until_unusable(self) -> None:
-        """Return when the server closes the idle connection, or sends something that answers no request."""
+        """Wait until the server closes the idle connection, or sends data that was not requested."""
         await self._reader.read(1)
 
     def close(self) -> None:
-        """Close it at once."""
+        """Close the connection immediately."""
         self._writer.transport.abort()
 
     async def _next_event(self) -> object:
@@ -125,7 +131,7 @@ class Connection:
 
 
 class IdleConnections:
-    """Connections that wait for another request, each under a key that the caller chooses."""
+    """A pool of idle connections, each stored under a key that the caller chooses."""
 
     def __init__(self) -> None:
         self._keepers: dict[Connection, asyncio.Task[None]] = {}
@@ -133,7 +139,7 @@ class IdleConnections:
         self._ready: dict[Hashable, list[Connection]] = {}
 
     def put(self, key: Hashable, connection: Connection) -> None:
-        """Keep a connection whose response's body is unread, if that body turns out to be short."""
+        """Add a connection whose response body is still unread. It is kept only if the body is short."""
         if len(self._keepers) >= _IDLE_MAX:
             self._drop(next(iter(self._keepers)))
         keeper = self._keepers[connection] = asyncio.create_task(self._keep(key, connection))
@@ -184,6 +190,6 @@ class IdleConnections:
 async def send(
     request: httpx.Request, routes: Routes, tls: ssl.SSLContext, body_max: int
 ) -> tuple[h11.Response, bytes]:
-    """Send a request on a `Connection` of its own, and return the response and its body."""
+    """Send a request on a new `Connection`, and return the response and its body."""
     with closing(await Connection.open(request.url, routes, tls)) as connection:
         return await connection.send(request), await connection.read_body(body_max)

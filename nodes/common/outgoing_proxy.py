@@ -1,7 +1,7 @@
 """The HTTP proxy through which a process reaches other organizations, and the options that configure it.
 
-The proxy is only asked for tunnels (CONNECT). TLS runs from end to end, so the proxy sees no secret and can forge
-no response.
+The proxy is used only to open tunnels, with the CONNECT method. TLS runs end to end through the tunnel, so the
+proxy cannot see any secret or forge any response.
 
 Source: RFC 9110, section 9.3.6; RFC 7617.
 """
@@ -30,11 +30,14 @@ _RESPONSE_BYTES_MAX = 16 * 1024
 
 
 class ProxyError(OSError):
-    """The proxy has opened no tunnel. The message is a whole clause, and reveals no address."""
+    """The proxy did not open a tunnel. The message is a complete clause, and does not reveal any address."""
 
 
 def parse_proxy_url(text: str) -> str:
-    """Return ``text``. Raises ValueError, which does not repeat it, because it may contain a password."""
+    """Return ``text`` if it has the form ``http://HOST:PORT``.
+
+    Otherwise, raise ValueError. The error does not quote ``text``, because it may contain a password.
+    """
     if "@" in text:
         raise ValueError(
             "must not contain a user name or a password: put USER:PASSWORD in the credentials file instead"
@@ -46,7 +49,7 @@ def parse_proxy_url(text: str) -> str:
 
 
 def proxy_options(command: _Command) -> _Command:
-    """Add the options whose values are the arguments of `Proxy.load`."""
+    """Add the command-line options for the outgoing proxy. Pass their values to `Proxy.load`."""
     url = click.option(
         "--outgoing-proxy",
         type=parse_proxy_url,
@@ -73,7 +76,10 @@ class Proxy:
 
     @classmethod
     def load(cls, url: str | None, credentials_file: Path | None) -> Self | None:
-        """Return the proxy at ``url``, or None if there is no URL. Raises `ConfigError`."""
+        """Return the proxy at ``url``, or None if there is no URL.
+
+        Raises `ConfigError` if the credentials file is unreadable or invalid.
+        """
         if not url:
             return None
         if credentials_file is None:
@@ -92,9 +98,10 @@ class Proxy:
         return cls(url, credentials)
 
     async def open_tunnel(self, host: str, port: int) -> socket.socket:
-        """Return a socket that leads to a host name or an IP address. Raises `ProxyError`.
+        """Return a socket that is tunnelled to ``host``, which is a host name or an IP address.
 
-        It is a bare socket, so that no stream has buffered bytes from the proxy that could pass for the server's.
+        The result is a plain socket and not a stream, so it has no buffered bytes from the proxy that could be
+        mistaken for the server's. Raises `ProxyError` if the tunnel cannot be opened.
         """
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]

@@ -1,8 +1,10 @@
-"""Everything that depends on the operating system, each with a portable way beside the one of Linux.
+"""All code that depends on the operating system, with a portable alternative to each Linux implementation.
 
-With ``INTERBANK_PORTABLE=1`` in the environment, which child processes inherit, Linux takes the portable ways too.
-That is how they are tested. The supervisor imports this module, so it must not load gRPC. psutil, asyncio and
-ctypes are imported where they are used, because `cluster status` needs none of them.
+If ``INTERBANK_PORTABLE=1`` is set in the environment, the portable implementations are used on Linux too, which is
+how they are tested. Child processes inherit the setting.
+
+The supervisor imports this module, so it must not load gRPC. psutil, asyncio and ctypes are imported only where
+they are used, because `cluster status` needs none of them.
 """
 
 # ruff: noqa: PLC0415
@@ -43,7 +45,7 @@ def set_parent_death_signal() -> None:
 
 
 def descriptor_path(descriptor: int) -> Path:
-    """Return a path to an open directory that needs no access to the directories above it. Only Linux has one."""
+    """Return a path to an open directory that works without access to its parent directories (Linux only)."""
     return Path(f"/proc/self/fd/{descriptor}")
 
 
@@ -74,7 +76,10 @@ def call_on_exit(pid: int, callback: Callable[[], None]) -> None:
 
 
 def avoid_child_watcher_threads() -> None:
-    """Let asyncio await children without a thread for each, which a machine at its process limit cannot start."""
+    """Make asyncio wait for child processes without starting a thread for each one.
+
+    A machine that has reached its process limit cannot start threads.
+    """
     if sys.version_info < (3, 12) and (pidfd := _open_pidfd(os.getpid())) is not None:
         import asyncio
 
@@ -90,7 +95,10 @@ def _open_pidfd(pid: int) -> int | None:
 
 
 def process_start(pid: int) -> float:
-    """Return a number that tells a process from others that have had its pid. Raises OSError if there is none."""
+    """Return the start time of a process, which distinguishes it from earlier processes with the same PID.
+
+    The unit depends on the operating system. Raises OSError if there is no such process.
+    """
     if IS_LINUX:  # ticks since boot: on Linux, psutil's time changes when the clock is set
         return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
     import psutil
@@ -109,20 +117,26 @@ def lower_thread_priority(increment: int) -> None:
 
 
 def limit_file_size(pid: int, size_bytes: int | None) -> None:
-    """Limit the size of another process's files, or lift the limit. Needs Linux. Raises ProcessLookupError."""
+    """Limit the size of the files that another process can write, or remove the limit if ``size_bytes`` is None.
+
+    This requires Linux. Raises ProcessLookupError if there is no such process.
+    """
     unlimited = resource.RLIM_INFINITY
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (unlimited if size_bytes is None else size_bytes, unlimited))
 
 
 def written_bytes(pid: int) -> int:
-    """Return how many bytes a process has written to disks; 0 except on Linux. Raises `psutil.NoSuchProcess`."""
+    """Return the number of bytes that a process has written to disk, or 0 on systems other than Linux.
+
+    Raises `psutil.NoSuchProcess` if there is no such process.
+    """
     import psutil
 
     return psutil.Process(pid).io_counters().write_bytes if IS_LINUX else 0
 
 
 def uptime_s() -> float:
-    """Read a clock that cannot be set, and that also runs while the machine sleeps."""
+    """Return the seconds on a clock that cannot be set, and that keeps running while the machine sleeps."""
     return time.clock_gettime(time.CLOCK_BOOTTIME if IS_LINUX else time.CLOCK_MONOTONIC)
 
 
@@ -147,7 +161,7 @@ def raise_descriptor_limit(wanted: int) -> int:
 
 
 def set_send_timeout(connection: socket.socket, timeout_s: float) -> None:
-    """Have the kernel end a TCP connection whose peer takes no data for so long. Does nothing except on Linux."""
+    """Make the kernel close a TCP connection if the peer accepts no data for ``timeout_s`` (Linux only)."""
     if IS_LINUX:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(timeout_s * 1000))
 
@@ -176,7 +190,7 @@ def fsync_directory(directory: Path) -> None:
 
 @contextmanager
 def short_socket_path(path: Path) -> Iterator[str]:
-    """Yield an alias of ``path`` that fits into the address of a Unix socket. It is valid within the block."""
+    """Yield an alias of ``path`` that is short enough for a Unix socket address. It is valid inside the block."""
     if len(os.fsencode(path)) <= _SOCKET_PATH_BYTES_MAX:
         yield str(path)
     elif IS_LINUX:  # this also works on a full disk
@@ -194,7 +208,7 @@ def short_socket_path(path: Path) -> Iterator[str]:
 
 
 def peer_credentials(connection: socket.socket) -> tuple[int, int] | tuple[None, None]:
-    """Return the process id and user id at the other end of a Unix socket; None for both except on Linux."""
+    """Return the process ID and user ID of a Unix socket's peer, or (None, None) on systems other than Linux."""
     if not IS_LINUX:
         return None, None
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
@@ -203,7 +217,7 @@ def peer_credentials(connection: socket.socket) -> tuple[int, int] | tuple[None,
 
 
 def listening_pid(port: int) -> int | None:
-    """Return the process that listens on a TCP port, or None if this user can see none."""
+    """Return the ID of the process that listens on a TCP port, or None if this user cannot see one."""
     import psutil
 
     if IS_LINUX:

@@ -59,7 +59,10 @@ _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds of ``500ms``, ``2s`` or ``1m``. Raises ValueError unless it is 1 ms to one day."""
+    """Convert a duration such as ``500ms``, ``2s`` or ``1m`` to seconds.
+
+    Raises ValueError if the text is malformed, or if the duration is not between 1 ms and one day.
+    """
     match = _DURATION.fullmatch(text)
     if match is None:
         raise ValueError(f"{text!r} is not a duration; use a number and a unit, such as 500ms, 2s or 1m")
@@ -77,12 +80,12 @@ def parse_address(text: str) -> str:
 
 
 FILE = click.Path(path_type=Path, readable=False)
-"""The type of an option that names a file. The code that opens the file reports what is wrong with it."""
+"""The click type for an option whose value is a file. The code that opens the file reports any problem with it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessOptions:
-    """The values of `process_options`, which every server has."""
+    """The values of the command-line options in `process_options`, which every server accepts."""
 
     listen: str
     ca: Path
@@ -104,7 +107,7 @@ class ProcessOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class DatabaseOptions:
-    """The values of `database_options`. Only `node_options` has a flag for ``require_standby``."""
+    """The values of the options in `database_options`. Only `node_options` can set ``require_standby``."""
 
     database: str | Path
     database_password_file: Path | None
@@ -113,7 +116,7 @@ class DatabaseOptions:
 
     @property
     def location(self) -> Location:
-        """Where the process keeps its data."""
+        """The location of the process's database."""
         if isinstance(self.database, Path):
             return self.database
         return PostgresLocation(self.database, self.cluster_id, self.database_password_file, self.require_standby)
@@ -132,7 +135,10 @@ class NodeOptions(ProcessOptions, DatabaseOptions):
     failpoints: Path | None
 
     def require_reachable(self, caller: str, what: str) -> None:
-        """Raise `click.UsageError` if the process has no address that it could give to ``caller``."""
+        """Raise `click.UsageError` if the process listens on a wildcard address and --advertise is not set.
+
+        In the error message, ``caller`` describes who needs to connect, and ``what`` describes this process.
+        """
         with suppress(ValueError):  # a host name
             if self.advertise is None and ip_address(self.listen.rpartition(":")[0].strip("[]")).is_unspecified:
                 raise click.UsageError(
@@ -153,7 +159,7 @@ def combine_options(*options: _Decorator) -> _Decorator:
 
 
 def database_options(description: str) -> _Decorator:
-    """Return the options that locate a database. ``description`` is the help of --database."""
+    """Return the options that locate a database. ``description`` is the help text for --database."""
     return combine_options(
         click.option("--database", type=parse_database, metavar="FILE|URL", required=True, help=description),
         click.option(
@@ -311,11 +317,12 @@ node_options = combine_options(
 
 
 def exit_with_parent(lifeline_fd: int | None) -> None:
-    """Exit when the parent dies. Call this first, in the main thread. Does nothing without a lifeline.
+    """Make this process exit when its parent dies. It does nothing if ``lifeline_fd`` is None.
 
-    Two mechanisms are combined, because each has a gap. The kernel's parent-death signal exists only on Linux, and
-    is tied to the thread that started the process. The lifeline, a pipe whose write end only the parent holds,
-    closes when the parent dies, but a process that hangs in native code does not notice that.
+    Call this first, in the main thread. Two mechanisms are combined, because neither is enough by itself. The
+    kernel's parent-death signal exists only on Linux, and is tied to the thread that started the process. The
+    lifeline is a pipe whose write end only the parent holds, so it closes when the parent dies, but a process that
+    hangs in native code does not notice this.
     """
     if lifeline_fd is None:
         return
@@ -333,9 +340,10 @@ def _exit_at_eof(lifeline_fd: int) -> None:
 
 
 def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:
-    """Run ``serve``, and return the exit code. SIGTERM and SIGINT set the event that it receives.
+    """Run ``serve``, and return the process's exit code.
 
-    An error that an operator can fix is reported as one line on stderr. Any other exception propagates.
+    ``serve`` receives an event that is set on SIGTERM or SIGINT. An error that an operator can fix is reported as
+    one line on stderr. Any other exception propagates.
     """
     # A core dump would contain private keys and passwords.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -363,10 +371,10 @@ async def _serve_until_signal(serve: Callable[[asyncio.Event], Awaitable[None]])
 
 
 def collect_call_garbage() -> None:
-    """Count a call, and run the garbage collector after every hundred.
+    """Count a gRPC call, and run the garbage collector after every hundred calls.
 
-    gRPC leaves a reference cycle behind for each call. With the high thresholds that `run_node` sets, those of
-    20,000 calls would be collected at once, in a pause of up to 0.1 s.
+    gRPC leaves a reference cycle behind for each call. With the high thresholds that `run_node` sets, the cycles
+    from 20,000 calls would otherwise be collected at once, in a pause of up to 0.1 s.
     """
     calls = next(_calls)
     if calls % _CALLS_PER_COLLECTION == 0:
@@ -377,7 +385,7 @@ def collect_call_garbage() -> None:
 def spawn_or_die(
     coroutine: Coroutine[None, None, None], survivable: tuple[type[Exception], ...] = ()
 ) -> "asyncio.Task[None]":
-    """Start a task that the node cannot run without, and `die` if it raises anything but ``survivable``."""
+    """Start a task that is essential to the node, and call `die` if it raises an error not in ``survivable``."""
 
     def check(task: "asyncio.Task[None]") -> None:
         error = None if task.cancelled() else task.exception()
@@ -390,9 +398,10 @@ def spawn_or_die(
 
 
 def die(error: Exception) -> NoReturn:
-    """Exit at once, without sending or writing anything more.
+    """Exit immediately, without sending or writing anything more.
 
-    The process no longer knows what is durable. The next start recovers from the disk.
+    Use this when the process no longer knows which of its writes are durable. The next start recovers the state
+    from disk.
     """
     print_error(f"fatal: {type(error).__name__}: {error}")
     os._exit(EXIT_TEMPFAIL if is_disk_failure(error) else EXIT_CRASHED)

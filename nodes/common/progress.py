@@ -1,7 +1,7 @@
-"""Shows on stderr how far a long command has come, and estimates the time that remains.
+"""Shows the progress of a long-running command on stderr, with an estimate of the remaining time.
 
-A terminal gets one line that is rewritten in place. A file or a pipe gets a new line every few seconds, so that
-the log of a nightly job stays readable. Work that ends quickly prints nothing.
+On a terminal, a single line is updated in place. If stderr is a file or a pipe, a new line is written every few
+seconds, so that the log of a nightly job stays readable. Nothing is printed for work that finishes quickly.
 """
 
 import sys
@@ -19,10 +19,11 @@ _ERASE_LINE = "\r\x1b[K"
 
 
 class Progress:
-    """One stage of a command, such as ``Progress("auditing", records)``. Use it as a context manager.
+    """Reports the progress of one stage of a command.
 
-    ``total`` is the amount of work in any unit, and may be an estimate. If it is 0, which means unknown, only the
-    elapsed time is shown.
+    Use it as a context manager, as in ``with Progress("auditing", count) as progress``. ``total`` is the amount of
+    work in any unit, and may be an estimate. Pass 0 if the amount is unknown, in which case only the elapsed time
+    is shown.
     """
 
     def __init__(self, label: str, total: int = 0, now_s: Callable[[], float] = time.monotonic) -> None:

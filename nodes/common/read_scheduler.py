@@ -1,6 +1,7 @@
-"""Runs `nodes.core.read_schedule` on the event loop, and measures what each read costs.
+"""Runs the read schedule (`nodes.core.read_schedule`) on the event loop, and measures the cost of each read.
 
-A cost is time on the wall clock during which the loop can do nothing else, so it includes waiting for a disk.
+The cost of a read is the wall-clock time during which the event loop can do nothing else, so it includes any time
+spent waiting for a disk.
 """
 
 import asyncio
@@ -19,18 +20,22 @@ _TIMER_MIN_S = 0.001
 
 
 class ReadKind(NamedTuple):
-    """A reader has one queue of each kind. ``width`` turns run at once, and up to ``depth`` reads may wait."""
+    """A kind of read, for which each reader has a separate queue.
+
+    Up to ``width`` reads of this kind run at the same time, and up to ``depth`` reads can wait in the queue.
+    """
 
     width: int
     depth: int
 
 
 PAGE = ReadKind(width=2, depth=64)
-"""A page of a list. The width leaves half of the read connections to other users."""
+"""Reading one page of a list. The width leaves half of the read connections available to other users."""
 LOOKUP = ReadKind(width=8, depth=128)
-"""A single record, which should not wait behind its user's pages.
+"""Reading a single record, which should not have to wait behind the same user's pages.
 
-Both depths together are below the default concurrency limit, which leaves room for the user's payments.
+The depths of `PAGE` and `LOOKUP` add up to less than the default concurrency limit, which leaves room for the
+user's payments.
 """
 
 
@@ -39,26 +44,29 @@ class QueueFull(Exception):
 
 
 class ReadScheduler:
-    """The queues of all readers of one event loop."""
+    """Schedules the reads of all readers on one event loop. A read runs only during a *turn*."""
 
     def __init__(self) -> None:
         self._schedule = ReadSchedule["asyncio.Future[Turn]"]()
         self._timer: asyncio.TimerHandle | None = None
 
     def note_payment(self) -> None:
-        """Limit reads to their share of the loop for the next moment."""
+        """Record that a payment has arrived, which briefly limits reads to their share of the event loop."""
         self._schedule.note_payment(time.monotonic())
 
     def count_waiting(self, lane: Lane) -> int:
-        """Return how many reads of a lane wait for their turn."""
+        """Return the number of reads in a lane that are waiting for their turn."""
         return self._schedule.count_waiting(lane)
 
     def is_full(self, lane: Lane, depth: int) -> bool:
-        """Return whether a new call of this lane should be refused."""
+        """Return whether a lane's queue is full, so that a new call should be rejected."""
         return self._schedule.is_full(lane, depth, time.monotonic())
 
     async def wait_for_turn(self, lane: Lane) -> Turn:
-        """Return a turn once it has started, and pass it to `finish` later. A cancelled wait leaves the queue."""
+        """Wait for a turn to start, and return it. The caller must later pass the turn to `finish`.
+
+        If the wait is cancelled, the read is removed from the queue.
+        """
         started: asyncio.Future[Turn] = asyncio.get_running_loop().create_future()
         self._schedule.add(lane, started)
         self._start_turns()
@@ -72,16 +80,19 @@ class ReadScheduler:
             raise
 
     def finish(self, turn: Turn, cost_s: float) -> None:
-        """End a turn."""
+        """End a turn, and record its cost in seconds."""
         self._schedule.finish(turn, cost_s, time.monotonic())
         self._start_turns()
 
     def charge(self, lane: Lane, cost_s: float) -> None:
-        """Count time that a read has taken outside its turns."""
+        """Charge a lane for time that a read used outside its turns."""
         self._schedule.charge(lane, cost_s, time.monotonic())
 
     def charge_wait(self, cost_s: float) -> None:
-        """Count time for which reads have held up the payments, if there are any, while the loop was free."""
+        """Record time during which reads delayed payments although the event loop was free.
+
+        Nothing is recorded if no payments have arrived recently.
+        """
         if self._schedule.is_paying(now_s := time.monotonic()):
             self._schedule.charge(None, cost_s, now_s)
 
@@ -97,7 +108,7 @@ class ReadScheduler:
 
 
 class Reader:
-    """One call or background job, whose turns count for ``owner``. Its costs are multiplied by ``weight``."""
+    """One call or background job that reads. Its costs are multiplied by ``weight`` and charged to ``owner``."""
 
     def __init__(self, scheduler: ReadScheduler, owner: str, weight: float = 1.0) -> None:
         self.owner = owner
@@ -113,7 +124,10 @@ class Reader:
         return self._lane is not None
 
     async def wait_for_turn(self, kind: ReadKind) -> Turn:
-        """Like `ReadScheduler.wait_for_turn`. Raises `QueueFull`, but only for its first turn of each kind."""
+        """Like `ReadScheduler.wait_for_turn`, but raise `QueueFull` if the owner's queue is full.
+
+        Only the reader's first turn of each kind can be rejected in this way.
+        """
         lane = Lane(self.owner, kind.width)
         if kind not in self._admitted and self._scheduler.is_full(lane, kind.depth):
             # gRPC accepts calls one by one, so the payments that are behind this flood have not been seen yet.
@@ -128,14 +142,14 @@ class Reader:
         return turn
 
     def finish(self, turn: Turn, cost_s: float | None) -> None:
-        """End a turn. If its cost is unknown, the estimate stands."""
+        """End a turn. If ``cost_s`` is None, the turn's estimated cost is charged."""
         self._scheduler.finish(turn, turn.estimate_s if cost_s is None else cost_s * self._weight)
 
     def spend(self, cost_s: float) -> None:
-        """Count time outside a turn.
+        """Record time that the reader used outside a turn.
 
-        Nothing is charged until the first turn. Otherwise a flood of refused calls, which never wait, could use
-        up the share of all other readers.
+        Nothing is charged until the reader has had its first turn. Otherwise, a flood of rejected calls, which
+        never wait in the queue, could use up the share of all other readers.
         """
         self._uncharged_s += cost_s * self._weight
         if self._lane is not None:
@@ -144,12 +158,12 @@ class Reader:
 
 
 current_reader: ContextVar[Reader | None] = ContextVar("current_reader", default=None)
-"""Set during a call that only reads."""
+"""The `Reader` of the current call if that call only reads, and otherwise None."""
 
 
 @types.coroutine
 def metered(coroutine: Coroutine[Any, Any, T], spend: Callable[[float], None]) -> Generator[Any, Any, T]:
-    """Await ``coroutine``, and pass ``spend`` the seconds for which it ran before each of its suspensions."""
+    """Await ``coroutine``. Each time it suspends or finishes, call ``spend`` with the seconds that it just ran."""
     resume: Callable[[Any], Any] = coroutine.send
     value = None
     while True:

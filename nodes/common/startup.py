@@ -1,4 +1,4 @@
-"""Shortens the start of a program, most of which is spent on imports."""
+"""Reduces a program's start-up time, most of which is spent on imports."""
 
 import gc
 import os
@@ -12,10 +12,10 @@ _COLLECT_AFTER = 200_000
 
 @contextmanager
 def quick_imports() -> Iterator[None]:
-    """Make the imports in this block about a quarter cheaper. Only for the entry point of a program.
+    """Make the imports in this block about a quarter faster. Use this only in a program's entry point.
 
-    Modules live as long as the process, so the garbage collector hardly runs in the block. Afterwards it ignores
-    what exists by then, also in the collections at the exit.
+    Modules live as long as the process, so the garbage collector is almost disabled inside the block. Afterwards,
+    the collector ignores all objects that existed at the end of the block, even when the process exits.
     """
     # structlog and httpx import rich if they can, for output that we never ask of them. Ours is for terminals.
     hides_rich = "rich" not in sys.modules and not (os.isatty(1) or os.isatty(2))

@@ -18,10 +18,11 @@ async def first_to_end(*coroutines: Coroutine[None, None, object]) -> None:
 
 
 async def cancel_all(*tasks: "asyncio.Task[object]") -> None:
-    """Cancel the tasks, and wait until all have ended.
+    """Cancel the tasks, and wait until all of them have finished.
 
-    If a gRPC call fails at the moment of the cancellation, it raises its own error instead, and a task that
-    retries would continue. So a task that is still running is cancelled again.
+    If a gRPC call fails at the moment when it is cancelled, it raises its own error instead of
+    `asyncio.CancelledError`, and a task that retries calls would keep running. Any task that is still running
+    after a short time is therefore cancelled again.
     """
     timer: asyncio.TimerHandle
 

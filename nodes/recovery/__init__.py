@@ -1,11 +1,13 @@
-"""Rebuilds a database that was lost, or replaced by an old copy. No node may be running.
+"""Rebuilds a database that was lost, or that was replaced by an old copy.
 
-gateway         replays the gateway's commit log, and takes a missing tail from the banks' ledgers
+All nodes must be stopped during a recovery. The package contains these modules:
+
+gateway         replays the gateway's commit log, and infers any missing final decisions from the banks' ledgers
 bank            rebuilds a bank's ledger from the gateway's decisions
-replay          reads the commit logs, and finds out how far each can be trusted
-access          keeps withdrawn access from returning, after a recovery and after a restore
-rules           the pure rules by which one node's records follow from the other nodes' records
+replay          reads the commit logs, and determines how much of each log can be trusted
+access          prevents revoked access from becoming valid again after a recovery or a restore
+rules           derives one node's records from the other nodes' records, without any I/O
 
-Both recoveries write a staging database, audit it, and only then swap it in. A recovery is recorded in the
-gateway's hash chain, and every later audit shows it.
+Both kinds of recovery build the new database in a staging area and audit it before they swap it in. Each recovery
+is recorded in the gateway's hash chain, and every later audit reports it.
 """

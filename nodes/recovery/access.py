@@ -1,10 +1,12 @@
-"""Keeps access that was withdrawn from returning silently.
+"""Prevents revoked access from silently becoming valid again after a restore or a recovery.
 
-A restore goes back in time on purpose, but not for users, API keys, mandates and payment requests.
-`carry_over` repeats their later changes, from the database that the restore replaces and from the commit log.
+A restore deliberately returns the cluster to an earlier state, but this must not apply to users, API keys,
+mandates and payment requests. `LaterChanges` and `carry_over` reapply the changes that were made to them after the
+backup. The changes are read from the database that the restore replaces, and from the commit log.
 
-If part of the history is missing, nobody knows what was withdrawn in it. `review_uncertain_access` then lists
-everything that is still in force, and makes the operator choose between revoking all of it and accepting the risk.
+If part of the history is missing, there is no way to know what was revoked during that time.
+`review_uncertain_access` then lists all access that is still valid, and requires the operator to choose between
+revoking all of it and accepting the risk.
 """
 
 import time
@@ -57,7 +59,7 @@ def _now_us() -> int:
 
 
 async def _append(store: GatewayStore, endings: Sequence[Decision]) -> None:
-    """Record endings in a new epoch. No bank takes part in them."""
+    """Record revocations, cancellations and expiries in a new epoch. No bank takes part in them."""
     if endings:
         hash_chain, epoch = HashChain(await store.chain_head()), await store.begin_epoch()
         numbered = enumerate(endings, hash_chain.head.last_sequence + 1)
@@ -77,26 +79,37 @@ async def _read_users(store: GatewayStore) -> AsyncIterator[list[User]]:
 
 
 class LaterChanges:
-    """Collects from newer histories what `carry_over` repeats in ``store``. Histories may overlap."""
+    """Collects the changes made after a backup, so that they can be reapplied to the restored ``store``.
+
+    The changes can be read from several sources, whose histories may overlap. Revocations, cancellations and
+    expiries are written to ``store`` as they are read. `carry_over` writes the changes to users.
+    """
 
     def __init__(self, store: GatewayStore) -> None:
         self.endings = 0
-        """The number of revocations, cancellations and expiries that were repeated."""
+        """The number of revocations, cancellations and expiries that were reapplied."""
         self.statuses: dict[str, Kind] = {}
-        """The last freeze, unfreeze or closure that ``store`` lacks, by account. Only the banks can repeat it."""
+        """Maps each account to its latest freeze, unfreeze or closure that is missing from ``store``.
+
+        These changes are only reported, because reapplying them requires the banks.
+        """
         self.passwords: dict[tuple[str, str], StoredPassword] = {}
-        """By user and by the digest of the hash."""
+        """The passwords that were found, keyed by the user's name and the digest of the password hash."""
         self.users: dict[str, dict[str, User]] = {}
-        """By name, and then by `User.enrolled_by`. A bank may have enrolled a name that a recovery had lost."""
+        """The merged user records, keyed by name and then by `User.enrolled_by`.
+
+        One name can have several records, because a bank may have enrolled a name that was lost in a recovery.
+        """
         self.settings: RegistryChange | None = None
-        """The newest change that an apply of cluster.yaml has made."""
+        """The most recent registry change that was made by applying cluster.yaml."""
         self._store = store
         self._owned_since_us: dict[tuple[str, str], int] = {}
 
     async def read_database(self, records: GatewayRecords) -> bool:
-        """Add the history in a database, and return whether it is intact. Otherwise it may lack a withdrawal.
+        """Add the history from a database, and return whether that history is intact.
 
-        Raises `nodes.storage.interface.DatabaseError`.
+        A history that is not intact may be missing a revocation. Raises `nodes.storage.interface.DatabaseError` if
+        the database cannot be read.
         """
         verifier, is_intact = ChainVerifier(GATEWAY, records.chain), not records.file_errors
 
@@ -114,7 +127,7 @@ class LaterChanges:
         return is_intact and not any(verifier.finish())
 
     async def read_log(self, log: TrustedLog) -> None:
-        """Add the history in the trusted part of a commit log."""
+        """Add the history from the trusted part of a commit log."""
 
         def read() -> Iterator[Decision]:
             for commit in log.commits():
@@ -130,14 +143,17 @@ class LaterChanges:
         await self._add_decisions(read())
 
     def add_users(self, rows: Iterable[UserRow]) -> None:
-        """Merge records of users, in any order."""
+        """Merge user records into `users`. The records may be given in any order."""
         for user in (row.user for row in rows):
             owners, bank = self.users.setdefault(user.name, {}), user.enrolled_by
             owners[bank] = reconcile(owners[bank], user) if bank in owners else user
             self._note_owner(user)
 
     def merge_into(self, name: str, known: User | None) -> User:
-        """Return a user with all changes. A name that has had two owners stays with the first."""
+        """Return the user called ``name``, with all later changes merged into the ``known`` record.
+
+        If the name has belonged to two different owners, the first owner keeps it.
+        """
         owners = dict(self.users[name])
         if known:
             bank = known.enrolled_by
@@ -186,7 +202,10 @@ class LaterChanges:
 
 
 def _applies_to(ending: Transaction, found: Decision | None) -> bool:
-    """After an earlier restore, the key of a request or a mandate may have been used for something else."""
+    """Return whether ``found`` is the payment request or mandate that ``ending`` was meant to end.
+
+    After an earlier restore, the same idempotency key may have been reused for a different transaction.
+    """
     if found is None or not found.is_committed:
         return False
     original = found.transaction
@@ -205,10 +224,11 @@ def _accounts(transaction: Transaction) -> tuple[str, str, str, str]:
 async def carry_over(
     store: GatewayStore, later: LaterChanges, actor: str, old_file: Sequence[DeclaredUser] | None = None
 ) -> int:
-    """Bring the users in ``store`` up to date, and return how many have changed.
+    """Reapply the later changes to the users in ``store``, and return the number of users that changed.
 
-    ``old_file`` has the users of users.json, if that file is as old as ``store``. Applying it must undo nothing.
-    If a second approver has been required since, it stays required.
+    Pass the users from users.json as ``old_file`` if that file is as old as ``store``. The users are then updated
+    in such a way that applying the old file does not undo any later change. If the requirement for a second
+    approver was turned on after the backup, it stays on.
     """
     declarations = {entry.name: declaration_of(entry) for entry in old_file or ()}
     hash_chain, changed = HashChain(await store.chain_head()), 0
@@ -238,7 +258,7 @@ async def carry_over(
 
 
 async def _forget_displaced(store: GatewayStore, pairs: Iterable[tuple[User, User]]) -> None:
-    """Remove from the indexes what belonged to a user whose name has gone back to its first owner."""
+    """Remove the index entries of each user whose name has been returned to its first owner."""
     for old, new in pairs:
         if old.enrolled_by != new.enrolled_by:
             dropped = [(old.name, account.bank) for account in old.accounts if not new.account_at(account.bank)]
@@ -247,9 +267,9 @@ async def _forget_displaced(store: GatewayStore, pairs: Iterable[tuple[User, Use
 
 
 async def prepare_new_timeline(store: GatewayStore) -> list[str]:
-    """End all sessions, and make the next apply compare all of users.json.
+    """Delete all sessions, and make the next `cluster apply` compare every user in users.json.
 
-    Returns the users who are enabled, but whose password neither ``store`` nor users.json has.
+    Returns the names of the enabled users whose current password is in neither ``store`` nor users.json.
     """
     await store.commit(GatewayChanges(rows=[RowChange("session", is_cleared=True)]))
     await store.commit(GatewayChanges(registry=RegistryWrites(notes={USERS_NOTE: ""})))
@@ -273,14 +293,17 @@ async def prepare_new_timeline(store: GatewayStore) -> list[str]:
 
 
 class AccessChoice(StrEnum):
-    """What the operator wants done with access that may have been withdrawn in a missing part of the history."""
+    """The operator's choice for access that may have been revoked in a missing part of the history."""
 
     REVOKE = "revoke"
     KEEP = "keep"
 
 
 class UncertainAccess(Struct):
-    """What was in force at the end of the known history. ``cause`` says why that may not be the real end."""
+    """The access that was still valid at the end of the known history.
+
+    ``cause`` explains why the real history may have continued beyond that point.
+    """
 
     cause: str
     users: list[str] = []
@@ -290,7 +313,7 @@ class UncertainAccess(Struct):
     is_revoked: bool = False
 
     def describe(self) -> str:
-        """Return the cause and the first names of each list, on several lines."""
+        """Return a multi-line text that contains the cause and the first few entries of each list."""
         lines = [
             self.cause,
             "The following may have been revoked, disabled or changed in the missing part of the history:",
@@ -307,7 +330,7 @@ class UncertainAccess(Struct):
 
 
 class ChoiceNeeded(RecoveryError):
-    """Part of the history is missing, and the operator has not said what to do about that."""
+    """Part of the history is missing, and the operator has not chosen whether to revoke or keep access."""
 
     def __init__(self, uncertain: UncertainAccess) -> None:
         super().__init__(
@@ -325,10 +348,10 @@ class ChoiceNeeded(RecoveryError):
 async def review_uncertain_access(
     store: GatewayStore, cause: str, choice: AccessChoice | None, actor: str, declared: Sequence[DeclaredUser] = ()
 ) -> UncertainAccess:
-    """List the access that is in force in ``store``, and revoke it if that is the ``choice``.
+    """List the access that is valid in ``store``, and revoke all of it if ``choice`` is to revoke.
 
-    ``declared`` are the users of users.json, whom the next apply creates if ``store`` lacks them.
-    Raises `ChoiceNeeded` if there is no choice.
+    ``declared`` contains the users from users.json. They are reviewed too, because the next `cluster apply`
+    creates any that are missing from ``store``. Raises `ChoiceNeeded` if ``choice`` is None.
     """
     uncertain = UncertainAccess(cause, is_revoked=choice is AccessChoice.REVOKE)
     await _review_users(store, uncertain, actor, {user.name: user for user in declared})
@@ -353,7 +376,10 @@ async def review_uncertain_access(
 async def _review_users(
     store: GatewayStore, uncertain: UncertainAccess, actor: str, declared: dict[str, DeclaredUser]
 ) -> None:
-    """Securing a user removes the password and the passkeys, which also invalidates the user's API keys."""
+    """List the enabled users and their active API keys, and secure all users if access is being revoked.
+
+    Securing a user removes the password and the passkeys, which also invalidates the user's API keys.
+    """
     hash_chain, now_us = HashChain(await store.chain_head()), _now_us()
 
     async def review(users: Sequence[User]) -> None:
@@ -381,7 +407,7 @@ async def _review_users(
 
 
 def _ignore_new_password(user: User, entry: DeclaredUser | None) -> User:
-    """Keep the next apply from setting a password that users.json got in the missing part of the history."""
+    """Stop the next apply from setting a password that was put in users.json during the missing history."""
     if entry is None or user.declared is None or user.is_removed:
         return user
     return replace(user, declared=replace(user.declared, password_digest=digest_password(entry.password_hash)))

@@ -1,14 +1,14 @@
 """Rebuilds a bank's ledger from the gateway's decisions.
 
-An old copy, if there is one, becomes the start of the new database, and is kept under another name. Without one,
-the accounts that release 1.0 opened without a transaction get the opening balances that the gateway's registry
-has. Nothing changes until the whole new database has been written and audited.
+If an old copy of the bank's database exists, the new database starts from that copy, and the copy is kept under
+another name. Otherwise, accounts that release 1.0 opened without a transaction receive the opening balances that
+are stored in the gateway's registry. Nothing is changed until the whole new database has been written and audited.
 
-Of a bank with its own ledger, only the net flows are rebuilt, without any call of that ledger. Its node then stays
-stopped until it is reconciled (`nodes.bank.reconciliation`).
+For a bank with its own ledger, only the net flows are rebuilt, and that ledger is never called. The bank's node
+then declines transactions until it has been reconciled (`nodes.bank.reconciliation`).
 
-The new database is swapped in first, and then the gateway's database records the recovery. After a crash in
-between, the gateway rejects the bank until the same command is run again.
+The new database is swapped in first, and the recovery is then recorded in the gateway's database. If the program
+crashes between these two steps, the gateway rejects the bank until the same command is run again.
 """
 
 import time
@@ -53,26 +53,30 @@ _DISCARD_OLD_COPY = (
 
 
 class LostBank(Struct):
-    """The bank to recover. Its ``database`` is missing or an old copy."""
+    """The bank to recover. Its ``database`` is either missing or an old copy."""
 
     name: str
     database: Database
     has_own_ledger: bool | None = None
-    """None to infer it from the old copy, or else from how the bank has answered the gateway."""
+    """Whether the bank has its own ledger.
+
+    If this is None, the answer is inferred from the old copy or, failing that, from the bank's past votes.
+    """
 
 
 class OpeningAccounts(NamedTuple):
-    """Opening balances in minor units by user, all in one currency."""
+    """Maps each user to an opening balance in minor units. All balances are in the same currency."""
 
     currency: str
     opening_minor: Mapping[str, int]
 
 
 class BankRecoveryResult(Struct):
-    """The number of payments that were posted, were aborted, and stay in doubt.
+    """The result of recovering a bank.
 
-    ``opened`` counts the accounts whose opening balance only users.json has confirmed. ``paid_in_minor`` is the
-    total of all opening balances.
+    ``committed``, ``declined`` and ``in_doubt`` count the payments that were posted, were aborted, and remain in
+    doubt. ``opened`` counts the accounts whose opening balance is confirmed only by users.json. ``paid_in_minor``
+    is the total of all opening balances, in minor units.
     """
 
     committed: int
@@ -94,10 +98,11 @@ async def recover_bank(
     *,
     dry_run: bool = False,
 ) -> BankRecoveryResult:
-    """Replace the bank's database with one rebuilt from the ``gateway``'s database.
+    """Replace the bank's database with a database rebuilt from the decisions in ``gateway``.
 
-    The databases of the ``others`` need not exist; they only reveal a gateway database that is itself an old copy.
-    Raises `RecoveryError` and `DatabaseError`.
+    ``others`` contains the databases of the other banks, which need not exist. They are used only to detect that
+    the gateway's database is itself an old copy. Raises `RecoveryError` if the ledger cannot be rebuilt, and
+    `DatabaseError` if a database cannot be used.
     """
     if not gateway.exists():
         raise RecoveryError(
@@ -126,7 +131,7 @@ async def recover_bank(
 
 
 async def open_all_accounts(state: BankState, accounts: OpeningAccounts, at_us: int) -> None:
-    """Open the missing accounts as of ``at_us``, a page at a time."""
+    """Open the accounts that do not exist yet, one page at a time, and date them ``at_us``."""
     for page in pages(accounts.opening_minor.items()):
         await open_accounts(state, dict(page), accounts.currency, at_us)
 
@@ -158,7 +163,10 @@ async def _last_checkpoint(bank: str, database: Database) -> PeerCheckpoint | No
 async def _rebuild(
     bank: LostBank, store: BankStore, gateway: GatewayRecords, checkpoint: PeerCheckpoint | None
 ) -> BankRecoveryResult:
-    """Write the old copy to ``store``, then apply all decisions. ``checkpoint`` is the gateway's newest of it."""
+    """Write the old copy to ``store``, and then apply all of the gateway's decisions.
+
+    ``checkpoint`` is the gateway's newest checkpoint of this bank's hash chain.
+    """
     accounts = _declared_accounts(bank.name, gateway)
     confirmed_sequence = await _copy_old(bank, store, gateway) if bank.database.exists() else 0
     if has_own_ledger := _has_own_ledger(bank, gateway):
@@ -320,9 +328,9 @@ async def _copy_old(bank: LostBank, store: BankStore, gateway: GatewayRecords) -
 async def _check_openings(
     bank: LostBank, accounts: OpeningAccounts, store: BankStore, confirmed_sequence: int
 ) -> tuple[int, int]:
-    """Return how many opening balances no checkpoint confirms, and the sum of all of them.
+    """Return the number of opening balances that no checkpoint confirms, and the sum of all opening balances.
 
-    The former must match the registry, because no decision has them.
+    An unconfirmed opening balance must match the registry, because it does not appear in any decision.
     """
     unconfirmed, total_minor, user = 0, 0, ""
     while openings := await store.read_openings(user, RECORDS_PAGE):

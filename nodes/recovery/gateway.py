@@ -1,14 +1,15 @@
-"""Rebuilds the gateway's database by replaying its commit log. A missing tail comes from the banks' ledgers.
+"""Rebuilds the gateway's database from its commit log and, if the log ends early, from the banks' ledgers.
 
-The new database starts from whichever reaches furthest: a log, an old copy of the database, or an old copy that
-a log continues. The recovery is *exact* if neither the head files nor the banks know of anything later. Otherwise:
+The new database starts from whichever source reaches furthest: a commit log, an old copy of the database, or an
+old copy followed by the log that continues it. The recovery is *exact* if neither the head files nor the banks
+show any later history. If it is not exact, three more things happen:
 
-    the banks' ledgers supply the missing payments and settlements (`nodes.recovery.rules`)
-    the operator decides about access that may have been withdrawn (`nodes.recovery.access`)
-    all sessions end, and a new timeline begins
+    - The missing payments and settlements are inferred from the banks' ledgers (`nodes.recovery.rules`).
+    - The operator decides what to do about access that may have been revoked (`nodes.recovery.access`).
+    - All sessions are deleted, and a new timeline begins.
 
-A log never overrules a ledger. Nothing changes until the new database is complete and has passed an audit. An old
-copy is kept under another name, and no log is modified.
+A commit log never overrules a bank's ledger. Nothing is changed until the new database is complete and has passed
+an audit. An old copy of the database is kept under another name, and no commit log is modified.
 """
 
 import pickle
@@ -68,51 +69,51 @@ from nodes.wire.validation import validate_ledger_records
 
 
 class GatewayRecovery(Struct, frozen=True, kw_only=True):
-    """An operator's order to recover the gateway."""
+    """The parameters of an operator's request to recover the gateway."""
 
     actor: str
     reason: str
     heads: Heads
     choice: AccessChoice | None = None
     declared: Sequence[DeclaredUser] = ()
-    """The users of users.json."""
+    """The users that are declared in users.json."""
     time_zone: tzinfo = UTC
     dry_run: bool = False
-    """A dry run needs no ``choice``."""
+    """Whether to report the result without changing anything. A dry run does not require ``choice``."""
 
 
 class GatewayRecoveryResult(Struct, kw_only=True):
-    """What a recovery of the gateway has done. It was exact if there is no ``uncertain`` access."""
+    """The result of recovering the gateway. The recovery was exact if ``uncertain`` is None."""
 
     commit_log: str | None
-    """The folder of the log that was replayed."""
+    """The directory of the commit log that was replayed, or None if no log was replayed."""
     replayed: int
-    """The number of decisions from that log and from the old copy."""
+    """The number of decisions that came from the commit log and from the old copy of the database."""
     committed: int = 0
     declined: int = 0
-    """The numbers of decisions from the banks' ledgers."""
+    """``committed`` and ``declined`` count the decisions that were inferred from the banks' ledgers."""
     unknown: list[str] = []
-    """A line for each hold whose outcome needs a heuristic decision."""
+    """One line of text for each hold whose outcome is unknown, and so requires a heuristic decision."""
     epoch: int = 0
     previous_file: str | None = None
     windows: dict[int, bool] = {}
-    """The windows that stand for lost ones, each with whether it is settled."""
+    """Maps the number of each settlement window that replaces lost windows to whether it is settled."""
     uncertain: UncertainAccess | None = None
     without_password: list[str] = []
 
 
 class _Start(Struct):
-    """The history with which the new database starts, and everything that was found out about the logs."""
+    """The history from which the new database starts, and the results of examining the commit logs."""
 
     position: LogPosition
     known: set[ChainHead]
-    """Those of the chain entries in the head files that this history contains."""
+    """The chain entries that are recorded in the head files and are also part of this history."""
     copy: GatewayRecords | None
     log: TrustedLog | None
     logs: Sequence[TrustedLog]
 
     def explain(self, heads: Heads, doubt: str) -> str:
-        """Say how far the history is known, and why it may have gone further."""
+        """Describe how far the known history reaches, and why the real history may have continued."""
         lines = [log.describe() for log in self.logs] or [heads.describe_missing_logs()]
         if self.copy and self.copy.position.head.number:
             lines.append(f"The existing database ends at {describe_position(self.copy.position.head)}.")
@@ -127,9 +128,10 @@ class _Start(Struct):
 async def recover_gateway(
     database: Database, banks: Mapping[str, Database], order: GatewayRecovery
 ) -> GatewayRecoveryResult:
-    """Replace ``database`` with one rebuilt from the commit logs and from the databases of all ``banks``.
+    """Replace ``database`` with a database rebuilt from the commit logs and the databases of all ``banks``.
 
-    Raises `RecoveryError`, `nodes.storage.interface.DatabaseError` and OSError.
+    Raises `RecoveryError` if the database cannot be rebuilt, `nodes.storage.interface.DatabaseError` if a database
+    cannot be used, and OSError if a file cannot be accessed.
     """
     with database.staging() as staged, ExitStack() as reading:
         ledgers = [reading.enter_context(banks[name].read_bank(name)) for name in sorted(banks)]
@@ -286,7 +288,7 @@ async def _add_tail(
 
 
 async def _add_windows(store: GatewayStore, rebuilt: RebuiltRecords, actor: str, now_us: int) -> dict[int, bool]:
-    """Record the windows that the banks show as settled. Return those that stand for lost ones."""
+    """Record the windows that the banks' ledgers show as settled, and return the replacements for lost ones."""
     windows = Windows(await store.windows())
     last = next(reversed(windows.closed.values()), Window(0, 0, 0, {}, 0))
     cancelled = set(await cancelled_debts(store, windows))
@@ -301,7 +303,10 @@ async def _add_windows(store: GatewayStore, rebuilt: RebuiltRecords, actor: str,
 
 
 async def record_recovery(store: GatewayStore, recovery: Recovery, heads: Mapping[str, ChainHead]) -> HashChain:
-    """Commit a recovery with checkpoints of the banks' ``heads``, and return the end of the gateway's chain."""
+    """Commit the record of a recovery, together with a checkpoint for each bank's chain head in ``heads``.
+
+    Returns the gateway's hash chain, ready for further entries to be appended.
+    """
     hash_chain = HashChain(await store.chain_head())
     for bank, head in heads.items():
         hash_chain.add_checkpoint(bank, head)
@@ -312,7 +317,10 @@ async def record_recovery(store: GatewayStore, recovery: Recovery, heads: Mappin
 
 
 def _validate_ledgers(ledgers: Sequence[BankRecords]) -> None:
-    """Trust no ledger: a compromised bank can hash anything, and its records are about to become decisions."""
+    """Verify and validate every bank's records before they are turned into decisions.
+
+    A valid hash chain is not enough, because a compromised bank can compute the hash of any record.
+    """
     if findings := [finding for ledger in ledgers for finding in check_journal(ledger)]:
         raise RecoveryError(f"the banks' ledgers are damaged: {summarize_findings(findings)}")
     with Progress("validating the banks' records", sum(ledger.count for ledger in ledgers)) as progress:
@@ -333,9 +341,10 @@ def _validate_records(bank: str, records: Sequence[Entry | Hold]) -> None:
 
 
 def _require_plausible(bank: str, what: str, number: int) -> None:
-    """Reject a counter of the gateway that exceeds the microseconds since 1970.
+    """Reject an epoch or a chain entry number that exceeds the number of microseconds since 1970.
 
-    A compromised bank could claim exactly a fixed limit, and the next recovery would blame the honest banks.
+    The limit grows with time. With a fixed limit, a compromised bank could claim a number exactly at the limit.
+    The gateway would then exceed the limit, and the next recovery would blame the honest banks.
     """
     if number > time.time_ns() // 1000:
         raise RecoveryError(
@@ -344,7 +353,7 @@ def _require_plausible(bank: str, what: str, number: int) -> None:
 
 
 async def _copy_addresses(old: Database, store: GatewayStore) -> None:
-    """Take over the banks' addresses. Opening the old copy refuses it wherever the gateway itself would."""
+    """Copy the banks' addresses from the old database, which fails if the gateway would refuse to open it."""
     async with await old.open_gateway() as old_store:
         for bank, address in (await old_store.banks()).items():
             await store.save_bank(bank, address)

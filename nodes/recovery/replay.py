@@ -1,13 +1,15 @@
-"""Reads the commit logs of a gateway's replicas, finds out how far each can be trusted, and replays one.
+"""Reads the commit logs of the gateway's replicas, determines how far each can be trusted, and replays one.
 
-Nothing here knows any feature of the gateway. A log is trusted up to the first of these:
+This module does not depend on any particular feature of the gateway. A log is trusted up to the first of these
+points:
 
-    a record with a wrong checksum, or a missing segment
-    a record that does not match the hash chain
-    the last chain entry that a bank's checkpoint confirms, if a later checkpoint contradicts the log, or if the
-        log belongs to an abandoned timeline
+    - a record with an incorrect checksum, or a missing segment
+    - a record that does not match the hash chain
+    - the last chain entry that a bank's checkpoint confirms, if a later checkpoint contradicts the log or if the
+      log belongs to an abandoned timeline
 
-Whether the trusted part is the *whole* history is a separate question, which the head files answer.
+The trusted part of a log is not necessarily the *whole* history. To answer that question, the log is compared with
+the head files, which record how far the database had progressed.
 """
 
 import time
@@ -44,7 +46,10 @@ from nodes.storage.verify import Action
 
 
 def describe_position(head: ChainHead, at_us: int = 0) -> str:
-    """Return a place in the gateway's history, for people. ``at_us`` is its time, or 0 if that is unknown."""
+    """Return a human-readable description of a position in the gateway's history.
+
+    ``at_us`` is the Unix time of that position in microseconds, or 0 if the time is unknown.
+    """
     when = f", {datetime.fromtimestamp(at_us // 1_000_000, UTC):%Y-%m-%d %H:%M:%S} UTC" if at_us else ""
     return f"transaction {head.last_sequence:,} (chain entry {head.number:,}{when})"
 
@@ -53,9 +58,10 @@ def describe_position(head: ChainHead, at_us: int = 0) -> str:
 
 
 class Heads:
-    """What the head files say about the end of the history.
+    """The head files of all replicas, which record where the gateway's history should end.
 
-    Every replica must have a head file at its location, because any of them may have been the last leader.
+    To rule out later commits, a head file is needed from every replica, because any replica may have been the last
+    leader.
     """
 
     def __init__(self, locations: Sequence[LogLocation]) -> None:
@@ -68,24 +74,27 @@ class Heads:
 
     @property
     def entries(self) -> set[ChainHead]:
-        """The chain entries that the head files name."""
+        """The chain entries that are recorded in the head files."""
         return {head.position.head for head in self._heads.values()}
 
     @property
     def are_from_this_boot(self) -> bool:
-        """Whether no power failure can have taken commits that were written but not yet synced."""
+        """Whether the current timeline's head files were all written since the machine last booted.
+
+        If they were, no power failure can have lost commits that were written but not yet synced to disk.
+        """
         current = [head for head in self._heads.values() if head.position.timeline == self.timeline]
         return bool(boot_id()) and all(head.boot_id == boot_id() for head in current)
 
     def describe_missing_logs(self) -> str:
-        """Say that no log was found, and where one is expected."""
+        """Return a sentence that reports that no commit log was found, and where it was expected."""
         folders = " or ".join(str(location.folder) for location in self.locations)
         return f"There is no commit log in {folders}." if folders else "There is no commit log."
 
     def find_later(self, position: LogPosition, known: Iterable[ChainHead]) -> str:
-        """Describe a commit that a history lacks, or return an empty string.
+        """Describe the evidence that a history is missing a commit, or return an empty string if there is none.
 
-        The history ends at ``position``, and contains those of `entries` that are in ``known``.
+        The history ends at ``position``. ``known`` lists the members of `entries` that the history contains.
         """
         known = {*known, position.head}
         for path, head in self._heads.items():
@@ -103,7 +112,7 @@ class Heads:
         return ""
 
     def explain_doubt(self, position: LogPosition, known: Iterable[ChainHead]) -> str:
-        """Like `find_later`, but also describe why the head files cannot rule out a later commit."""
+        """Like `find_later`, but also report a missing head file, since later commits could then exist."""
         if later := self.find_later(position, known):
             return later
         if self._missing or not self._heads:
@@ -112,7 +121,10 @@ class Heads:
 
 
 def next_timeline(heads: Heads, *positions: LogPosition) -> int:
-    """Return the number of a new timeline. It is the time, so that it also follows those on other hosts."""
+    """Return the number for a new timeline.
+
+    The number is based on the current time, so that it is also higher than the timelines on other hosts.
+    """
     logged = (find_timeline(location.folder) for location in heads.locations)
     return 1 + max(time.time_ns() // 1000, heads.timeline, *logged, *(position.timeline for position in positions))
 
@@ -121,7 +133,10 @@ def next_timeline(heads: Heads, *positions: LogPosition) -> int:
 
 
 class TrustedLog(Struct):
-    """The trusted part of a log: the first ``length`` commits of ``segments``, from ``start`` to ``end``."""
+    """The trusted part of a commit log.
+
+    It consists of the first ``length`` commits in ``segments``, and runs from position ``start`` to ``end``.
+    """
 
     folder: Path
     segments: Sequence[Path]
@@ -129,15 +144,15 @@ class TrustedLog(Struct):
     end: LogPosition
     length: int = 0
     at_us: int = 0
-    """The time of the newest decision or change of the registry in that part, or 0."""
+    """The time of the newest decision or registry change in the trusted part, or 0 if there is none."""
     known: set[ChainHead] = set()
-    """Those of the chain entries that the caller asked about which the trusted part contains."""
+    """The chain entries that the caller asked about and that the trusted part contains."""
     confirmed: ChainHead | None = None
     """The last chain entry that a bank's checkpoint confirms."""
     problem: str = ""
-    """Why the rest of the log cannot be trusted. It is empty if there is no rest."""
+    """The reason why the rest of the log cannot be trusted. It is empty if the whole log is trusted."""
     is_torn: bool = False
-    """Whether the rest is only an incomplete last record, such as a crash leaves."""
+    """Whether the only untrusted part is an incomplete last record, which a crash can leave behind."""
 
     def commits(self) -> Iterator[Commit]:
         """Read the trusted commits again. Raises `LogDamaged` if the files have changed since."""
@@ -145,7 +160,7 @@ class TrustedLog(Struct):
         return islice(found, self.length)
 
     def describe(self) -> str:
-        """Say how far the log can be trusted, and why no further."""
+        """Return a sentence that states how far the log can be trusted, and why it cannot be trusted further."""
         if not self.length:
             problem = self.problem or "it contains no commits"
             return f"The commit log in {self.folder} cannot be used: {problem}."
@@ -158,10 +173,11 @@ class TrustedLog(Struct):
 def examine_logs(
     heads: Heads, newest_timeline: int, asked: Iterable[ChainHead], banks: Sequence[BankRecords]
 ) -> list[TrustedLog]:
-    """Verify the newest timeline in each folder, and return the logs with the one that reaches furthest first.
+    """Verify the newest timeline in each directory, and return the logs, the most advanced first.
 
-    ``newest_timeline`` is that of the database, if it exists. The results tell which of the ``asked`` chain
-    entries, and of those in the head files, each log contains. Raises OSError.
+    ``newest_timeline`` is the timeline of the existing database, if there is one. Each result reports in ``known``
+    which chain entries the log contains, out of the entries in ``asked`` and in the head files. Raises OSError if
+    a directory cannot be read.
     """
     timelines = _newest_timelines(heads)
     newest, wanted = max(newest_timeline, heads.timeline, *timelines.values(), 0), {*asked, *heads.entries}
@@ -172,11 +188,12 @@ def examine_logs(
 
 
 def examine_later_logs(heads: Heads, backup: ChainHead, before: set[ChainHead]) -> list[TrustedLog]:
-    """Like `examine_logs`, for a restore, which needs only what follows the last entry of a ``backup``.
+    """Like `examine_logs`, but for a restore, which needs only the history after the backup.
 
-    ``before`` are the chain entries to ask about that the backup contains. A log that contains ``backup`` is
-    verified from the segment with that entry, because the entry's hash vouches for the rest, and for ``before``.
-    Any other log is verified from its beginning.
+    ``backup`` is the backup's last chain entry, and ``before`` contains the chain entries of interest that are
+    part of the backup. A log that contains ``backup`` is verified only from the segment that holds that entry,
+    because the entry's hash covers all earlier history, including ``before``. Any other log is verified from its
+    beginning.
     """
     logs, wanted = [], {backup, *before, *heads.entries}
     for folder, timeline in _newest_timelines(heads).items():
@@ -187,9 +204,10 @@ def examine_later_logs(heads: Heads, backup: ChainHead, before: set[ChainHead]) 
 
 
 def examine_earlier_logs(heads: Heads, backup: ChainHead) -> list[TrustedLog]:
-    """Return the logs of all the other timelines that contain the last entry of a ``backup``, from that entry on.
+    """Return the logs of older timelines that contain ``backup``, the last chain entry of a backup.
 
-    Nothing shows whether those logs are complete. Raises OSError.
+    Each log is read from that entry onwards. There is no way to tell whether these logs are complete. Raises
+    OSError if a directory cannot be read.
     """
     return [
         log
@@ -366,9 +384,10 @@ def _read_actions(commit: Commit) -> tuple[dict[int, list[Action]], list[UserRow
 
 
 async def replay_log(log: TrustedLog, store: GatewayStore, time_zone: tzinfo) -> None:
-    """Commit the trusted part of a log to ``store``, which is empty or has a copy that the log continues.
+    """Commit the trusted part of a log to ``store``.
 
-    Changes of unchained tables are repeated even if the copy already has them, which gives the same result.
+    The store must be empty, or contain a copy of the database that the log continues. Changes to unchained tables
+    are reapplied even if the copy already contains them, because doing so gives the same result.
     """
     head, totals, epoch = await store.chain_head(), await store.totals(), 0
     for changes in _batches(log.commits(), head):
@@ -380,13 +399,13 @@ async def replay_log(log: TrustedLog, store: GatewayStore, time_zone: tzinfo) ->
 
 
 async def raise_epoch(store: GatewayStore, epoch: int) -> int:
-    """Make the epoch of ``store`` at least ``epoch``, and return it."""
+    """Raise the epoch of ``store`` to at least ``epoch``, and return the resulting epoch."""
     stored = (await store.tables.position()).epoch
     return stored if stored >= epoch else await store.begin_epoch(at_least=epoch)
 
 
 def _batches(commits: Iterable[Commit], after: ChainHead) -> Iterator[GatewayChanges]:
-    """Drop what is not after ``after``, and join commits of payments, which would cost an fsync each."""
+    """Skip everything up to the chain entry ``after``, and merge commits of payments to save fsyncs."""
     decisions: list[Decision] = []
     entries: list[ChainHead] = []
     checkpoints: list[tuple[int, PeerCheckpoint]] = []

@@ -1,6 +1,6 @@
-"""The rules of recovery. Like `nodes.core`, they do no IO and read no clock.
+"""The rules of recovery. Like `nodes.core`, they perform no I/O and do not read the clock.
 
-`rebuild_decisions` infers from the banks' ledgers the decisions that the gateway's commit log lacks:
+`rebuild_decisions` uses the banks' ledgers to infer the decisions that are missing from the gateway's commit log:
 
     the banks' records of a transaction         the decision
     --------------------------------------  --------------------------------------------------------------
@@ -8,11 +8,11 @@
     held at all of its banks, in one epoch  unknown: it may have committed, and its initiator may know that
     anything else                           declined, because no attempt got all votes, or it was aborted
 
-An unknown transaction stays in doubt until a heuristic decision (`nodes.core.heuristic`), and cannot be started
-again under its id. The ledger of every bank that has a transaction is needed, because it may hold the only record.
-Memos and vote times are lost, and so is a decline that reached no bank; such a transaction is
-attempted again if it is resent. For lost windows, `recover_windows` restores what keeps a debt from being settled
-twice.
+A transaction with an unknown outcome stays in doubt until an operator makes a heuristic decision
+(`nodes.core.heuristic`), and cannot be started again with the same ID. The ledger of every bank that has a
+transaction is required, because that ledger may contain the only record of it. Memos and the times of votes are
+lost. A decline that never reached a bank is lost too, so that transaction is attempted again if the client resends
+it. For lost settlement windows, `recover_windows` restores enough to prevent a debt from being settled twice.
 
 `replay` rebuilds a bank's ledger by passing each decision, in order, to the bank's own rules again:
 
@@ -26,9 +26,10 @@ twice.
     declined   nothing, or held              aborted, so that a late prepare finds the abort
     declined   posted                        `RecoveryError`
 
-That order is feasible, because the money that a transaction spends arrived through earlier decisions. Rebuilt
-decisions must have the same property. Clocks cannot provide it, so `_merge_journals` derives it from the journals.
-It also keeps an original before its follow-ups, because no bank accepts one before it has posted the original.
+Replaying the decisions in order succeeds because the money that a transaction spends arrived through earlier
+decisions. Rebuilt decisions must have the same property. Timestamps cannot guarantee it, so `_merge_journals`
+derives the order from the banks' journals. This order also places each original transaction before its
+follow-ups, because a bank does not accept a follow-up until it has posted the original.
 """
 
 from collections import Counter
@@ -67,7 +68,7 @@ from nodes.core.validation import format_payment_id
 
 
 class RecoveryError(Exception):
-    """The database cannot be rebuilt. The message gives the cause and the remedy."""
+    """The database cannot be rebuilt. The message explains the cause and the remedy."""
 
 
 # -- the gateway's decisions, from the banks' ledgers ---------------------------
@@ -77,19 +78,25 @@ class RebuiltRecords(Struct, frozen=True):
     """The gateway's lost records, as reconstructed from the banks' ledgers."""
 
     decisions: Iterable[Decision]
-    """Oldest first, with sequences that continue the gateway's. It can be iterated once."""
+    """The rebuilt decisions, oldest first. They can be iterated only once.
+
+    Their sequence numbers continue from the gateway's last known decision.
+    """
     ended: Counter[Outcome]
-    """The number of decisions by outcome."""
+    """The number of rebuilt decisions with each outcome."""
     unknown: Sequence[Contradiction]
-    """The attempts that need a heuristic decision."""
+    """The attempts whose outcome cannot be inferred, and which therefore need a heuristic decision."""
     epoch: int
     """The newest epoch that any bank has seen."""
     settlements: Sequence[tuple[Transaction, bool]]
-    """The settlements that committed or may have, each with whether it did."""
+    """The settlements that committed or may have committed, each paired with True if it is known to have."""
 
 
 class Trace(Record, frozen=True):
-    """A bank's ``record`` of the transaction with the ``key``, and its ``position`` in the merged journals."""
+    """One bank's ``record`` of the transaction identified by ``key``.
+
+    ``position`` is the record's position in the merged journals of all banks.
+    """
 
     key: IdempotencyKey
     position: int
@@ -98,7 +105,10 @@ class Trace(Record, frozen=True):
 
 
 def trace_journals(banks: Sequence[BankRecords]) -> Iterator[Trace]:
-    """Yield the entries and holds of all banks, in order of position. Raises `RecoveryError`."""
+    """Yield the journal entries and holds of all banks, merged into a single order.
+
+    Raises `RecoveryError` if a record refers to a bank that is not in ``banks``.
+    """
     return (Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
 
 
@@ -108,11 +118,12 @@ def rebuild_decisions(
     banks: Sequence[BankRecords],
     sort: Callable[[Iterable[Decision]], Iterable[Decision]],
 ) -> RebuiltRecords:
-    """Return the gateway's records of the transactions that it has lost. Raises `RecoveryError`.
+    """Reconstruct the gateway's records of the transactions that it has lost.
 
-    ``traces`` are all traces of those transactions, grouped by key in order of position. ``last_sequence`` is
-    that of the gateway's newest decision. ``sort`` must read all of the decisions that it is given, which may not
-    fit into memory, and return them ordered by sequence.
+    ``traces`` contains every trace of those transactions, grouped by key and ordered by position within each
+    group. ``last_sequence`` is the sequence number of the gateway's newest known decision. ``sort`` must consume
+    all of the decisions that it receives, which may not fit in memory, and return them ordered by sequence number.
+    Raises `RecoveryError` if a bank's database turns out to be an old copy.
     """
     currencies = _currencies(banks)
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
@@ -151,7 +162,10 @@ def settle_again(
     actor: str,
     now_us: int,
 ) -> list[Window]:
-    """Return a record for each closed window whose debts are all ``cancelled``, and so had been settled."""
+    """Return a settled version of each closed window whose debts are all in ``cancelled``.
+
+    Such a window must have been settled during the lost part of the history.
+    """
     # Windows are settled in order, so one without debts was settled if the settling of a later one has begun.
     reached = max([0, *(window_number(order) for order, _ in settlements), *(debt.window for debt in cancelled)])
     settled = []
@@ -165,11 +179,12 @@ def settle_again(
 def recover_windows(
     last: Window, settlements: Sequence[tuple[Transaction, bool]], actor: str, now_us: int
 ) -> list[Window]:
-    """Return the windows that stand for those after ``last`` to which `RebuiltRecords.settlements` refer.
+    """Return replacements for the lost windows after ``last`` that `RebuiltRecords.settlements` refer to.
 
-    Their ranges are empty, and their flows are what the settlements cancel, which leaves in the open window just
-    what is still owed. One settled window stands for all lost ones. Only a window with a settlement in doubt stays
-    apart and unsettled, so that settling it again completes it, however that is resolved.
+    A replacement window covers no decisions. Its flows are the amounts that the settlements paid, so that the open
+    window is left with exactly the amounts that are still owed. A single settled window replaces all of the lost
+    windows, except that a window with an in-doubt settlement is kept separate and unsettled. Settling that window
+    again completes it, however the in-doubt settlement is resolved.
     """
     lost = {each.reference: each for each, _ in settlements if window_number(each) > last.number}
     in_doubt = {window_number(each) for each, is_committed in settlements if not is_committed}
@@ -240,7 +255,7 @@ class _TransactionHistory:
     def decline(self, currencies: dict[str, str]) -> Decision:
         """Return the decision on a transaction that cannot have committed. ``currencies`` is by bank."""
         if self._held:
-            # Two attempts under one id can be different transactions, so holds of different epochs do not mix.
+            # Two attempts under one ID can be different transactions, so holds of different epochs do not mix.
             transaction = infer_transaction(
                 self._key, self._holds_of(max(hold.epoch for hold in self._held.values()))
             )
@@ -334,10 +349,11 @@ def _time(record: Entry | Hold) -> tuple[int, int]:
 
 
 def replay(participant: Participant, decision: Decision, recorded: Entry | None) -> bool:
-    """Apply a decision to a bank's ledger again, and return whether it is a commit that the bank had lost.
+    """Reapply a decision to a bank's ledger, and return whether it is a commit that the bank had lost.
 
-    ``recorded`` is the bank's newest journal entry for the transaction, whose accounts must be cached. Holds that
-    have no decision must be aborted first, because their money may have been spent since. Raises `RecoveryError`.
+    ``recorded`` is the bank's newest journal entry for the transaction. The transaction's accounts must already be
+    in the ledger's cache. Abort any holds that have no decision first, because the money that they set aside may
+    have been spent since. Raises `RecoveryError` if the decision conflicts with the bank's records.
     """
     transaction = decision.transaction
     key, epoch, commit = transaction.key, decision.epoch, decision.is_committed

@@ -1,23 +1,24 @@
-"""The nodes' databases. All SQL is in this package.
+"""The nodes' databases. All of the project's SQL is in this package.
 
-interface     what the nodes, audit, backup and recovery require of a database
-columns       how records become rows, in both implementations
-hold_batch    how a bank's holds do
-gateway_rows  how open authorizations, running totals and settlement windows do
-gateway_tables
-              the gateway's other tables as plain rows, and reading past commits from them
-commit_log    the files of the gateway's commit log
-kind_conditions
-              the SQL conditions that select kinds of transaction
-registry      the tables of users and admitted banks, on either database; `registry_change` chains a change
-search        the index that serves every filter, on either database; `origins` finds what a follow-up inherits
-copy          writes a node's records into a store of any kind
-increment     the file in which an incremental backup keeps a node's new records
-verify        checks a store of any kind at startup
-provisioning  creates roles and databases on a PostgreSQL server that the supervisor runs
-webhooks      the store of the HTTP API, on either database
-sqlite        the implementation on one file for each node
-postgres      the implementation on one PostgreSQL database for each node, which its replicas share
+interface         defines what the nodes, the audit, backups and recovery require of a database
+columns           maps records to rows, for both implementations
+hold_batch        maps a bank's holds to rows
+gateway_rows      maps open authorizations, running totals and settlement windows to rows
+gateway_tables    describes the gateway's other tables as plain rows, and reads past commits from them
+commit_log        reads and writes the files of the gateway's commit log
+kind_conditions   provides the SQL conditions that select kinds of transaction
+registry          reads and writes the tables of users and admitted banks, on either database
+registry_change   records a change to the registry in the hash chain
+search            implements the index that serves every search filter, on either database
+origins           finds the transaction from which a follow-up inherits its details
+turnover          maintains the daily turnover of each account, for statements
+copy              writes a node's records into a store of any kind
+increment         reads and writes the file in which an incremental backup keeps a node's new records
+verify            checks a store of any kind at start-up
+provisioning      creates roles and databases on a PostgreSQL server that the supervisor runs
+webhooks          implements the store of the HTTP API, on either database
+sqlite            implements the interface with one SQLite file for each node
+postgres          implements the interface with one PostgreSQL database for each node, shared by its replicas
 """
 
 from pathlib import Path
@@ -32,7 +33,10 @@ from nodes.storage.sqlite.grouping import Grouping
 __all__ = ["STORE_FAILURES", "Grouping", "database_at", "enable_storage_failpoints"]
 
 STORE_FAILURES = (*DISK_FAILURES, LeaseLost)
-"""After one of these a node cannot know what is durable. Its epoch must end, whichever request failed."""
+"""The errors after which a node cannot know which of its writes are durable.
+
+The node must end its epoch after any of these errors, regardless of which request failed.
+"""
 
 
 def database_at(location: Location) -> Database:

@@ -1,14 +1,16 @@
-"""How records become rows: each field of a record is stored in the column of its encoded name.
+"""Maps records to database rows. Each field of a record is stored in the column that has its encoded name.
 
-The fields of a nested record, such as the transaction of a decision, are columns of the same row. A field ``x``
-that holds an optional `IdempotencyKey` has the columns ``x_id`` and ``x_payer``. An enum is stored as its number,
-and an unknown number is read back as a plain int, so that an audit can report it. An optional nested record is
-one column of JSON. If that is damaged it is read back as None, which no longer matches the hash chain.
+The fields of a nested record, such as the transaction in a decision, are stored as columns of the same row. A
+field ``x`` that holds an optional `IdempotencyKey` is stored in the columns ``x_id`` and ``x_payer``. An enum is
+stored as its number, and an unknown number is read back as a plain int so that an audit can report it. An optional
+nested record is stored as JSON in a single column. Damaged JSON is read back as None, so the record no longer
+matches the hash chain.
 
-A new field of a record therefore needs only a migration that adds its column, with the field's default.
+To store a new field of a record, you therefore only need a migration that adds its column, with the field's
+default value.
 
-The last fields of a transaction, an entry and an account are *rare*: plain payments leave them at their defaults,
-and a batch in which all records do so omits their columns.
+The last fields of a transaction, a journal entry and an account are called *rare*, because plain payments leave
+them at their defaults. If all records in a batch do so, these columns are omitted from the insert.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -35,7 +37,10 @@ _FIRST_RARE = {(Transaction, "kind"), (Entry, "kind"), (Account, "reserved")}
 
 
 class Columns(Generic[Stored]):
-    """The columns of a table with one ``record`` in each row. ``renamed`` is for fields that are SQL keywords."""
+    """The columns of a table that stores one ``record`` in each row.
+
+    ``renamed`` provides column names for fields whose own names are SQL keywords.
+    """
 
     def __init__(self, name: str, record: type[Stored], **renamed: str) -> None:
         self._name = name

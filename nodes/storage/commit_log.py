@@ -1,20 +1,22 @@
-"""The files of the gateway's commit log, from which `nodes.recovery` writes a lost database again.
+"""Reads and writes the files of the gateway's commit log, from which `nodes.recovery` rebuilds a lost database.
 
-A folder belongs to one process, and has these files:
+Each commit log directory belongs to one process, and contains these files:
 
     <timeline>.log              the current segment
     <timeline>.log.<time>.zst   the closed segments (`nodes.telemetry.archives`)
     head                        the position of the database, which the log should have reached
 
-A *timeline* is one line of history. A restore starts a new timeline, and so does a recovery that is not exact. Its
-log begins again with the first entry of the hash chain, so that an abandoned record is never replayed.
+A *timeline* is one line of history. A restore starts a new timeline, and so does a recovery that is not exact. The
+log of a new timeline starts again from the first entry of the hash chain, so that records from an abandoned
+timeline are never replayed.
 
-A segment is a sequence of frames: a length, a CRC-32, and MessagePack. The first frame is a `_Header`, and every
-other frame is a `Commit`. The CRC is cumulative over the whole log, so a frame cannot be dropped or moved
-unnoticed.
+A segment is a sequence of frames, each of which consists of a length, a CRC-32 and a MessagePack value. The first
+frame is a `_Header`, and every other frame is a `Commit`. The CRC is cumulative over the whole log, so a frame
+cannot be removed or moved without being detected.
 
-The *head file* is overwritten in place, which still works on a full disk. It reveals a log that is truncated or
-has fallen behind. The gateway keeps a second head file beside its audit log, in case the whole folder fails.
+The *head file* reveals a log that has been truncated or has fallen behind the database. It is overwritten in
+place, which works even on a full disk. The gateway keeps a second head file next to its audit log, in case the
+whole commit log directory fails.
 
 Source: PostgreSQL manual, Continuous Archiving and Point-in-Time Recovery (segments and timelines).
 """
@@ -46,7 +48,7 @@ from nodes.telemetry import archives
 SEGMENT_BYTES = 16 * 1024 * 1024
 """The size at which a segment is closed. The gateway reads the current segment whenever it starts."""
 NO_SERIAL = -1
-"""The serial of a log that has no complete snapshot of the unchained tables."""
+"""The serial number of a log that does not yet contain a complete snapshot of the unchained tables."""
 
 _VERSION = 1
 _FRAME = Layout("<II")
@@ -56,7 +58,10 @@ _SEGMENT_NAME = re.compile(r"([0-9]{1,18})\.log")
 
 
 class Commit(Struct, array_like=True, gc=False):
-    """One commit of the gateway, or several that the log has caught up on. ``serial`` is the serial after it."""
+    """One commit of the gateway, or several commits that were combined while the log was catching up.
+
+    ``serial`` is the serial number (`nodes.storage.gateway_tables`) after the commit.
+    """
 
     serial: int
     decisions: Sequence[Decision] = ()
@@ -92,7 +97,7 @@ class Head(Struct, frozen=True):
 
 
 def read_heads(location: LogLocation) -> dict[Path, Head]:
-    """Return the contents of those head files that exist and can be read."""
+    """Return the contents of each head file that exists and can be read, keyed by path."""
     heads = {}
     for path in location.head_files:
         with suppress(OSError, DecodeError):
@@ -101,13 +106,13 @@ def read_heads(location: LogLocation) -> dict[Path, Head]:
 
 
 def list_timelines(folder: Path) -> list[int]:
-    """Return the timelines of which a folder has a segment, oldest first. Raises OSError."""
+    """Return the timelines that have a segment in a directory, oldest first. Raises OSError."""
     names = (_SEGMENT_NAME.fullmatch(path.name) for path in archives.list_logs(folder))
     return sorted({int(name[1]) for name in names if name})
 
 
 def find_timeline(folder: Path) -> int:
-    """Return the newest timeline of which a folder has a segment, or 0. Raises OSError."""
+    """Return the newest timeline that has a segment in a directory, or 0 if there is none. Raises OSError."""
     return max(list_timelines(folder), default=0)
 
 
@@ -120,9 +125,9 @@ class HeadFile:
         self._boot_id = boot_id()
 
     def open(self) -> bool:
-        """Open the file, unless it is open and in its place. Return whether it is new and therefore empty.
+        """Open the file, unless it is already open and still at its path. Return whether it is new and empty.
 
-        Raises OSError and `ConfigError`.
+        Raises `ConfigError` if another gateway has locked the file, and OSError if it cannot be opened.
         """
         if self._descriptor is not None and _is_at(self._descriptor, self._path):
             return False
@@ -162,7 +167,10 @@ def _is_at(descriptor: int, path: Path) -> bool:
 
 
 class LogDamaged(Exception):
-    """A segment cannot be read beyond some point. ``is_torn`` means that it ends in the middle of a frame."""
+    """A segment cannot be read beyond a certain point.
+
+    ``is_torn`` is True if the segment ends in the middle of a frame.
+    """
 
     def __init__(self, message: str, *, is_torn: bool = False) -> None:
         super().__init__(message)
@@ -200,9 +208,9 @@ class _SegmentReader:
 
 
 def list_segments(folder: Path, timeline: int, entry: int = 0) -> list[Path]:
-    """Return the segments of a timeline, oldest first, without those that end before the chain entry ``entry``.
+    """Return the segments of a timeline, oldest first, omitting any that end before chain entry ``entry``.
 
-    Only the headers of the returned segments are read. Raises OSError.
+    The omitted segments are not read, and only the headers of the others are. Raises OSError.
     """
     segments = archives.list_files(folder / f"{timeline}.log")
     for index in reversed(range(len(segments) if entry else 0)):
@@ -213,10 +221,10 @@ def list_segments(folder: Path, timeline: int, entry: int = 0) -> list[Path]:
 
 
 def read_log(segments: Sequence[Path], label: str = "reading the commit log") -> Iterator[LogPosition | Commit]:
-    """Yield the position at which the first of the ``segments`` starts, and then every commit.
+    """Yield the position at which the first of the ``segments`` starts, and then yield every commit.
 
-    The progress is shown under ``label``. Raises `LogDamaged` after the last commit that is intact and follows its
-    predecessor.
+    Progress is shown under ``label``. If a commit is damaged or does not follow the previous commit, `LogDamaged`
+    is raised after all earlier commits have been yielded.
     """
     crc: int | None = None
     with Progress(label, sum(map(_estimate_bytes, segments))) as progress:
@@ -258,9 +266,10 @@ def _explain_damage(segment: Path) -> Iterator[None]:
 
 
 class LogWriter:
-    """Appends to the log of one timeline. ``end`` is the position after its last intact commit.
+    """Appends commits to the log of one timeline. ``end`` is the position after the last intact commit.
 
-    The constructor only reads. All methods raise OSError, after which only `close` may be called.
+    The constructor only reads the log, so call `open` before appending. Any method can raise OSError, after which
+    only `close` may be called.
     """
 
     def __init__(self, folder: Path, timeline: int) -> None:
@@ -296,7 +305,7 @@ class LogWriter:
         return True
 
     def open(self) -> None:
-        """Prepare to append. This cuts off what follows ``end``, which the database can supply again."""
+        """Prepare to append. This truncates the log at ``end``, because the database can supply the rest again."""
         self._archiver = self._archiver or archives.Archiver(self._path)
         self._descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         os.ftruncate(self._descriptor, self._size)
@@ -307,7 +316,7 @@ class LogWriter:
 
     @property
     def is_in_place(self) -> bool:
-        """Whether the open segment is still in the folder."""
+        """Whether the open segment is still at its path, and has not been moved or deleted."""
         return self._descriptor is not None and _is_at(self._descriptor, self._path)
 
     def append(self, commit: Commit) -> None:
@@ -328,7 +337,7 @@ class LogWriter:
         fsync(self._descriptor)
 
     def duplicate(self) -> int:
-        """Return a new descriptor of the segment, for a thread that syncs it. The caller must close it."""
+        """Return a new file descriptor for the segment, so that a thread can sync it. The caller must close it."""
         assert self._descriptor is not None
         return os.dup(self._descriptor)
 

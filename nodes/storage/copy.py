@@ -1,12 +1,14 @@
 """Writes a node's records into a store of any kind, for backup, restore, migration and recovery.
 
-The store is empty, or it holds an earlier copy that ends where the records start (`Chain.start`). Either way, the
-result is the same as that of copying the whole history.
+The store must be empty, or contain an earlier copy that ends where the records start (`Chain.start`). In both
+cases, the result is the same as if the whole history had been copied.
 
-The hash chain is copied, not recomputed, so the copy passes an audit only if the original does.
-It is complete only when the function returns. Sessions and the banks' addresses are not copied: users log in
-again, and banks register again. Nor is the outbox of a bank with its own ledger, because that ledger moves on:
-the copy does not vote until it has been reconciled.
+The hash chain is copied, not recomputed, so the copy passes an audit only if the original does. The copy is
+complete only when the function returns.
+
+Sessions and the banks' addresses are not copied, so users must log in again and banks must register again. The
+outbox of a bank with its own ledger is not copied either, because that ledger continues to change. A node that
+runs on such a copy does not vote until it has been reconciled.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -32,14 +34,14 @@ Chained = TypeVar("Chained", Recovery, RegistryChange, Resolution, UserRow, Wind
 
 
 def read_node(database: Database, node: str) -> AbstractContextManager[GatewayRecords | BankRecords]:
-    """Read the database of ``node``, a bank's name or ``gateway``, without changing it."""
+    """Read the database of ``node``, which is a bank's name or ``gateway``, without changing it."""
     return database.read_gateway() if node == GATEWAY else database.read_bank(node)
 
 
 async def copy_node(records: GatewayRecords | BankRecords, database: Database, time_zone: tzinfo = UTC) -> None:
-    """Write the records of any node into ``database``, which must be discarded if this fails or is interrupted.
+    """Write the records of any node into ``database``.
 
-    ``time_zone`` is the cluster's.
+    If this fails or is interrupted, the database must be discarded. ``time_zone`` is the cluster's time zone.
     """
     if isinstance(records, GatewayRecords):
         async with await database.open_gateway() as gateway:
@@ -52,7 +54,7 @@ async def copy_node(records: GatewayRecords | BankRecords, database: Database, t
 
 
 async def copy_gateway(records: GatewayRecords, store: GatewayStore, time_zone: tzinfo = UTC) -> None:
-    """Write the gateway's records, and their totals, so that it need not read them all again when it starts."""
+    """Write the gateway's records and their totals, so that the gateway need not add them up when it starts."""
     start = records.chain.start
     if start:  # The records have the present contents of these tables. A removed password must not survive.
         await store.commit(
@@ -80,7 +82,10 @@ async def copy_gateway(records: GatewayRecords, store: GatewayStore, time_zone: 
 
 
 async def _copy_registry(records: RegistryRecords, store: GatewayStore, start: ChainHead | None) -> None:
-    """Every account becomes pending. The gateway orders its opening again, and finds the recorded outcome."""
+    """Copy the registry, and mark every account as pending.
+
+    The gateway then orders each account to be opened again, and finds the outcome that was already recorded.
+    """
     for writes in chain(
         (RegistryWrites(changes=page) for page in pages(_after(start, records.changes))),
         (RegistryWrites(users=page) for page in pages(_after(start, records.users))),

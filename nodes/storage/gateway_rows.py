@@ -1,4 +1,4 @@
-"""The gateway's rows that are not plain records: what is due, running totals and settlement windows."""
+"""Converts the gateway's rows that are not plain records: due follow-ups, totals and settlement windows."""
 
 from collections.abc import Iterable, Sequence
 from zlib import crc32
@@ -34,15 +34,16 @@ SELECT count(*) FROM (
     ) AS either GROUP BY payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank HAVING count(*) <> 2
 ) AS wrong
 """  # noqa: S608
-"""The `DueRow` values that follow from the decisions or are in their table, but not both."""
+"""Counts the `DueRow` values that the decisions imply but the table lacks, and vice versa."""
 WRONG_DUE_ROWS = "its table open_authorization does not match the decisions"
 
 
 class DueRow(Struct):
-    """A decision that the gateway follows up at ``expires_at_us``, unless something has referred to its key.
+    """A decision that the gateway must follow up at ``expires_at_us``, unless another transaction does so first.
 
-    That is an open authorization, an open request, or a revocation whose banks have not been told. A request
-    needs no bank, so its banks are empty. The table has the name that release 1.0 gave it.
+    The decision is an open authorization, an open payment request, or a revocation that the banks have not been
+    told about. A payment request involves no bank, so its bank fields are empty. The rows are stored in the table
+    ``open_authorization``, which keeps its name from release 1.0.
     """
 
     payment_id: bytes
@@ -54,7 +55,7 @@ class DueRow(Struct):
 
 
 def due_changes(decisions: Sequence[Decision]) -> tuple[list[DueRow], set[IdempotencyKey]]:
-    """Return the rows that ``decisions`` add and leave, and the keys of the stored rows that they remove."""
+    """Return the `DueRow` values to insert for ``decisions``, and the keys of the stored rows to delete."""
     added: dict[IdempotencyKey, DueRow] = {}
     ended: set[IdempotencyKey] = set()
     for decision in [
@@ -77,13 +78,16 @@ def due_changes(decisions: Sequence[Decision]) -> tuple[list[DueRow], set[Idempo
 
 
 def totals_to_row(totals: Totals) -> tuple[str, int]:
-    """Return the JSON and its checksum."""
+    """Return the totals as JSON, together with the checksum of that JSON."""
     encoded = json.encode(totals)
     return encoded.decode(), crc32(encoded)
 
 
 def totals_from_rows(rows: Iterable[tuple[str, int, int]]) -> Totals:
-    """Return the totals that `READ_TOTALS` found, or empty ones if they are damaged or ahead of the decisions."""
+    """Return the totals that the query `READ_TOTALS` found.
+
+    Returns empty totals if the stored totals are damaged, or cover more decisions than exist.
+    """
     for text, checksum, last_sequence in rows:
         try:
             totals = json.decode(text, type=Totals)
@@ -95,7 +99,7 @@ def totals_from_rows(rows: Iterable[tuple[str, int, int]]) -> Totals:
 
 
 class WindowRow(Struct):
-    """A window as JSON, because its sums can exceed 64 bits."""
+    """A settlement window, stored as JSON because its sums can exceed 64 bits."""
 
     entry: int
     number: int

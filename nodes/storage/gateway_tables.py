@@ -1,15 +1,16 @@
-"""The gateway's tables as plain rows, which is how the stores write them and how the commit log copies them.
+"""Describes the gateway's tables as plain rows, the form in which stores write and the commit log copies them.
 
-Apart from its decisions and its hash chain, the gateway has two sorts of tables:
+Apart from its decisions and its hash chain, the gateway has two kinds of table:
 
-    chained     Rows are only added, and each belongs to one entry of the hash chain. They can therefore be read
-                again at any time, together with the decisions of that entry.
-    unchained   Rows may be updated or deleted. Each commit that changes them gets the next *serial*, and a copy of
-                its changes stays in the table ``recent_commit`` for a while. A reader that is further behind needs
-                a snapshot of these tables.
+    chained     Rows are only ever added, and each row belongs to one entry of the hash chain. The rows can
+                therefore be read again at any time, together with the decisions of that entry.
+    unchained   Rows can be updated or deleted. Each commit that changes these tables is assigned the next
+                *serial* number, and a copy of its changes is kept in the table ``recent_commit`` for a while. A
+                reader that has fallen further behind needs a snapshot of the unchained tables.
 
-A new table must be added to `TABLES`, and its writes to `row_changes`. The commit log and the recovery then cover
-it without any code of their own. tests/unit/storage/test_gateway_tables.py fails for a table that is not listed.
+When you create a table, add it to `TABLES`, and add its writes to `row_changes`. The commit log and the recovery
+then cover the table without any further code. tests/unit/storage/test_gateway_tables.py fails if a table is not
+listed.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -30,7 +31,7 @@ from nodes.storage.interface import GatewayChanges, RowChange, Session
 from nodes.storage.registry import AccountRow, ChangeRow, IdentityRow, NoteRow, PasswordRow, Query, VersionRow
 
 Select = Callable[..., Awaitable[list[Any]]]
-"""Takes a table's name, clauses with the placeholders $1, $2 and so on, and their values. Returns its records."""
+"""Accepts a table name, SQL clauses with the placeholders $1, $2 and so on, and their values. Returns records."""
 
 RECENT_COMMIT = "recent_commit"
 RECENT_COMMITS_KEPT = 1024
@@ -47,7 +48,7 @@ _RECENT_PAGE = 100
 
 
 class RecentCommit(Struct):
-    """The unchained `RowChange` values of one commit, as MessagePack."""
+    """The changes that one commit made to unchained tables, as `RowChange` values encoded in MessagePack."""
 
     slot: int
     timeline: int
@@ -56,7 +57,10 @@ class RecentCommit(Struct):
 
 
 class TableSpec(NamedTuple):
-    """The record in each row of a table. ``key`` has the columns of an unchained table that identify a row."""
+    """Describes a table. ``record`` is the type that each row stores.
+
+    For an unchained table, ``key`` lists the columns that identify a row. For a chained table, it is empty.
+    """
 
     record: type[Struct]
     key: tuple[str, ...] = ()
@@ -89,7 +93,7 @@ _COLUMNS = {name: Columns(name, spec.record, **spec.renamed) for name, spec in T
 
 
 def row_changes(changes: GatewayChanges) -> list[RowChange]:
-    """Return what a commit writes, apart from its decisions, its hash chain and what derives from those."""
+    """Return the rows that a commit writes, except for decisions, the hash chain, and rows derived from them."""
     found = list(changes.rows)
     for table, records in (
         ("recovery", changes.recoveries),
@@ -118,7 +122,7 @@ def on_conflict(change: RowChange) -> str:
 
 
 def with_serial(changes: GatewayChanges, timeline: int, serial: int) -> GatewayChanges:
-    """Return a commit that also records its unchained changes in ``recent_commit``, under this serial."""
+    """Return ``changes``, extended to record its unchained changes in ``recent_commit`` under ``serial``."""
     unchained = msgpack.encode([change for change in row_changes(changes) if change.table in UNCHAINED])
     row = RecentCommit(serial % RECENT_COMMITS_KEPT, timeline, serial, unchained)
     return replace(
@@ -127,9 +131,10 @@ def with_serial(changes: GatewayChanges, timeline: int, serial: int) -> GatewayC
 
 
 def with_types(changes: Iterable[RowChange]) -> list[RowChange]:
-    """Turn the rows of decoded changes into records. Raises `msgspec.ValidationError`.
+    """Convert the rows of decoded changes to their record types.
 
-    The names of tables and columns become part of SQL statements, so only known names pass.
+    Table and column names become part of SQL statements, so only known names are accepted. Raises
+    `msgspec.ValidationError` for an unknown name or an invalid row.
     """
     typed = []
     for change in changes:
@@ -149,7 +154,7 @@ def position_from_row(row: Sequence[Any]) -> LogPosition:
 
 
 class TableReader:
-    """Reads past commits from either database, a bounded page at a time."""
+    """Reads past commits from a SQLite or PostgreSQL database, one bounded page at a time."""
 
     def __init__(self, query: Query, select: Select) -> None:
         self._query = query
@@ -164,9 +169,9 @@ class TableReader:
         return not head.number or await self._select("chain_entry", "WHERE number = $1", head.number) == [head]
 
     async def read_chained(self, after: ChainHead, until: int, size: int = RECORDS_PAGE) -> GatewayChanges:
-        """Return the chain entries that follow ``after``, up to the number ``until``, and all that they cover.
+        """Return the next chain entries after ``after``, up to number ``until``, with the records that they cover.
 
-        Unless a single entry covers more, that is at most ``size`` decisions, and about as many users.
+        The result contains at most ``size`` decisions and about as many users, unless a single entry covers more.
         """
         many_users = f"SELECT entry FROM user_record WHERE entry > $1 ORDER BY entry LIMIT 1 OFFSET {size}"  # noqa: S608
         until = min([until, *(entry for (entry,) in await self._query(many_users, after.number))])
@@ -187,7 +192,10 @@ class TableReader:
         )
 
     async def read_recent(self, after: int, until: LogPosition) -> list[list[RowChange]]:
-        """Return the unchained changes of the next serials, one list for each. It is empty if they are gone."""
+        """Return the unchained changes of the commits after serial ``after``, as one list for each commit.
+
+        The result is empty if those changes are no longer kept.
+        """
         clauses = f"WHERE timeline = $1 AND serial > $2 AND serial <= $3 ORDER BY serial LIMIT {_RECENT_PAGE}"
         rows = await self._select(RECENT_COMMIT, clauses, until.timeline, after, until.serial)
         return [
@@ -197,9 +205,9 @@ class TableReader:
         ]
 
     async def snapshot(self, tables: Iterable[str] = UNCHAINED) -> AsyncIterator[RowChange]:
-        """Yield changes that replace the contents of unchained tables. Each must be committed by itself.
+        """Yield changes that replace the contents of the unchained tables. Commit each change separately.
 
-        The tables may change between two pages. Repeating all later commits then still gives the right contents.
+        The tables may change between two pages. Reapplying all later commits still produces the correct contents.
         """
         for table in tables:
             yield RowChange(table, is_cleared=True)

@@ -1,7 +1,8 @@
-"""A bank's holds, stored in batches: each row has a JSON array of holds that were placed together.
+"""Stores a bank's holds in batches. Each row contains a JSON array of holds that were placed together.
 
-A hold lives for milliseconds and is read only at startup, and holds that were placed together usually end
-together. A row for each would cost twice as much. If only some holds of a row end, the row is rewritten.
+A hold typically lasts for milliseconds and is read back only at start-up, and holds that were placed together are
+usually released together. Storing one row for each hold would cost twice as much. If only some of the holds in a
+row are released, the row is rewritten.
 """
 
 from collections.abc import Collection, Iterable
@@ -18,13 +19,13 @@ _decode = json.Decoder(list[Hold]).decode
 
 
 def to_row(holds: list[Hold]) -> tuple[str, int]:
-    """Return the JSON and its checksum."""
+    """Return the holds as JSON, together with the checksum of that JSON."""
     encoded = _encode(holds)
     return encoded.decode(), crc32(encoded)
 
 
 def from_rows(stored: Iterable[tuple[int, str, int]]) -> tuple[dict[int, list[Hold]], list[str]]:
-    """Return the holds of each (number, JSON, checksum) by number, and an error for each damaged row."""
+    """Decode (number, JSON, checksum) rows. Return the holds by row number, and an error for each damaged row."""
     rows, errors = {}, []
     for number, text, checksum in stored:
         try:
@@ -43,7 +44,10 @@ def from_rows(stored: Iterable[tuple[int, str, int]]) -> tuple[dict[int, list[Ho
 
 
 def are_valid(holds: Collection[Hold]) -> bool:
-    """Return whether all have a payment id and a positive amount, or 0 if their kind may. No constraint does."""
+    """Return whether every hold has a payment ID and a positive amount, or 0 if its kind allows that.
+
+    No database constraint enforces this, because the holds are stored as JSON.
+    """
     return not [
         hold
         for hold in holds

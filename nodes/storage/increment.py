@@ -1,8 +1,9 @@
-"""The file in which an incremental backup keeps one node's records since the previous backup.
+"""The file in which an incremental backup stores the records that one node has written since the previous backup.
 
-It consists of lines of JSON, compressed with Zstandard. The first line has everything except the node's decisions
-or journal entries and its hash chain, such as the accounts and the users. That part is complete in every file, so
-a restore takes it from the last one. Each further line has a page of records, or a page of the hash chain.
+The file consists of JSON lines, compressed with Zstandard. The first line contains everything except the node's
+decisions or journal entries and its hash chain, for example the accounts and the users. This line is complete in
+every file, so a restore uses the line from the last file. Each further line contains a page of records or a page
+of the hash chain.
 """
 
 import os
@@ -73,7 +74,7 @@ State = TypeVar("State", _GatewayState, _BankState)
 
 
 def write_increment(records: GatewayRecords | BankRecords, path: Path) -> None:
-    """Create the file durably. Only its owner can read it. Raises `OSError`."""
+    """Write ``records`` durably to a new file at ``path``, which only its owner can read. Raises `OSError`."""
     state: type[Record]
     pages: Iterable[Sequence[Decision | Entry]]
     if isinstance(records, GatewayRecords):
@@ -90,9 +91,9 @@ def write_increment(records: GatewayRecords | BankRecords, path: Path) -> None:
 
 
 def read_gateway_increments(paths: Sequence[Path], start: ChainHead) -> GatewayRecords:
-    """Return the gateway's records in consecutive files, of which the first begins after ``start``.
+    """Return the gateway's records from consecutive files. The first file begins after chain entry ``start``.
 
-    This function and the streams of its result raise `DatabaseError` for a file that cannot be read.
+    If a file cannot be read, `DatabaseError` is raised, either by this function or when the records are iterated.
     """
     state = _read_last_state(paths, _GatewayState)
     actions = state.recoveries, state.resolutions, state.windows, state.registry.changes

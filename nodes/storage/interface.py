@@ -1,15 +1,19 @@
-"""What a node requires of its database. tests/unit/storage/test_contract.py tests every implementation.
+"""The interface that a node requires of its database.
 
-A store takes and returns whole batches of records, and chooses the shape of its tables. It knows no rule of the
-protocol, but its constraints reject what the rules must never produce.
+tests/unit/storage/test_contract.py tests every implementation against this interface.
 
-Every method of a store may suspend for any length of time. Its caller makes one call at a time: in a running node
-that is the engine. A write is atomic, and durable when it returns. If it raises, its outcome is unknown, and the
-store must not be used again.
+A store accepts and returns whole batches of records, and is free to choose the layout of its tables. It does not
+implement any rule of the protocol, but its constraints reject data that the rules must never produce.
 
-Replicas of a node share one database. Only the holder of its lease has a `Store`, and every write is fenced by the
-lease. A read is not: it may return what a successor wrote, or what a failover of the database will take back. So
-the holder reads first, writes or calls `Store.fence` second, and responds last. The others have a `Follower`.
+Every method of a store may suspend for any length of time. The caller, which in a running node is the engine,
+makes one call at a time. A write is atomic, and is durable when it returns. If a write raises an exception, its
+outcome is unknown and the store must not be used again.
+
+The replicas of a node share one database. Only the replica that holds the database's lease has a `Store`, and the
+other replicas have a `Follower`. Every write is fenced by the lease, which means that it fails if the lease has
+been lost. Reads are not fenced: a read may return data that a new leader wrote, or data that a database failover
+will roll back. The lease holder must therefore read first, then write or call `Store.fence`, and only then
+respond.
 """
 
 import asyncio
@@ -40,14 +44,14 @@ API = "api"
 """The name under which the HTTP API owns its database."""
 
 Statement = tuple[str, tuple[Any, ...]]
-"""SQL that both databases accept, with the placeholders $1, $2 and so on, and their values."""
+"""A SQL statement that both databases accept, with the placeholders $1, $2 and so on, and their values."""
 
 
 class DatabaseError(ConfigError):
-    """A database cannot be used. The message gives the database, the cause and the remedy."""
+    """A database cannot be used. The message identifies the database, the cause and the remedy."""
 
     is_refusal = False
-    """Whether a running server refused a statement, which a new connection is unlikely to change."""
+    """Whether a running server rejected a statement. If so, reconnecting is unlikely to help."""
 
 
 class DatabaseInUse(DatabaseError, TransientError):
@@ -78,7 +82,7 @@ class TamperDetected(CorruptDatabase):
 
 
 class NotInChain(DatabaseError):
-    """Records were requested after a chain entry that the node's hash chain does not contain."""
+    """The caller asked for the records after a chain entry that is not in the node's hash chain."""
 
     def __init__(self, node: str, after: ChainHead) -> None:
         super().__init__(
@@ -91,23 +95,25 @@ class DatabaseUnavailable(DatabaseError, TransientError):
 
 
 class LeaseLost(DatabaseUnavailable):
-    """A store may no longer hold the lease: another replica took it, or the connection failed or gave a warning.
+    """The store may no longer hold the lease.
 
-    Whether the last write took effect is unknown. The epoch is over: send nothing more, and discard all state.
+    Either another replica has taken the lease, or the connection has failed or received a warning. It is unknown
+    whether the last write took effect. The epoch is over, so the node must send nothing more and discard all of
+    its state.
     """
 
 
 class Session(Record, frozen=True):
-    """A session that has not been ended, although it may have expired. Times are in seconds since 1970."""
+    """A login session that has not been revoked, although it may have expired. Times are Unix times in seconds."""
 
     token_id: str
     user: str
     credential_digest: str
-    """That of its `nodes.core.registry.User`. The session ends when it changes."""
+    """The digest of the `nodes.core.registry.User` credentials. The session ends if the user's digest changes."""
     certificate: str
     """The identity of the client certificate, such as ``client/shell``."""
     thumbprint: str
-    """What its token is bound to (`nodes.rpc.context.Caller.binding`)."""
+    """The value to which the session's token is bound (`nodes.rpc.context.Caller.binding`)."""
     created_at: float
     expires_at: float
     is_for_approval: bool = False
@@ -118,7 +124,7 @@ class SessionChanges(Record, frozen=True):
     """Changes to sessions, as a part of `GatewayChanges`."""
 
     ended: Collection[str] = ()
-    """Token ids."""
+    """The token IDs of the sessions to delete."""
     created: Collection[Session] = ()
 
 
@@ -147,13 +153,13 @@ class GatewayChanges(Record, frozen=True):
     chain: ChainPage = ChainPage()
     windows: Sequence[Window] = ()
     totals: Totals | None = None
-    """Replaces the stored totals."""
+    """The totals that replace the stored totals, or None to leave them unchanged."""
     files: Sequence[RegisteredFile] = ()
-    """One with the user and the name of a stored one is ignored."""
+    """The payment files to register. A file is ignored if its user already has a file with the same name."""
     registry: RegistryWrites | None = None
     sessions: SessionChanges | None = None
     rows: Sequence[RowChange] = ()
-    """Changes in the form in which they were read from another database, or from the commit log."""
+    """Row-level changes that were read from another database or from the commit log."""
 
 
 class Counters(Record, frozen=True):
@@ -164,17 +170,20 @@ class Counters(Record, frozen=True):
 
 
 class Store(ABC):
-    """What the stores of the gateway and of a bank have in common: a hash chain over their records."""
+    """The base class of the gateway's store and the banks' stores. Both keep a hash chain over their records."""
 
     commits: int
     """The number of database transactions committed since the store was opened, not counting `fence`."""
     holder = ""
-    """The fencing token of its lease, if it has one. Only those who can read the database know it."""
+    """The fencing token of the store's lease, or an empty string if there is no lease.
+
+    Only processes that can read the database know the token.
+    """
 
     async def fence(self) -> None:  # noqa: B027 - a lock on a file cannot be lost
-        """Confirm that this store held the lease during all earlier reads, and that what they read is durable.
+        """Confirm that this store held the lease during all earlier reads, and that the data read is durable.
 
-        Every write does the same. Raises `LeaseLost`.
+        Every write makes the same confirmation. Raises `LeaseLost` if the lease may have been lost.
         """
 
     async def keep_lease(self) -> None:
@@ -182,14 +191,17 @@ class Store(ABC):
         await asyncio.Event().wait()
 
     async def offer_lease(self, offer: Offer) -> None:  # noqa: B027 - a file has no followers
-        """Send ``offer`` to the current followers, and keep the lease. Any task may call this.
+        """Send ``offer`` to the current followers, without giving up the lease.
 
-        Raises `LeaseLost`.
+        Any task may call this method. Raises `LeaseLost` if the lease may have been lost.
         """
 
     @abstractmethod
     async def load_followups(self, references: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Followups]:
-        """Return the sum of the committed records that refer to each transaction, for those that have any."""
+        """Return the totals of the committed follow-ups of each transaction in ``references``.
+
+        Transactions that have no committed follow-up are omitted.
+        """
 
     @abstractmethod
     async def chain_head(self) -> ChainHead:
@@ -201,11 +213,14 @@ class Store(ABC):
 
     @abstractmethod
     async def read_chain(self, after: int, until: int) -> ChainPage:
-        """Return the chain entries with numbers in (after, until], and their checkpoints by entry and node."""
+        """Return the chain entries with numbers in (after, until], and the peer checkpoints that they cover.
+
+        The checkpoints are ordered by entry and then by node.
+        """
 
     @abstractmethod
     async def newest_checkpoint(self, node: str) -> PeerCheckpoint | None:
-        """Return the checkpoint of a peer that was stored last, or None if there is none."""
+        """Return the most recently stored checkpoint of the peer ``node``, or None if there is none."""
 
     def bulk_load(self) -> AbstractContextManager[None]:
         """Allow the writes in the block to become durable only when the block ends without an error.
@@ -216,7 +231,7 @@ class Store(ABC):
 
     @abstractmethod
     def discard_cache(self) -> None:
-        """Forget what was read from the disk, so that an audit sees any tampering since."""
+        """Discard any data cached from the disk, so that an audit detects tampering since the data was read."""
 
     @abstractmethod
     def guard(self, watch: FileWatch) -> None:
@@ -224,7 +239,7 @@ class Store(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Release the database and its lease. ``async with store`` calls it. It may be called again."""
+        """Release the database and its lease. ``async with store`` calls this. It is safe to call it twice."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -234,16 +249,18 @@ class Store(ABC):
 
 
 class ReadPool(ABC):
-    """Connections on which any task may read the gateway's database while its store is in use."""
+    """A pool of connections on which any task can read the gateway's database while the store is in use."""
 
     @abstractmethod
     def snapshot(self, at_least: int) -> "AbstractAsyncContextManager[tuple[GatewayStore, int]]":
-        """Provide a store that can only read, and the sequence of its newest decision (``at_least`` or more).
+        """Provide a read-only store, and the sequence number of its newest decision (``at_least`` or higher).
 
-        The store shows every commit that has returned, and no change during the block. It may also show a commit
-        that has yet to return, so the caller must wait for that commit and for a fence before it responds.
+        The store includes every commit that has returned, and does not change during the block. It may also
+        include a commit that has not returned yet, so the caller must wait for that commit and for a fence before
+        it responds.
 
-        A failed connection raises `DatabaseUnavailable`, here or in the block, and does not affect the lease.
+        If the connection fails, `DatabaseUnavailable` is raised, either on entry or inside the block. The lease is
+        not affected.
         """
 
 
@@ -253,25 +270,31 @@ class GatewayStore(Store):
     registry: RegistryReader
     tables: "TableReader"
     read_pool: ReadPool | None = None
-    """None if the database runs in this process, where a second connection would block the loop all the same."""
+    """The connections for long reads, or None if the database runs inside this process.
+
+    With an embedded database, a read on a second connection would still block the event loop.
+    """
     search_tables: "SearchTables"
     """The tables that `nodes.storage.search.reader` searches."""
     around_commit: "Callable[[GatewayStore, GatewayChanges], Awaitable[None]] | None" = None
-    """If it is set, `commit` calls it instead of `write`. The commit log sets it, so that it misses no commit."""
+    """If this is set, `commit` calls it instead of `write`. The commit log uses it to see every commit."""
 
     # -- writes -----------------------------------------------------------------
 
     @abstractmethod
     async def begin_epoch(self, at_least: int = 0) -> int:
-        """Increment the epoch, or raise it to ``at_least`` if that is more, and return it."""
+        """Increment the epoch, or set it to ``at_least`` if that is higher, and return the new epoch."""
 
     async def commit(self, changes: GatewayChanges) -> None:
-        """Write a batch (group commit). It fails if a transaction or a sequence already has a decision."""
+        """Write a batch in one database transaction (group commit).
+
+        The write fails if a transaction already has a decision, or if a sequence number is already in use.
+        """
         await (self.around_commit(self, changes) if self.around_commit else self.write(changes))
 
     @abstractmethod
     async def write(self, changes: GatewayChanges) -> None:
-        """Do the work of `commit` in the database. Only `commit` and ``around_commit`` may call it."""
+        """Write a batch on behalf of `commit`. Only `commit` and ``around_commit`` may call this."""
 
     @abstractmethod
     async def save_bank(self, name: str, address: str) -> None:
@@ -279,17 +302,17 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def forget_banks(self, known: Collection[str]) -> list[str]:
-        """Delete the banks that are not in ``known`` and have committed only OPENs, and return their names."""
+        """Delete the banks that are not in ``known`` and have committed nothing but OPENs. Return their names."""
 
     # -- reads ------------------------------------------------------------------
 
     @abstractmethod
     async def load_decisions(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
-        """Return the decisions under those of the idempotency keys that have one."""
+        """Return the decision for each of the idempotency keys. Keys that have no decision are omitted."""
 
     @abstractmethod
     async def decisions_of(self, payment_id: bytes) -> list[Decision]:
-        """Return the decisions under a payment id, one for each initiator who used it."""
+        """Return the decisions that have this payment ID, one for each initiator who used the ID."""
 
     @abstractmethod
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
@@ -297,16 +320,16 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def read_related(self, payment_ids: Collection[bytes], after: int, until: int) -> list[Decision]:
-        """Return the first `RECORDS_PAGE` decisions in (after, until] that concern one of the payment ids.
+        """Return the first `RECORDS_PAGE` decisions in (after, until] that are related to any of the payment IDs.
 
-        These are the decisions with such an id, and the committed decisions that refer to one.
+        A decision is related if it has one of the IDs, or if it is committed and refers to one of them.
         """
 
     @abstractmethod
     async def history(self, user: str, before: int, limit: int) -> list[Decision]:
         """Return up to ``limit`` decisions from the history of ``user`` below sequence ``before``, newest first.
 
-        A history has the decisions for which `Decision.is_visible_to` holds.
+        A user's history consists of the decisions for which `Decision.is_visible_to` returns True.
         """
 
     @abstractmethod
@@ -315,14 +338,15 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def turnover(self, user: str, first_day: int, last_day: int) -> list[Turnover]:
-        """Return the turnover of a user's accounts up to ``last_day``, as of one decision, in any order.
+        """Return the daily turnover of a user's accounts up to ``last_day``, in any order.
 
-        All days before ``first_day`` are summed as if they were the day before it.
+        All values are as of the same decision. The days before ``first_day`` are added together, and reported as
+        the day before ``first_day``.
         """
 
     @abstractmethod
     async def opens_of(self, user: str) -> list[Decision]:
-        """Return the decisions on OPENs of a user's accounts, oldest first. The user's history has none."""
+        """Return the OPEN decisions for a user's accounts, oldest first. These are not in the user's history."""
 
     @abstractmethod
     async def read_followups(self, reference: IdempotencyKey, limit: int) -> list[Decision]:
@@ -332,28 +356,32 @@ class GatewayStore(Store):
     async def due_decisions(self, now_us: int, banks: Collection[str], limit: int) -> list[Decision]:
         """Return up to ``limit`` decisions that the gateway must follow up by ``now_us``, earliest first.
 
-        These are open authorizations and open requests at their deadlines, and revocations without a termination.
-        Only those count whose banks are all in ``banks``, where the empty name stands for that of every request.
+        These are the open authorizations and open payment requests that have reached their deadlines, and the
+        revocations that have no termination yet. A decision is included only if all of its banks are in ``banks``.
+        To include payment requests, which have no bank, put the empty string in ``banks``.
         """
 
     @abstractmethod
     async def due_keys(self, after: IdempotencyKey, limit: int) -> list[IdempotencyKey]:
-        """Return the next ``limit`` keys of what `due_decisions` will ever return, in a fixed order.
+        """Return the keys of the next ``limit`` decisions that are due now or will become due, in a fixed order.
 
-        The first page follows ``(b"", "")``. A revocation appears under its reference.
+        For the first page, pass ``(b"", "")`` as ``after``. A revocation is listed under its reference.
         """
 
     @abstractmethod
     async def mandates_of(
         self, user: str, before: int, limit: int, *, granted_only: bool = False
     ) -> list[Decision]:
-        """Like `history`, but only the committed decisions that granted a mandate, optionally as its payer."""
+        """Like `history`, but return only the committed decisions that granted a mandate.
+
+        With ``granted_only``, return only the mandates in which ``user`` is the payer.
+        """
 
     @abstractmethod
     async def read_grants(self, after: tuple[str, int], limit: int) -> list[Decision]:
         """Return the next ``limit`` committed decisions that granted a mandate, ordered by (payer, sequence).
 
-        The first page follows ``("", 0)``.
+        For the first page, pass ``("", 0)`` as ``after``.
         """
 
     @abstractmethod
@@ -370,7 +398,7 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def counters(self) -> Counters:
-        """Return the number of decisions, without counting them."""
+        """Return the number of decisions by outcome, from stored counters and without scanning the decisions."""
 
     @abstractmethod
     async def contradictions(self) -> list[Contradiction]:
@@ -390,7 +418,7 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def banks_with_payments(self, banks: Collection[str]) -> list[str]:
-        """Return those of the registered ``banks`` that have a committed payment. This may read all decisions."""
+        """Return the registered banks in ``banks`` that have a committed payment. This may read all decisions."""
 
     @abstractmethod
     async def sessions(self) -> list[Session]:
@@ -402,18 +430,18 @@ class GatewayStore(Store):
 
     @abstractmethod
     async def find_duplicate_files(self, file: RegisteredFile, since_us: int, limit: int) -> list[RegisteredFile]:
-        """Return the newest ``limit`` files since ``since_us`` with the user, payments and dates of ``file``.
+        """Return the newest ``limit`` files since ``since_us`` with the same user, payments and dates as ``file``.
 
-        A file without dates matches any dates.
+        A file that has no dates matches any dates.
         """
 
     @abstractmethod
     async def find_identical_files(self, file: RegisteredFile, since_us: int, limit: int) -> list[RegisteredFile]:
-        """Return the newest ``limit`` files since ``since_us`` with the user and the bytes of ``file``."""
+        """Return the newest ``limit`` files since ``since_us`` with the same user and bytes as ``file``."""
 
     @abstractmethod
     async def read_files(self, offset: int, limit: int) -> list[RegisteredFile]:
-        """Return up to ``limit`` registered files, ordered by user and name, without the first ``offset``."""
+        """Return up to ``limit`` registered files, ordered by user and name, skipping the first ``offset``."""
 
 
 class BankStore(Store):
@@ -421,18 +449,19 @@ class BankStore(Store):
 
     @abstractmethod
     async def commit(self, changes: LedgerChanges, chain: ChainPage) -> None:
-        """Write a batch (group commit).
+        """Write a batch in one database transaction (group commit).
 
-        An overdrawn customer fails it, and so does a second hold of a transaction or a second entry of an attempt.
+        The write fails if it overdraws a customer's account, adds a second hold for a transaction, or adds a
+        second journal entry for an attempt.
         """
 
     @abstractmethod
     async def load_accounts(self, names: Collection[str]) -> list[Account]:
-        """Return those of the accounts that exist, in any order."""
+        """Return the accounts with the given names, in any order. Accounts that do not exist are omitted."""
 
     @abstractmethod
     async def load_entries(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Entry]:
-        """Return the journal entry of the newest epoch for each key that has one."""
+        """Return the journal entry with the highest epoch for each key. Keys that have no entry are omitted."""
 
     @abstractmethod
     async def holds(self) -> list[Hold]:
@@ -440,11 +469,11 @@ class BankStore(Store):
 
     @abstractmethod
     async def outbox(self) -> dict[str, str]:
-        """Return all that `nodes.core.ledger.LedgerChanges.outbox` has stored."""
+        """Return all records that were stored through `nodes.core.ledger.LedgerChanges.outbox`, by key."""
 
     @abstractmethod
     async def own_accounts(self) -> list[Account]:
-        """Return the clearing and paid-in accounts, without reading the customers'."""
+        """Return the bank's clearing and paid-in accounts, without reading the customers' accounts."""
 
     @abstractmethod
     async def read_accounts(self, after: str, limit: int) -> list[Account]:
@@ -456,7 +485,7 @@ class BankStore(Store):
 
     @abstractmethod
     async def entries_of(self, payment_id: bytes) -> list[Entry]:
-        """Return every journal entry of a payment id, by initiator and epoch."""
+        """Return every journal entry that has this payment ID, ordered by initiator and epoch."""
 
     @abstractmethod
     async def read_entries(self, after: int, until: int) -> list[Entry]:
@@ -464,7 +493,7 @@ class BankStore(Store):
 
     @abstractmethod
     async def load_openings(self, users: Collection[str]) -> list[Entry]:
-        """Return the opening balances of these users that have no payment id, in any order."""
+        """Return these users' opening balance entries that have no payment ID, in any order."""
 
     @abstractmethod
     async def read_openings(self, after: str, limit: int) -> list[Entry]:
@@ -476,9 +505,9 @@ class BankStore(Store):
 
 
 class Follower(ABC):
-    """A replica's connection to a shared database while it does not hold the lease.
+    """A replica's connection to a shared database, used while the replica does not hold the lease.
 
-    All methods raise `DatabaseError`, after which only `close` may be called.
+    Any method can raise `DatabaseError`, after which only `close` may be called.
     """
 
     tables: "TableReader"
@@ -490,16 +519,19 @@ class Follower(ABC):
 
     @abstractmethod
     async def read_offer(self, seen: Lease) -> Offer | None:
-        """Return the latest offer of the holder of ``seen``, if `read_lease` received one since the last call."""
+        """Return the latest offer from the holder of ``seen``, or None if there is no new offer.
+
+        An offer is new if `read_lease` has received it since the last call of this method.
+        """
 
     @abstractmethod
     async def take_lease(self, seen: Lease, address: str, *, is_offered: bool = False) -> Store | None:
-        """Take the lease if it is still as ``seen``, and publish ``address`` with it. Return None if it is not.
+        """Take the lease and publish ``address`` with it, or return None if the lease no longer matches ``seen``.
 
-        If the lease ``is_offered``, its holder may have renewed it meanwhile.
+        If ``is_offered`` is True, the lease is taken even if its holder has renewed it in the meantime.
 
-        The result is a `GatewayStore` or a `BankStore`, checked as by `Database.open_gateway`, on a connection
-        of its own. Everything that it can read is durable.
+        The result is a `GatewayStore` or a `BankStore` with its own connection, and has passed the same checks as
+        in `Database.open_gateway`. All data that it can read is durable.
         """
 
     @abstractmethod
@@ -508,7 +540,7 @@ class Follower(ABC):
 
     @abstractmethod
     async def read_decisions(self, after: int, until: int) -> list[Decision]:
-        """Like `GatewayStore.read_decisions`, but only those that a leader has seen acknowledged as durable."""
+        """Like `GatewayStore.read_decisions`, but return only decisions that a leader has confirmed as durable."""
 
     @abstractmethod
     async def durable_position(self) -> LogPosition | None:
@@ -534,7 +566,7 @@ class Follower(ABC):
 
 
 class Executor(ABC):
-    """Runs portable SQL on the API's database. It connects when it is used, and again after a failure."""
+    """Runs portable SQL on the API's database. It connects on first use, and reconnects after a failure."""
 
     @abstractmethod
     async def run(self, *statements: Statement) -> list[tuple[Any, ...]]:
@@ -546,11 +578,14 @@ class Executor(ABC):
 
 
 class LeasedExecutor(Executor):
-    """The executor of the API's replica with the lease. Once another has taken that, `run` raises `LeaseLost`."""
+    """The executor of the API replica that holds the lease.
+
+    After another replica has taken the lease, `run` raises `LeaseLost`.
+    """
 
     @abstractmethod
     async def keep_lease(self) -> None:
-        """Renew the lease, also after an outage of the database. Raises `LeaseLost`."""
+        """Keep renewing the lease, even across a database outage. Raises `LeaseLost` when the lease is taken."""
 
     @abstractmethod
     async def resign(self) -> None:
@@ -558,18 +593,18 @@ class LeasedExecutor(Executor):
 
 
 class Database(ABC):
-    """The place where one node keeps its data. ``str`` gives its name for messages.
+    """The database of one node. ``str(database)`` returns a name that is suitable for messages.
 
-    All methods raise `DatabaseError`, also if the database is in use or has an unknown schema.
+    Any method can raise `DatabaseError`, for example if the database is in use or has an unknown schema.
     """
 
     is_shared = False
-    """Whether replicas can share it, which means that it implements `follow`."""
+    """Whether replicas can share this database. If they can, it implements `follow`."""
 
     async def follow(self, node: str) -> Follower:
-        """Connect as a replica of ``node``: a bank's name, ``gateway`` or ``api``.
+        """Connect as a replica of ``node``, which is a bank's name, ``gateway`` or ``api``.
 
-        This creates or migrates it, and refuses settings that would lose commits.
+        This creates or migrates the database, and rejects server settings that could lose commits.
         """
         raise NotImplementedError
 
@@ -577,22 +612,28 @@ class Database(ABC):
         """Raise `DatabaseInUse` if a replica is renewing the lease."""
 
     def check(self, node: str) -> list[str]:  # noqa: ARG002
-        """Raise if ``node`` would refuse to start on it, and return warnings. This creates and changes nothing."""
+        """Raise an error if ``node`` would refuse to start on this database, and otherwise return any warnings.
+
+        This does not create or change anything.
+        """
         if self.exists():
             self.check_schema()
         return []
 
     @abstractmethod
     def exists(self) -> bool:
-        """Return whether a node has created it."""
+        """Return whether a node has created the database."""
 
     @abstractmethod
     def check_schema(self) -> None:
-        """Raise if it cannot be opened, such as `SchemaVersionError`. This is quick, and changes nothing."""
+        """Raise an error, such as `SchemaVersionError`, if the database cannot be opened.
+
+        This check is quick, and does not change anything.
+        """
 
     @abstractmethod
     def has_payments(self) -> bool:
-        """Return whether a bank's ledger has a committed transaction, beyond opening its accounts."""
+        """Return whether a bank's ledger contains a committed transaction other than the opening of an account."""
 
     @abstractmethod
     def unknown_banks_with_payments(self, known: Collection[str]) -> list[str]:
@@ -600,22 +641,29 @@ class Database(ABC):
 
     @abstractmethod
     async def open_gateway(self) -> GatewayStore:
-        """Open it as its only writer. This creates or migrates it, and refuses it if it shows tampering."""
+        """Open the gateway's database as its only writer.
+
+        This creates or migrates the database, and rejects it if it shows signs of tampering.
+        """
 
     @abstractmethod
     async def open_bank(self, bank: str) -> BankStore:
-        """Like `open_gateway`, for the ledger of ``bank``. It refuses the ledger of another bank."""
+        """Like `open_gateway`, but for the ledger of ``bank``. It rejects the ledger of any other bank."""
 
     @abstractmethod
     def open_api(self) -> Executor:
-        """Return what `nodes.storage.webhooks.WebhookStore` runs on. Its first use creates or migrates tables."""
+        """Return the executor for a `nodes.storage.webhooks.WebhookStore`.
+
+        The tables are created or migrated when the executor is first used.
+        """
 
     @abstractmethod
     def read_gateway(self, after: ChainHead | None = None) -> AbstractContextManager[GatewayRecords]:
-        """Read it without changing it. Damage is reported with the records, which last until the block ends.
+        """Read the gateway's records without changing the database. They can be used until the block ends.
 
-        With ``after``, the decisions and the hash chain start after that chain entry, and the checks for damage
-        that would read the whole database are skipped. Raises `NotInChain` if there is no such entry.
+        Damage to the database is reported in the records' ``file_errors``. If ``after`` is given, the decisions
+        and the hash chain start after that chain entry, and the checks that would read the whole database are
+        skipped. Raises `NotInChain` if there is no such entry.
         """
 
     @abstractmethod
@@ -628,4 +676,7 @@ class Database(ABC):
 
     @abstractmethod
     def replace_with(self, staged: Self) -> str | None:
-        """Replace the contents atomically with those of `staging`. Return where the old ones are kept, if any."""
+        """Atomically replace this database's contents with the contents of ``staged``, which came from `staging`.
+
+        Returns the location where the old contents are kept, or None if there were none.
+        """

@@ -1,6 +1,7 @@
-"""SQL conditions on the column ``kind``, for both stores. They derive from `nodes.core.kinds`.
+"""SQL conditions on the column ``kind``, for both stores. They are derived from `nodes.core.kinds`.
 
-The numbers are written into the statements, because a planner cannot match a parameter with a partial index.
+The numbers are written directly into the statements, because a query planner cannot match a bound parameter to a
+partial index.
 """
 
 from collections.abc import Iterable
@@ -18,6 +19,6 @@ HAS_BANKS = f"kind NOT IN {sql_list(GATEWAY_ONLY)}"
 IS_SHOWN = f"kind NOT IN {sql_list(HIDDEN)}"
 IS_NOT_OPEN = f"kind <> {Kind.OPEN}"
 IS_OPEN = f"kind = {Kind.OPEN}"
-"""It must match the condition of the index decision_by_opened."""
+"""Selects OPEN transactions. It must match the condition of the index decision_by_opened."""
 IS_NOT_REQUEST = f"kind <> {Kind.REQUEST}"
-"""It must match the condition of the indexes mandate_by_payer and mandate_by_payee."""
+"""Excludes payment requests. It must match the condition of the indexes mandate_by_payer and mandate_by_payee."""

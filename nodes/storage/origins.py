@@ -1,4 +1,4 @@
-"""Finds the transaction with which the order of a follow-up began."""
+"""Finds a follow-up's origin: the payment, charge or authorization at the start of its chain of references."""
 
 from collections.abc import Collection, Iterable
 from typing import Protocol
@@ -11,16 +11,16 @@ _ORIGIN_DISTANCE_MAX = 2
 
 
 class DecisionSource(Protocol):
-    """A `nodes.storage.interface.GatewayStore`, or anything else that finds decisions."""
+    """A `nodes.storage.interface.GatewayStore`, or any other object that can look up decisions."""
 
     async def load_decisions(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
-        """Return the decisions under those of the idempotency keys that have one."""
+        """Return the decision for each of the idempotency keys. Keys that have no decision are omitted."""
 
 
 async def load_origins(
     store: DecisionSource, transactions: Iterable[Transaction]
 ) -> dict[IdempotencyKey, Transaction]:
-    """Return, by the key of each follow-up, the payment, charge or authorization with which its order began."""
+    """Map the key of each follow-up to the payment, charge or authorization from which it ultimately derives."""
     origins = {transaction.key: transaction for transaction in transactions if transaction.kind in INHERITING}
     for _ in range(_ORIGIN_DISTANCE_MAX):
         references = {key: it.reference for key, it in origins.items() if it.kind in INHERITING and it.reference}

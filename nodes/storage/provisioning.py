@@ -1,12 +1,13 @@
-"""The SQL that gives nodes their roles and databases on a PostgreSQL server that the supervisor runs."""
+"""The SQL that creates the nodes' roles and databases on a PostgreSQL server that the supervisor runs."""
 
 from collections.abc import Mapping
 
 
 def provisioning_script(passwords: Mapping[str, str]) -> str:
-    """Return input for ``postgres --single`` that creates each role, and a database with the same name.
+    """Return a script for ``postgres --single`` that creates each role, and a database with the same name.
 
-    ``passwords`` is by role; neither may need quoting. For a role that exists, only the password changes.
+    ``passwords`` maps each role to its password. Neither may contain characters that need quoting. If a role
+    already exists, only its password is changed.
     """
     lines = [f"CREATE {kind} {name}" for name in passwords for kind in ("ROLE", "DATABASE")]
     lines.append("SET exit_on_error = on")  # only now, because they may exist

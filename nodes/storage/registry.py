@@ -11,10 +11,10 @@ from nodes.core.providers import STAFF
 from nodes.core.registry import RegistryChange, StoredPassword, User, UserRow, decode_changes
 
 Query = Callable[..., Awaitable[Sequence[tuple[Any, ...]]]]
-"""Takes a statement with the placeholders $1, $2 and so on, and their values. Returns its rows."""
+"""Accepts a SQL statement with the placeholders $1, $2 and so on, and their values. Returns its rows."""
 
 USERS_NOTE = "users"
-"""The note with the digest of the users.json that was applied last."""
+"""The name of the note that stores the digest of the most recently applied users.json."""
 READ_CHANGES = "SELECT record FROM registry_change ORDER BY entry"
 _IS_CURRENT = "entry = (SELECT max(entry) FROM user_record AS other WHERE other.name = user_record.name)"
 
@@ -25,7 +25,7 @@ def key_uses_note(user: str) -> str:
 
 
 class ChangeRow(Struct):
-    """A `RegistryChange` as its action."""
+    """A row that stores a `RegistryChange`, encoded as the action that the hash chain covers."""
 
     entry: int
     has_banks: bool
@@ -33,7 +33,7 @@ class ChangeRow(Struct):
 
 
 class AccountRow(Struct):
-    """An index of the users' accounts. Amounts are not in it, because no hash chain covers it."""
+    """A row in the index of users' accounts. It contains no amounts, because the hash chain does not cover it."""
 
     user: str
     bank: str
@@ -42,7 +42,10 @@ class AccountRow(Struct):
 
 
 class IdentityRow(Struct):
-    """An index of the users who log in at a provider. A row stays when its user no longer does."""
+    """A row in the index of users who log in through an OIDC provider.
+
+    The row remains even if the user no longer logs in that way.
+    """
 
     user: str
     provider: str
@@ -57,9 +60,11 @@ class PasswordRow(Struct):
 
 
 class NoteRow(Struct):
-    """What `cluster apply` has completed, a provider's client secret, or when a user's API keys were last used.
+    """A named value in the registry.
 
-    A backup has no notes, so an apply compares everything again.
+    A note stores the work that `cluster apply` has completed, an OIDC provider's client secret, or the times when
+    a user's API keys were last used. Backups do not include notes, so the first apply after a restore compares
+    everything again.
     """
 
     name: str
@@ -67,7 +72,10 @@ class NoteRow(Struct):
 
 
 class VersionRow(Struct):
-    """What release 1.0.1 recorded of a user with a webhook endpoint. Nothing writes it any longer."""
+    """The credential version that release 1.0.1 recorded for a user with a webhook endpoint.
+
+    Later releases read these rows, but do not create new ones.
+    """
 
     user: str
     digest: str
@@ -80,13 +88,13 @@ class RegistryWrites(Record, frozen=True):
     changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
     accounts_of: Sequence[User] = ()
-    """The accounts and identities of these users are indexed. Accounts that are new are pending."""
+    """The users whose accounts and identities are added to the indexes. New accounts are marked as pending."""
     opened: Sequence[tuple[str, str]] = ()
-    """The (user, bank) of accounts that are no longer pending. None may be in ``accounts_of``."""
+    """The accounts that are no longer pending, as (user, bank). These users must not be in ``accounts_of``."""
     passwords: Mapping[str, StoredPassword] = {}
     notes: Mapping[str, str] = {}
     without_identity: Sequence[str] = ()
-    """The names that a recovery has taken from an enrolled customer. None may be in ``accounts_of``."""
+    """The names that a recovery has taken away from an enrolled customer. They must not be in ``accounts_of``."""
 
     def inserts(self) -> Iterator[tuple[str, Sequence[Any], tuple[str, ...]]]:
         """Yield the table, the rows and the updated columns of each `nodes.storage.interface.RowChange`."""
@@ -119,9 +127,9 @@ class RegistryWrites(Record, frozen=True):
 
 
 class RegistryReader:
-    """Reads the registry under the rules of `nodes.storage.interface`. Names are ordered by their code points.
+    """Reads the registry, following the rules in `nodes.storage.interface`. Names are ordered by code point.
 
-    ``is_in`` is the SQL that tests whether a column is in the JSON array of strings that $1 has.
+    ``is_in`` is a SQL fragment that tests whether a column's value is in $1, a JSON array of strings.
     """
 
     def __init__(self, query: Query, is_in: str) -> None:
@@ -136,12 +144,12 @@ class RegistryReader:
         return decode_changes(text for (text,) in await self._query(select, after, limit, offset))
 
     async def newest_banks(self) -> RegistryChange | None:
-        """Return the change that set the admitted banks, or None if no apply has been completed."""
+        """Return the latest change that set the admitted banks, or None if no apply has been completed."""
         rows = await self._query("SELECT record FROM registry_change WHERE has_banks ORDER BY entry DESC LIMIT 1")
         return json.decode(rows[0][0], type=RegistryChange) if rows else None
 
     async def load_users(self, names: Collection[str]) -> dict[str, User]:
-        """Return those of the users who exist."""
+        """Return the users with the given names, by name. Users who do not exist are omitted."""
         rows = await self._select_in(f"name, entry, record FROM user_record WHERE {_IS_CURRENT} AND name", names)
         return {row[0]: UserRow(*row).user for row in rows}
 
@@ -154,22 +162,22 @@ class RegistryReader:
         ]
 
     async def read_rows(self, offset: int, limit: int) -> list[UserRow]:
-        """Return up to ``limit`` of all records that users have had, without the first ``offset``."""
+        """Return up to ``limit`` current and past user records, skipping the first ``offset``."""
         select = "SELECT name, entry, record FROM user_record ORDER BY name, entry LIMIT $1 OFFSET $2"
         return [UserRow(*row) for row in await self._query(select, limit, offset)]
 
     async def load_passwords(self, names: Collection[str]) -> dict[str, StoredPassword]:
-        """Return the passwords of those of the users who have one."""
+        """Return the stored password of each named user. Users who have no password are omitted."""
         rows = await self._select_in('"user", password_hash, replaced_hash FROM password WHERE "user"', names)
         return {user: StoredPassword(*hashes) for user, *hashes in rows}
 
     async def read_passwords(self, offset: int, limit: int) -> dict[str, StoredPassword]:
-        """Return up to ``limit`` passwords by user, without the first ``offset``."""
+        """Return up to ``limit`` stored passwords, keyed by user, skipping the first ``offset``."""
         select = 'SELECT "user", password_hash, replaced_hash FROM password ORDER BY "user" LIMIT $1 OFFSET $2'
         return {user: StoredPassword(*hashes) for user, *hashes in await self._query(select, limit, offset)}
 
     async def load_credential_versions(self, names: Collection[str]) -> dict[str, tuple[str, int]]:
-        """Return what release 1.0.1 recorded of users with a webhook endpoint: a digest, and its changes."""
+        """Return the (digest, version) that release 1.0.1 recorded for each user with a webhook endpoint."""
         rows = await self._select_in('"user", digest, version FROM credential_version WHERE "user"', names)
         return {user: (digest, version) for user, digest, version in rows}
 
@@ -181,7 +189,7 @@ class RegistryReader:
         ]
 
     async def find_subjects(self, provider: str, subjects: Collection[str]) -> list[User]:
-        """Return the users who have one of the subjects at a provider, under any issuer."""
+        """Return the users who are linked to one of the OIDC subjects at ``provider``, under any issuer."""
         rows = await self._select_in('"user", provider FROM user_identity WHERE subject', subjects)
         # The index only finds the candidates. Their records, which the hash chain covers, decide.
         users = await self.load_users([user for user, found in rows if found == provider])
@@ -192,19 +200,19 @@ class RegistryReader:
         ]
 
     async def read_customers(self, bank: str, after: str, limit: int) -> list[User]:
-        """Return the first ``limit`` users after a name whom ``bank`` has enrolled."""
+        """Return the first ``limit`` users that ``bank`` has enrolled whose names follow ``after``."""
         select = 'SELECT "user" FROM user_identity WHERE provider = $1 AND "user" > $2 ORDER BY "user" LIMIT $3'
         users = await self.load_users([user for (user,) in await self._query(select, bank, after, limit)])
         return [user for _, user in sorted(users.items()) if user.enrolled_by == bank]
 
     async def read_enrolled(self) -> dict[str, str]:
-        """Return the bank of every user whom a bank has enrolled."""
+        """Map the name of every user who was enrolled by a bank to that bank."""
         select = "SELECT \"user\", provider FROM user_identity WHERE provider NOT IN ($1, '')"
         rows = await self._query(select, STAFF)
         return {user: intern(bank) for user, bank in rows}
 
     async def load_pending(self, names: Collection[str]) -> dict[str, list[str]]:
-        """Return the banks that have yet to open an account, for those of the users who have any."""
+        """Map each named user to the banks that have yet to open an account, omitting users with none."""
         pending: dict[str, list[str]] = {}
         for user, bank, is_pending in await self._select_in(
             '"user", bank, is_pending FROM user_account WHERE "user"', names
@@ -214,14 +222,14 @@ class RegistryReader:
         return pending
 
     async def read_pending(self, bank: str, after: str, limit: int) -> list[str]:
-        """Return the first ``limit`` users after a name whose account ``bank`` has yet to open."""
+        """Return the first ``limit`` user names after ``after`` whose account ``bank`` has yet to open."""
         select = 'SELECT "user" FROM user_account WHERE is_pending AND (bank, "user") > ($1, $2) AND bank <= $1'
         return [
             user for (user,) in await self._query(f'{select} ORDER BY bank, "user" LIMIT $3', bank, after, limit)
         ]
 
     async def count_pending(self) -> dict[str, int]:
-        """Return how many accounts each bank has yet to open, for those that have any."""
+        """Return the number of accounts that each bank has yet to open. Banks with none are omitted."""
         rows = await self._query("SELECT bank, count(*) FROM user_account WHERE is_pending GROUP BY bank")
         return {row[0]: row[1] for row in rows}
 

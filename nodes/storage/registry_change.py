@@ -18,7 +18,7 @@ async def store_registry_change(
     users: Sequence[User] = (),
     passwords: Mapping[str, StoredPassword] = MappingProxyType({}),
 ) -> None:
-    """Record a change of the registry with the next chain entry, whatever its ``entry``."""
+    """Record a registry change in the next chain entry. The value of ``change.entry`` is ignored."""
     rows = user_rows(users, chain.head.number + 1)
     change = replace(change, entry=chain.head.number + 1, users_digest=digest_users(rows))
     chain.append([], change.at_us, [change.action])

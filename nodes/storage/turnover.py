@@ -1,11 +1,11 @@
-"""The daily turnover of each account, from which a statement gets its balances without reading earlier decisions.
+"""The daily turnover of each account, which lets a statement calculate balances without reading earlier decisions.
 
-The table ``turnover`` derives from the decisions up to the sequence in ``turnover_progress``. A store sums newer
-decisions in a `TurnoverBuffer`, and adds the sums to the table in the commit that fills the buffer. A read adds up
-the few decisions that the table lacks, so its result never depends on the buffer.
+The table ``turnover`` summarizes the decisions up to the sequence number stored in ``turnover_progress``. A store
+adds up newer decisions in a `TurnoverBuffer`, and writes the sums to the table in the commit that fills the
+buffer. A query adds up the few decisions that are not in the table yet, so its result never depends on the buffer.
 
-The table's key begins with the day, so that a commit changes only the few pages of the current day. A read
-therefore makes one index lookup for each earlier day on which there were payments.
+The table's key begins with the day, so that a commit changes only the few pages for the current day. As a result,
+a query makes one index lookup for each earlier day on which there were payments.
 """
 
 from collections import defaultdict
@@ -21,9 +21,9 @@ from nodes.storage.kind_conditions import sql_list
 
 DAY_US = 86_400_000_000
 MOVEMENT_KINDS = TRANSFERS - HIDDEN
-"""The kinds that appear on a statement. An OPEN is part of the opening balance instead."""
+"""The kinds of transaction that appear on a statement. An OPEN counts towards the opening balance instead."""
 BUFFERED_MAX = 10_000
-"""The number of decisions that fills a buffer. Summing as many again at startup takes about 50 ms."""
+"""The number of decisions that fills a buffer. Summing as many again at start-up takes about 50 ms."""
 
 _BILLION = 10**9
 """A sum can exceed 64 bits, so it is stored as its billions and its rest."""
@@ -40,9 +40,10 @@ WRONG_TURNOVER = "its table turnover does not match the decisions"
 
 
 class Turnover(NamedTuple):
-    """The credits or the debits of one account on one UTC day, which is counted from 1970.
+    """The total of either the credits or the debits of one account on one UTC day.
 
-    Their sequences are between ``first_sequence`` and ``last_sequence``, inclusive. ``sum_minor`` is not negative.
+    ``day`` is the number of days since 1 January 1970. The sequence numbers of the transactions are between
+    ``first_sequence`` and ``last_sequence``, inclusive. ``sum_minor`` is never negative.
     """
 
     day: int
@@ -55,7 +56,7 @@ class Turnover(NamedTuple):
 
 
 class TurnoverRow(Struct):
-    """A row of the table. ``billions`` and ``rest`` are the parts of a sum in minor units."""
+    """A row of the table ``turnover``. The sum in minor units is ``billions * 10**9 + rest``."""
 
     day: int
     user: str
@@ -78,7 +79,7 @@ class _Day:
 
 
 class TurnoverBuffer:
-    """The movements that follow the sequence ``stored_until``, which is where the table ends."""
+    """Accumulates the movements after ``stored_until``, the last sequence number that the table covers."""
 
     def __init__(self, stored_until: int) -> None:
         self.until = self._stored_until = stored_until
@@ -86,9 +87,10 @@ class TurnoverBuffer:
         self._days: dict[int, _Day] = {}
 
     def add(self, decisions: Sequence[Decision]) -> list[TurnoverRow] | None:
-        """Add consecutive decisions. If that fills the buffer, empty it, and return the rows to store.
+        """Add consecutive decisions. If the buffer is then full, empty it and return the rows to store.
 
-        The same commit must set the table's progress to `until`. Decisions that do not follow `until` are ignored.
+        The commit that stores the rows must also set the table's progress to `until`. The decisions are ignored
+        unless they directly follow `until`.
         """
         if not decisions or decisions[0].sequence != self.until + 1:
             return None
@@ -135,9 +137,10 @@ def _select_movements(condition: str) -> str:
 
 
 def turnover_query(is_in: str) -> str:
-    """Return the query for `GatewayStore.turnover`. ``is_in`` compares a column with the subquery ``{}``.
+    """Return the SQL query for `GatewayStore.turnover`.
 
-    It is one statement, so that the table and the newer decisions are from one snapshot.
+    ``is_in`` is a SQL fragment that tests whether a column is in the result of the subquery ``{}``. The query is a
+    single statement, so that the table and the newer decisions are read from the same snapshot.
     """
     return f"""
     WITH RECURSIVE days (day) AS (
@@ -173,4 +176,4 @@ SELECT count(*) FROM (
     UNION ALL SELECT 1 WHERE {_PROGRESS} > (SELECT coalesce(max(sequence), 0) FROM decision)
 ) AS wrong
 """  # noqa: S608
-"""The number of rows that the table lacks, or that differ from the decisions. It reads all decisions."""
+"""Counts the rows that are missing from the table or differ from the decisions. It reads all decisions."""

@@ -1,4 +1,4 @@
-"""Verifies the newest records of a store of any kind, at startup. An audit verifies all of them."""
+"""Verifies the newest records of any kind of store at start-up. Verifying all records is left to the audit."""
 
 from bisect import bisect_right
 from collections import defaultdict
@@ -22,7 +22,7 @@ _SEQUENCE = attrgetter("sequence")
 
 Action = Recovery | RegistryChange | Resolution | Window
 ReadRecords = Callable[[int, int], Awaitable[Sequence[Decision | Entry]]]
-"""Returns the records with sequences in (after, until]."""
+"""A function that returns the records with sequence numbers in (after, until]."""
 
 
 def require_untampered(database: object, errors: Sequence[str]) -> None:
@@ -32,7 +32,10 @@ def require_untampered(database: object, errors: Sequence[str]) -> None:
 
 
 async def check_decisions(store: GatewayStore, last_sequence: int, last_epoch: int, epoch: int) -> list[str]:
-    """Like `check_chain`. It also compares the newest decision's sequence and epoch with what was counted."""
+    """Like `check_chain`, but for the gateway.
+
+    It also compares the sequence number and the epoch of the newest decision with the stored counters and epoch.
+    """
     actions: list[Action] = [*await store.recoveries(), *await store.resolutions(), *await store.windows()]
     changes, errors = await store.registry.changes((await store.chain_head()).number - _ENTRIES_MAX)
     errors += await check_chain(store, store.read_decisions, last_sequence, actions + changes)
@@ -45,9 +48,10 @@ async def check_decisions(store: GatewayStore, last_sequence: int, last_epoch: i
 
 
 def sum_journal(rows: Iterable[tuple[str, bool, int, int, int]]) -> JournalSums:
-    """Return the accounts, given the sums of their committed entries by side and kind.
+    """Compute the state of each account from the sums of its committed entries, grouped by side and kind.
 
-    A row is (account, whether it is debited, kind, amount, released), in order of each group's newest entry.
+    Each row is (account, whether it is debited, kind, amount, released amount). The rows must be ordered by the
+    newest entry in each group.
     """
     journal, other, kinds = JournalSums(), Account("@", ""), {kind.value: kind for kind in Kind}
     for name, is_debit, kind, amount_minor, released_minor in rows:
@@ -69,7 +73,7 @@ def sum_journal(rows: Iterable[tuple[str, bool, int, int, int]]) -> JournalSums:
 
 
 def check_holds(holds: Sequence[Hold], entries: Sequence[Entry]) -> list[str]:
-    """Return the errors among all of a bank's ``holds``. ``entries`` are those with the same payment ids."""
+    """Return the errors in a bank's ``holds``. ``entries`` are the journal entries with the same payment IDs."""
     errors = []
     if ended := {hold.attempt for hold in holds} & {entry.attempt for entry in entries}:
         errors.append(f"{len(ended)} transactions have both a hold and a journal entry")
@@ -81,9 +85,10 @@ def check_holds(holds: Sequence[Hold], entries: Sequence[Entry]) -> list[str]:
 async def check_chain(
     store: Store, read_records: ReadRecords, last_sequence: int, actions: Sequence[Action] = ()
 ) -> list[str]:
-    """Return each mismatch between the newest chain entries and what they should cover.
+    """Return an error for each mismatch between the newest chain entries and the records that they cover.
 
-    ``last_sequence`` is that of the newest stored record. ``actions`` include those of these entries.
+    ``last_sequence`` is the sequence number of the newest stored record. ``actions`` must include the operator
+    actions that these chain entries cover.
     """
     head = await store.chain_head()
     page = await store.read_chain(max(0, head.number - _ENTRIES_MAX), _NUMBER_MAX)

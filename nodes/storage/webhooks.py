@@ -1,8 +1,8 @@
-"""The store of the HTTP API: webhook endpoints, their deliveries, and a log of attempts.
+"""The store of the HTTP API, which contains webhook endpoints, their deliveries, and a log of delivery attempts.
 
-One set of SQL serves both databases. Any replica may change an endpoint, and leaves a notice for the sender in
-the same database transaction. Nothing claims a delivery, because only one replica sends
-(`nodes.http_api.election`). Times are in seconds since 1970. Text must not contain NUL.
+The same SQL is used on SQLite and PostgreSQL. Any replica can change an endpoint, and it leaves a notice for the
+webhook sender in the same database transaction. Deliveries do not need to be claimed, because only one replica
+sends webhooks (`nodes.http_api.election`). Times are Unix times in seconds. Text must not contain NUL characters.
 """
 
 # ruff: noqa: S608 - only names of columns and placeholders are interpolated
@@ -39,11 +39,11 @@ class Endpoint(Record, frozen=True):
     created_at: float
     description: str = ""
     event_types: tuple[str, ...] = ()
-    """Empty for all types. A type contains no white space."""
+    """The event types to send, or an empty tuple to send all types. A type contains no white space."""
     previous_secret: str = ""
     previous_secret_expires_at: float = 0.0
     disabled_reason: str = ""
-    """Empty while it is enabled."""
+    """The reason why the endpoint is disabled, or an empty string while it is enabled."""
     grant: bytes | None = None
     """A serialized ``interbank.v1.Grant``. An endpoint from release 1.0.0 has none until it is first checked."""
 
@@ -52,7 +52,7 @@ class Endpoint(Record, frozen=True):
 
 
 class Delivery(Record, frozen=True):
-    """One event for one endpoint."""
+    """The delivery of one event to one endpoint."""
 
     endpoint_id: str
     event_id: str
@@ -60,7 +60,10 @@ class Delivery(Record, frozen=True):
     payment_id: str
     payload: bytes
     next_attempt_at: float | None
-    """None once it has succeeded or was given up. It can still be retried, until it is pruned."""
+    """The time of the next attempt, or None if the delivery has succeeded or has been abandoned.
+
+    A finished delivery can still be retried until it is pruned.
+    """
     attempts: int = 0
     first_attempt_at: float | None = None
 
@@ -74,18 +77,18 @@ class Attempt(Record, frozen=True):
     payment_id: str
     attempted_at: float
     status_code: int | None
-    """None if there was no response."""
+    """The HTTP status code of the response, or None if there was no response."""
     error: str
     duration_ms: int
     next_attempt_at: float | None
-    """None if this was the last attempt."""
+    """The time of the next attempt, or None if this was the last attempt."""
     id: str = field(default_factory=lambda: f"att_{clock.now_us() * 1000:016x}{secrets.token_hex(4)}")
-    """Ids ascend with time."""
+    """The ID of the attempt. IDs increase with time."""
     transaction_id: str = ""
 
 
 class DumpPage(Record, frozen=True):
-    """A part of a copy of the store. An endpoint comes no later than its deliveries and attempts."""
+    """One page of a copy of the store. An endpoint never comes later than its deliveries and attempts."""
 
     endpoints: tuple[Endpoint, ...] = ()
     deliveries: tuple[Delivery, ...] = ()
@@ -93,11 +96,14 @@ class DumpPage(Record, frozen=True):
 
 
 class WebhookStore:
-    """Connects when it is first used, and again after a failure. Tasks of one event loop may call it concurrently.
+    """Stores webhook endpoints, deliveries and attempts.
 
-    Each write is atomic, and durable when it returns. A write for an endpoint that was deleted does nothing.
-    Every method raises `DatabaseUnavailable` if a later call may succeed, and otherwise its base class
-    `DatabaseError`. The outcome of a write is then unknown.
+    The store connects on first use, and reconnects after a failure. Tasks on the same event loop can call it
+    concurrently. Each write is atomic, and is durable when it returns. A write for an endpoint that has been
+    deleted does nothing.
+
+    Every method raises `DatabaseUnavailable` if a later call may succeed, and its base class `DatabaseError`
+    otherwise. After either error, the outcome of a write is unknown.
     """
 
     def __init__(self, location: Location | Database | Executor) -> None:
@@ -105,7 +111,7 @@ class WebhookStore:
             location = (location if isinstance(location, Database) else database_at(location)).open_api()
         self._executor = location
         self.error = ""
-        """The latest error of the database. `monitor` clears it."""
+        """The most recent database error. `monitor` clears it when the database works again."""
         self._failures = 0
 
     async def monitor(self) -> None:
@@ -131,11 +137,11 @@ class WebhookStore:
         await self._run()
 
     async def aclose(self) -> None:
-        """Close it."""
+        """Close the connection to the database."""
         await self._executor.close()
 
     async def add_endpoint(self, endpoint: Endpoint, limit: int = 2**31) -> bool:
-        """Insert an endpoint, whose id must be new. Return False if its user already has ``limit``."""
+        """Insert an endpoint with a new ID. Return False instead if its user already has ``limit`` endpoints."""
         row = tuple(_to_columns(asdict(endpoint)).values())
         has_room = f'(SELECT count(*) FROM endpoint WHERE "user" = $2) < ${len(row) + 1}'
         insert = f"INSERT INTO endpoint SELECT {_placeholders(row)} WHERE {has_room} RETURNING 1", (*row, limit)
@@ -150,16 +156,17 @@ class WebhookStore:
         return [_to_endpoint(row) for row in rows]
 
     async def endpoint(self, endpoint_id: str) -> Endpoint | None:
-        """Return an endpoint, whoever its user is, or None."""
+        """Return the endpoint with this ID, regardless of which user owns it, or None if there is none."""
         rows = await self._run(("SELECT * FROM endpoint WHERE id = $1", (endpoint_id,)))
         return _to_endpoint(rows[0]) if rows else None
 
     async def update_endpoint(
         self, endpoint_id: str, *, if_grant_of: Endpoint | None = None, **changes: Any
     ) -> Endpoint | None:
-        """Set only the given fields of `Endpoint`. Return the result, or None if there is no such endpoint.
+        """Update the given fields of an `Endpoint`. Return the updated endpoint, or None if it does not exist.
 
-        With ``if_grant_of``, an endpoint whose grant has changed since that was read counts as absent.
+        If ``if_grant_of`` is given and the stored grant differs from the grant of that endpoint, nothing is
+        updated and None is returned.
         """
         assert changes.keys() <= set(Endpoint.__struct_fields__)
         columns = _to_columns({"id": endpoint_id, **changes})
@@ -177,7 +184,10 @@ class WebhookStore:
         await self._run(_notice(endpoint_id), ("DELETE FROM endpoint WHERE id = $1", (endpoint_id,)))
 
     async def notices(self) -> dict[str, str]:
-        """Return, by the ids of some notices, the endpoints that have changed or have a delivery on request."""
+        """Return a batch of notices, as a mapping from notice ID to endpoint ID.
+
+        A notice tells the sender that an endpoint has changed, or that a delivery to it has been requested.
+        """
         return dict(await self._run(("SELECT id, endpoint_id FROM notice LIMIT $1", (_BATCH_ROWS,))))
 
     async def delete_notices(self, notice_ids: Iterable[str]) -> None:
@@ -187,9 +197,10 @@ class WebhookStore:
     async def enqueue(
         self, endpoint_id: str, deliveries: Iterable[Delivery], cursor: str | None = None, after: str | None = None
     ) -> None:
-        """Insert deliveries. An event that exists already starts over.
+        """Insert deliveries. If a delivery of the same event already exists, it is restarted.
 
-        The sender also sets the endpoint's ``cursor``, unless a replay has moved that away from ``after``.
+        The sender also passes ``cursor`` to advance the endpoint's cursor. The cursor is left unchanged if a
+        replay has moved it away from ``after``.
         """
         restart = """ON CONFLICT (endpoint_id, event_id) DO UPDATE SET next_attempt_at = excluded.next_attempt_at,
             payload = excluded.payload, attempts = excluded.attempts,
@@ -199,7 +210,7 @@ class WebhookStore:
         await self._run(*(_insert("delivery", astuple(each), restart) for each in deliveries), last)
 
     async def pending(self, endpoint_id: str, limit: int) -> list[Delivery]:
-        """Return unfinished deliveries by ``next_attempt_at``: those that are due, and then those that are not."""
+        """Return up to ``limit`` unfinished deliveries, due or not, ordered by ``next_attempt_at``."""
         sql = """SELECT * FROM delivery WHERE endpoint_id = $1 AND next_attempt_at IS NOT NULL
             ORDER BY next_attempt_at LIMIT $2"""
         return [Delivery(*row) for row in await self._run((sql, (endpoint_id, limit)))]
@@ -211,7 +222,7 @@ class WebhookStore:
         return Delivery(*rows[0]) if rows else None
 
     async def record(self, attempts: Iterable[Attempt]) -> None:
-        """Log attempts. Count each on its delivery, and reschedule or finish that by its ``next_attempt_at``."""
+        """Log the attempts. Each attempt also increments its delivery's count, and reschedules or finishes it."""
         reschedule = """UPDATE delivery SET attempts = attempts + 1, next_attempt_at = $3,
             first_attempt_at = coalesce(first_attempt_at, $4) WHERE endpoint_id = $1 AND event_id = $2"""
         statements = []
@@ -232,7 +243,7 @@ class WebhookStore:
         transaction_id: str = "",
         before: str = "",
     ) -> list[Attempt]:
-        """Return a user's attempts, newest first. ``before`` is the id of the last one of the previous page."""
+        """Return a user's attempts, newest first. ``before`` is the last attempt ID on the previous page."""
         filters = {"payment_id =": payment_id, "transaction_id =": transaction_id, "id <": before}
         filters = {test: value for test, value in filters.items() if value}
         where = "".join(f" AND {test} ${number}" for number, test in enumerate(filters, 3))
@@ -245,7 +256,7 @@ class WebhookStore:
         return sorted(found, key=lambda attempt: attempt.id, reverse=True)[:limit]
 
     async def prune(self, before: float) -> None:
-        """Delete the attempts before a time, and the finished deliveries that were first attempted before it."""
+        """Delete the attempts older than ``before``, and the finished deliveries first attempted before then."""
         for table, key, condition in (
             ("attempt", "id", "attempted_at < $1"),
             ("delivery", "endpoint_id, event_id", "next_attempt_at IS NULL AND first_attempt_at < $1"),
@@ -255,9 +266,9 @@ class WebhookStore:
                 pass
 
     async def dump(self) -> AsyncIterator[DumpPage]:
-        """Yield all contents, while the store may be in use.
+        """Yield the entire contents of the store, which can remain in use meanwhile.
 
-        Cursors are read first. Every event up to a copied cursor is therefore among the copied deliveries.
+        The endpoints' cursors are read first, so every event up to a copied cursor is among the copied deliveries.
         """
         for endpoint in await self.endpoints():
             yield DumpPage(endpoints=(endpoint,))

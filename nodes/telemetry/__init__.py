@@ -1,1 +1,1 @@
-"""What a node records about itself: the event log, the audit log, their archives, disk space and metrics."""
+"""A node's telemetry: the event log, the audit log, log archives, disk space monitoring and metrics."""

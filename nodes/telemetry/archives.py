@@ -1,10 +1,11 @@
-"""The archives of the permanent logs, transactions.json and the audit logs: making them, and reading them.
+"""Creates and reads the archives of the permanent logs, which are transactions.json and the audit logs.
 
-A full log is renamed to ``<name>.<Unix time in ns>``, and a thread then replaces that with ``<name>.<time>.zst``.
-An archive may be in either form at any moment, so it is always named without the suffix, and the readers here
-open whichever file exists.
+When a log is full, it is renamed to ``<name>.<Unix time in ns>``. A background thread then replaces that file with
+the compressed ``<name>.<time>.zst``. At any moment an archive can be in either form, so this module always refers
+to an archive without the ``.zst`` suffix, and its readers open whichever file exists.
 
-The format is Zstandard (RFC 8878). gzip would add several percent to the processor time of a batched payment.
+The compression format is Zstandard (RFC 8878). gzip would add several percent to the CPU time of a batched
+payment.
 """
 
 import os
@@ -44,9 +45,10 @@ _CLOCK_INTERVAL_S = 1.0
 
 
 class Archiver:
-    """Compresses the archives of the log at ``path``, and deletes those that are ``retention_days`` old.
+    """Compresses the archives of the log at ``path``, and deletes archives older than ``retention_days``.
 
-    It also completes what an earlier process has left. For the one process that writes the log.
+    It also finishes any compression that an earlier process left undone. Only the process that writes the log may
+    create an archiver for it.
     """
 
     def __init__(self, path: Path, retention_days: int | None = None) -> None:
@@ -61,14 +63,14 @@ class Archiver:
         threading.Thread(target=self._run, name="archiver", daemon=True).start()
 
     def rotate(self) -> None:
-        """Make the current file an archive. The caller must open a new one. Raises OSError."""
+        """Turn the current file into an archive. The caller must then open a new file. Raises OSError."""
         newest_ns = self._newest_ns or max(map(archived_at_ns, list_archives(self._path)), default=0)
         self._newest_ns = max(clock.now_us() * 1000, newest_ns + 1)  # in order, even if the clock is set back
         self._path.rename(f"{self._path}.{self._newest_ns}")
         self._wake.set()
 
     def set_aside(self, file: Path) -> None:
-        """Take the current file or an archive out of the log, and keep it for ever. Raises OSError."""
+        """Move the current file or an archive out of the log, to a name that is never deleted. Raises OSError."""
         target = f"{self._path}.set-aside-{time.time_ns()}"
         with self._lock:
             for suffix in ("", _SUFFIX):
@@ -76,7 +78,7 @@ class Archiver:
                     Path(f"{file}{suffix}").rename(f"{target}{suffix}")
 
     def close(self) -> None:
-        """Stop after the archive that is being compressed, without waiting for it."""
+        """Tell the background thread to stop after its current archive, and return without waiting."""
         self._is_closed = True
         self._wake.set()
 
@@ -126,7 +128,7 @@ def list_archives(log: Path) -> list[Path]:
 
 
 def list_logs(folder: Path, prefix: str = "") -> list[Path]:
-    """Return the logs in a folder whose names start with ``prefix``. A file that was set aside counts as a log."""
+    """Return the logs in a directory whose names start with ``prefix``. A set-aside file counts as a log."""
     return [folder / name for name in sorted(set(map(_log_of, _list_names(folder)))) if name.startswith(prefix)]
 
 
@@ -137,10 +139,11 @@ def list_files(log: Path) -> list[Path]:
 
 
 def list_files_near(log: Path, times_ns: Collection[int], margin_ns: int) -> list[Path]:
-    """Like `list_files`, without the archives that were written more than ``margin_ns`` from all of the times.
+    """Like `list_files`, but omit archives that were not written within ``margin_ns`` of any of ``times_ns``.
 
-    An archive was written between the time in its predecessor's name and the time in its own. If those differ by
-    only a nanosecond, the clock was set back, and the names say nothing. Such an archive is always included.
+    An archive was written between the time in the previous archive's name and the time in its own name. If these
+    times differ by only one nanosecond, the clock was set back and the names are unreliable, so that archive is
+    always included.
     """
     selected, start_ns = [], 0
     for file in list_files(log):
@@ -163,9 +166,9 @@ def read_log(log: Path, needle: bytes = b"") -> Iterator[bytes]:
 
 
 def read_lines(file: Path, needle: bytes = b"") -> Iterator[bytes]:
-    """Yield the lines of one file that contain ``needle``, with their line breaks. The last may have none.
+    """Yield the lines of one file that contain ``needle``, including their line breaks.
 
-    Raises OSError, also if an archive is damaged.
+    The last line may lack a line break. Raises OSError if the file cannot be read or is a damaged archive.
     """
     with open_file(file) as stream:
         while block := stream.read(_BLOCK_BYTES) + stream.readline():
@@ -177,7 +180,10 @@ def read_lines(file: Path, needle: bytes = b"") -> Iterator[bytes]:
 
 @contextmanager
 def open_file(file: Path) -> Iterator[BufferedIOBase]:
-    """Provide the uncompressed bytes of one file. Raises OSError, also if an archive is damaged."""
+    """Open a log file or an archive, and yield a stream of its uncompressed bytes.
+
+    Raises OSError if the file cannot be read or is a damaged archive.
+    """
     stream: BufferedIOBase
     try:
         stream = file.open("rb")
@@ -204,5 +210,5 @@ def _log_of(name: str) -> str:
 
 
 def archived_at_ns(archive: Path) -> int:
-    """Return the Unix time in the name of an archive."""
+    """Return the Unix time in an archive's name, in nanoseconds."""
     return int(archive.suffix[1:])

@@ -1,12 +1,13 @@
-"""The audit log: a permanent record of who did what at a node, and who was denied what, as JSON lines.
+"""The audit log: a permanent record, in JSON lines, of the actions performed at a node and the calls it denied.
 
-Each line has the time (``at``), the caller's ``certificate`` and ``thumbprint``, the ``user`` if there is one, the
-source address (``host``), and the ``action``. Lines are not synced to disk.
-A full file is archived (`nodes.telemetry.archives`).
+Each line contains the time (``at``), the caller's ``certificate`` and ``thumbprint``, the ``user`` if there is
+one, the source address (``host``), and the ``action``. Lines are not synced to disk. When the file is full, it is
+archived (`nodes.telemetry.archives`).
 
-Only denials are rate limited, because anybody can cause any number of them. The limit applies to each
-certificate, user and source address, since all visitors of the console or the HTTP API share its certificate.
-The next denial that is written says how many were ``suppressed``.
+Only denials are rate limited, because anyone can cause an unlimited number of them. There is a separate limit for
+each combination of certificate, user and source address, because all visitors to the console or the HTTP API share
+that service's certificate. The next denial that is written reports the number of omitted denials in
+``suppressed``.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ _CALLERS_TRACKED = 10_000
 
 
 class Actor(Protocol):
-    """Whoever performs an action. Must be hashable."""
+    """The caller who performs an action. Implementations must be hashable."""
 
     @property
     def audit_fields(self) -> Mapping[str, str]:
@@ -48,7 +49,10 @@ class Denial(NamedTuple):
 
 
 class AuditLog:
-    """The audit log of one node, for one event loop. The constructor raises `ConfigError`."""
+    """The audit log of one node. Use it from one event loop only.
+
+    The constructor raises `ConfigError` if the file cannot be opened.
+    """
 
     def __init__(
         self, path: Path, retention_days: int | None = None, *, clock: Callable[[], float] = clock.now_s
@@ -67,7 +71,7 @@ class AuditLog:
         self.flush()
 
     def deny(self, denial: Denial) -> None:
-        """Queue a line for a denial, unless its certificate has caused too many for this user and source."""
+        """Queue a line for a denial, unless the rate limit for its certificate, user and source is exceeded."""
         key = denial.thumbprint, denial.about.get("user"), source_of(str(denial.about.get("host", "")))
         if self._denials.add(key) > _DENIAL_BURST:
             self._denials.add(key, -1)

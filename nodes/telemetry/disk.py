@@ -1,7 +1,8 @@
-"""The free space of a node's disks, and whether it is enough to take on new payments.
+"""Monitors the free space on a node's disks, and decides whether there is enough to accept new payments.
 
-A node that cannot commit must exit, and then keeps money on hold. So it refuses new payments while it still has a
-reserve, with which it finishes those in flight, and answers retries and queries.
+A node that cannot commit must exit, which leaves money on hold. To avoid this, the node starts to refuse new
+payments while it still has a reserve of free space. It uses the reserve to finish the payments in flight, and to
+answer retries and queries.
 """
 
 import asyncio
@@ -22,7 +23,10 @@ _INTERVAL_S = 0.25
 
 
 class DiskMonitor:
-    """Watches the disks of the folders ``logs`` and ``database``. The latter is None for a database server."""
+    """Watches the disks that contain the directories ``database`` and ``logs``.
+
+    ``database`` is None if the node uses a database server.
+    """
 
     def __init__(self, database: Path | None, logs: Path, log: EventLog) -> None:
         self._database = database
@@ -31,7 +35,7 @@ class DiskMonitor:
         self._warning = ""
 
     async def run(self, on_change: Callable[[bool], None]) -> None:
-        """Tell ``on_change`` whenever the database's disk becomes nearly full, or has space again."""
+        """Call ``on_change`` with True when the database's disk is nearly full, and False when it recovers."""
         while self._database is not None:
             with suppress(OSError):  # the store reports a disk that fails
                 was_full, self._warning = bool(self._warning), self._diagnose(self._database)
@@ -41,7 +45,7 @@ class DiskMonitor:
             await asyncio.sleep(_INTERVAL_S)
 
     def describe(self, status: GetStatusResponse) -> None:
-        """Fill in the space of the fullest disk, and any warning."""
+        """Add the free and total space of the fullest disk to ``status``, together with any warning."""
         status.warnings.extend(filter(None, [self._warning]))
         with suppress(OSError):
             usages = [shutil.disk_usage(path) for path in (self._database, self._logs) if path]

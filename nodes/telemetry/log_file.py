@@ -1,11 +1,12 @@
-"""A rotating log file whose failure never stops the node.
+"""A rotating log file that never stops the node when it cannot be written.
 
-Each write is one unbuffered system call, so a killed process loses no lines. Lines that cannot be written, as on a
-full disk, are dropped; stderr and the node's status report that. If the file is moved or deleted, as logrotate
-does, it is reopened at its path within a second.
+Each write is a single unbuffered system call, so no lines are lost if the process is killed. Lines that cannot be
+written, for example because the disk is full, are dropped, and the problem is reported on stderr and in the node's
+status. If the file is moved or deleted, for example by logrotate, it is reopened at its original path within a
+second.
 
-The standard library's handler rotates the files, but lines do not pass through it: it would format each line twice
-and stat the file each time, which costs more than the rest of a line.
+The standard library's handler is used to rotate the files, but not to write lines. It would format each line twice
+and stat the file every time, which would more than double the cost of a line.
 """
 
 import os
@@ -26,17 +27,18 @@ _open_files: "WeakSet[LogFile]" = WeakSet()
 
 
 class LogFile:
-    """Appends lines to ``path``, which only its owner may read. For one writer.
+    """Appends lines to the file at ``path``, which only its owner can read. It supports one writer.
 
-    A file that would exceed ``max_bytes`` becomes ``path.1``, and the oldest of five such backups is deleted,
-    unless ``rotate`` moves it elsewhere instead. The constructor raises `ConfigError`; no method raises.
+    When the file would exceed ``max_bytes``, it is renamed to ``path.1``. Five such backups are kept, and the
+    oldest is deleted. If ``rotate`` is given, it is called to move the file instead. The constructor raises
+    `ConfigError` if the file cannot be opened. The methods never raise.
     """
 
     def __init__(
         self, path: Path, max_bytes: int = _MAX_BYTES, *, rotate: Callable[[], None] | None = None
     ) -> None:
         self.error = ""
-        """Why lines cannot be written now; empty if they can."""
+        """The reason why lines currently cannot be written, or an empty string if they can."""
         self._path = path
         self._max_bytes = max_bytes
         self._next_check_s = 0.0

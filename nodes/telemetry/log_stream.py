@@ -1,7 +1,7 @@
-"""A log on standard output, for the collector of a container or of systemd.
+"""A log that is written to standard output, to be collected by a container runtime or by systemd.
 
-A thread writes the lines, so a node never waits for the reader. Lines for which the reader is too slow are
-dropped, and the log then says how many.
+A background thread writes the lines, so the node never waits for the reader. If the reader is too slow, lines are
+dropped, and the log then reports how many.
 """
 
 import atexit
@@ -16,7 +16,7 @@ _DRAIN_TIMEOUT_S = 2.0
 
 
 class LogStream:
-    """Writes lines to a file descriptor. For one writer. No method raises or blocks, except `close`."""
+    """Writes lines to a file descriptor. It supports one writer. No method raises, and only `close` blocks."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -41,7 +41,7 @@ class LogStream:
         """Do nothing. structlog calls this after each line."""
 
     def close(self) -> None:
-        """Give the reader a moment to take the remaining lines."""
+        """Wait briefly for the reader to consume the remaining lines."""
         atexit.unregister(self.close)
         self._lines.put(b"")
         self._thread.join(_DRAIN_TIMEOUT_S)

@@ -1,7 +1,8 @@
-"""A node's event log: structlog events as JSON lines, with protobuf messages in a form that is safe to log.
+"""A node's event log, which writes structlog events as JSON lines and formats protobuf messages safely.
 
-Every line has ``ts``, ``level``, ``event`` and ``node``. A line written while a call is served also has its
-``request_id``. Lines are pure ASCII, so no logged text can forge a line or control a terminal.
+Every line contains ``ts``, ``level``, ``event`` and ``node``. A line that is written while a call is being served
+also contains the call's ``request_id``. Lines are pure ASCII, so logged text cannot forge a line or send control
+codes to a terminal.
 """
 
 import json
@@ -85,18 +86,18 @@ def _format_second(at_s: int) -> str:
 
 
 def peer_name(identity: Identity) -> str:
-    """Return an identity as logs show it, such as ``payments.local/bank/HDFC``."""
+    """Format an identity for the logs, as in ``payments.local/bank/HDFC``."""
     return f"{identity.cluster}/{identity.path}"
 
 
 def truncate(text: str) -> str:
-    """Limit untrusted text to a length that cannot fill a log, and mask any API key in it."""
+    """Truncate untrusted text so that it cannot fill a log, and mask any API key in it."""
     text = redact_api_keys(text)
     return text if len(text) <= _TEXT_MAX else text[:_TEXT_MAX] + "..."
 
 
 def log_contradiction(log: EventLog, found: Contradiction) -> None:
-    """Log, as critical, that two records of a payment cannot both be true."""
+    """Log a critical event which reports that two records of a payment contradict each other."""
     log.critical(
         "contradiction",
         payment_id=format_payment_id(found.payment_id),
@@ -122,7 +123,8 @@ def describe(message: Message) -> dict[str, Any]:
 def count_items(message: Message) -> dict[str, int]:
     """Return the length of each repeated field of a message.
 
-    A nested message of parallel repeated fields (columns) counts as one field, with the length of its first.
+    A nested message that consists of parallel repeated fields (columns) counts as one field, whose length is the
+    length of its first column.
     """
     counts = {}
     for field, value in message.ListFields():

@@ -1,4 +1,4 @@
-"""The latency histogram of a node. Its status carries the buckets, and `monitoring` exports them."""
+"""A node's latency histogram. The node's status includes the buckets, and `monitoring` exports them as metrics."""
 
 from bisect import bisect_left
 from collections import Counter

@@ -1,7 +1,8 @@
-"""A node's monitoring endpoint: /metrics, /livez and /readyz over plain HTTP.
+"""A node's monitoring endpoint, which serves /metrics, /livez and /readyz over plain HTTP.
 
-The server runs on the node's event loop, so a stuck loop answers nothing, not even /livez. It shares that loop
-with payments, and therefore bounds its connections, their duration, their size and their rate.
+The server runs on the node's event loop, so if the loop is stuck, not even /livez responds. Because the loop also
+processes payments, the server limits the number of connections, their duration, their rate, and the size of each
+request.
 """
 
 import asyncio
@@ -118,15 +119,15 @@ METRICS = {
         " account rejected them."
     ),
 }
-"""The description of each metric, by its name after ``interbank_``."""
+"""Maps the name of each metric, without the prefix ``interbank_``, to its help text."""
 
 Labels = Mapping[str, str]
 Sample = tuple[str, Labels, float]
-"""The name of a sample after ``interbank_``, its labels, and its value."""
+"""One sample, as (name without the prefix ``interbank_``, labels, value)."""
 
 
 def status_samples(status: GetStatusResponse) -> Iterator[Sample]:
-    """Yield the samples of one process. Only a leader has those of payments and of the ledger."""
+    """Yield the metric samples of one process. Only a leader reports the samples about payments and the ledger."""
     yield "node_ready", {}, status.is_ready
     yield "node_leader", {}, status.replica.is_leader or status.HasField("detail")
     yield "warnings", {}, len(status.warnings)
@@ -193,7 +194,7 @@ def _gateway_samples(gateway: GatewayStatus) -> Iterator[Sample]:
 
 @dataclass(frozen=True)
 class SampleCollector(Collector):
-    """Groups samples into metrics. ``descriptions`` has an entry for each metric, like `METRICS`."""
+    """Groups samples into Prometheus metrics. ``descriptions`` contains the help texts, like `METRICS`."""
 
     samples: Iterable[Sample]
     descriptions: Mapping[str, str]

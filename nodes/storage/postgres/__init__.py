@@ -1,13 +1,13 @@
-"""The PostgreSQL stores: one database for each node, which its replicas share.
+"""The PostgreSQL stores. Each node has one database, which its replicas share.
 
-The tables are in the schema ``interbank``. A replacement is built in a second schema, and then renamed.
+The tables are in the schema ``interbank``. To replace the contents, a second schema is built and then renamed.
 
-connection      deadlines, and the failures that end a connection
-schema          checks the server and the database's owner, and migrates it
+connection      enforces deadlines, and closes a connection at its first failure
+schema          checks the server and which node owns the database, and runs the migrations
 tables          inserts and selects records
-lease           the follower, which takes the lease
-gateway, bank   the stores; `store` has the fence, and what else they share
-read_pool       the gateway's connections for long reads
+lease           implements the follower, which takes the lease
+gateway, bank   implement the stores; `store` contains the fence and the other code that they share
+read_pool       manages the gateway's connections for long reads
 executor        runs the SQL of the API's store, with or without the lease
 reader          reads the database of a stopped node
 """

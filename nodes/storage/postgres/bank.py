@@ -1,4 +1,4 @@
-"""A bank's ledger in PostgreSQL. migrations/bank has its tables."""
+"""A bank's ledger in PostgreSQL. Its tables are defined in migrations/bank."""
 
 from collections.abc import Collection, Mapping
 from operator import attrgetter
@@ -46,7 +46,7 @@ WHERE outcome = 2 GROUP BY name, is_debit, kind ORDER BY max(sequence)
 
 
 class PostgresBankStore(PostgresStore, BankStore):
-    """A bank's ledger, for the holder of its lease."""
+    """A bank's ledger, as used by the replica that holds the lease."""
 
     async def _load(self) -> list[str]:
         last_sequence = await self._load_newest("journal")

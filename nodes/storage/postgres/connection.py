@@ -1,8 +1,9 @@
-"""One connection to PostgreSQL, which ends at its first error, warning or missed deadline, and never reconnects.
+"""A connection to PostgreSQL that closes at its first error, warning or missed deadline, and never reconnects.
 
-A commit that waits for a synchronous standby is already in the primary's log. If it is cancelled, it becomes
-visible and reports success with only a warning, although a failover would take it back. So a warning is a
-failure, and a statement is abandoned by closing the socket, never by a cancel request.
+A commit that is waiting for a synchronous standby is already in the primary's log. If that commit is cancelled, it
+becomes visible and reports success with only a warning, although a failover would roll it back. For this reason,
+every warning is treated as a failure, and a statement is abandoned by closing the socket, never by sending a
+cancel request.
 """
 
 import asyncio
@@ -48,11 +49,14 @@ _REMEDIES = {
     '" does not exist': "create the missing database or role, or correct the URL",
     "invalid .*(value|port)|bad value|could not match": "correct the URL",
 }
-"""By a pattern in the message, because libpq has no codes for errors in connecting. Any other may go away."""
+"""Maps a pattern in a connection error to a remedy, because libpq has no codes for these errors.
+
+An error that matches no pattern is treated as temporary.
+"""
 _PERMANENT_CLASSES = "22", "23", "3F", "42"
-"""Of SQLSTATE: bad data, a violated constraint, a missing schema, a missing table or privilege."""
+"""The SQLSTATE classes for bad data, a violated constraint, a missing schema, and a missing table or privilege."""
 _DISCONNECTION_CLASSES = "08", "57P"
-"""Of SQLSTATE: a failed connection, and a server that shuts down or ends the session."""
+"""The SQLSTATE classes for a failed connection, and for a server that shuts down or ends the session."""
 _BYTES_PER_S = 2_000_000
 """A statement's deadline grows with its parameters, so that a bulk load is not taken for a hung server."""
 
@@ -69,21 +73,21 @@ class _Driver(psycopg.AsyncConnection[Row]):
 
 
 class Connection:
-    """A connection in autocommit mode. Concurrent statements take turns, and each has ``timeout_s`` to finish."""
+    """A connection in autocommit mode. Statements run one at a time, and each has ``timeout_s`` to finish."""
 
     def __init__(self, driver: _Driver, location: PostgresLocation, timeout_s: float) -> None:
         self.location = location
         self.timeout_s = timeout_s
         self.failure = ""
-        """Why the connection has ended, or empty."""
+        """The reason why the connection has ended, or an empty string while it is usable."""
         self.ended = asyncio.Event()
         self.error_type: type[DatabaseError] | None = None
-        """If set, it is raised for every failure."""
+        """If this is set, every failure is raised as this type of exception."""
         self.sqlstate = ""
         self.server = {"host": driver.info.host, "hostaddr": driver.info.hostaddr, "port": str(driver.info.port)}
-        """The parameters of libpq that select this server among those of the URL."""
+        """The libpq parameters that select this particular server from the servers listed in the URL."""
         self.notifications: dict[str, str] = {}
-        """The latest payload on each channel to which this session listens. They arrive during statements."""
+        """The latest payload on each channel that this session listens to. Payloads arrive during statements."""
         self._schema = ""
         self._driver = driver
         self._cursor = psycopg.AsyncRawCursor(driver)
@@ -95,7 +99,11 @@ class Connection:
     async def open(
         cls, location: PostgresLocation, schema: str, name: str, timeout_s: float, **server: Any
     ) -> Self:
-        """Connect to the primary, or to `server`. ``name`` shows in pg_stat_activity. Raises `DatabaseError`."""
+        """Connect to the primary, or to the server that ``server`` selects.
+
+        ``name`` appears as the application name in pg_stat_activity. Raises `DatabaseError` if the connection
+        fails.
+        """
         connection = await cls._connect(location, name, timeout_s, server)
         try:
             await connection._require_own_session(name)
@@ -129,7 +137,7 @@ class Connection:
     async def _require_own_session(self, name: str) -> None:
         """Refuse a pooler that shares the server's sessions among clients, before anything is set in one.
 
-        Any pooler announces a process id of its own making. Only in session mode do two connections each keep
+        Any pooler announces a process ID of its own making. Only in session mode do two connections each keep
         a different process of the server.
         """
         if await self._backend_pid() == self._driver.info.backend_pid:
@@ -149,11 +157,11 @@ class Connection:
         return int((await self.execute("SELECT pg_backend_pid()", prepare=False))[0][0])
 
     async def execute(self, statement: str, *parameters: Any, prepare: bool = True) -> list[Row]:
-        """Return the rows of a statement with the placeholders $1, $2 and so on. Raises `DatabaseError`.
+        """Run a statement with the placeholders $1, $2 and so on, and return its rows.
 
-        Without ``prepare`` and parameters, it may be several statements. They are sent as one message and run
-        as one database transaction, which needs nothing more from this process in order to end. The rows are those
-        of the last statement.
+        If ``prepare`` is False and there are no parameters, ``statement`` can contain several statements. They are
+        sent in one message and run as one database transaction, which finishes without any further action by this
+        process. The rows of the last statement are returned. Raises `DatabaseError` on any failure.
         """
         timeout_s = self.timeout_s + sum([len(each) for each in parameters if type(each) is str]) / _BYTES_PER_S
         async with self._lock:
@@ -200,7 +208,7 @@ class Connection:
         return error
 
     async def close(self) -> None:
-        """Close it, without waiting for the server."""
+        """Close the connection without waiting for the server."""
         self.end("the connection was closed")
         async with self._lock:
             await self._driver.close()
@@ -211,7 +219,7 @@ class Connection:
 
 
 async def _connect_to_any(parameters: dict[str, Any]) -> _Driver:
-    """Try all hosts at once. In turn, as in libpq, a lost host would delay a failover by its timeout."""
+    """Try all hosts concurrently. If they were tried in turn, as in libpq, a lost host would delay a failover."""
     hosts, ports = (str(parameters.get(key, "")).split(",") for key in ("host", "port"))
     ports *= len(hosts) if len(ports) == 1 else 1
     if len(hosts) == 1 or len(hosts) != len(ports) or "hostaddr" in parameters:

@@ -17,7 +17,7 @@ _RESIGN = "UPDATE lease SET holder = '', renewals = renewals + 1"
 
 
 class PostgresExecutor(Executor):
-    """The API's store in the schema ``schema_name`` of the database at ``location``."""
+    """Runs the API's statements in the schema ``schema_name`` of the database at ``location``."""
 
     def __init__(self, location: PostgresLocation, schema_name: str, name: str = API) -> None:
         self._location = location
@@ -56,13 +56,14 @@ class PostgresExecutor(Executor):
 
 
 class LeasedPostgresExecutor(PostgresExecutor, LeasedExecutor):
-    """Runs statements for as long as the lease has the fencing token ``holder``.
+    """Runs statements only for as long as the lease's fencing token is ``holder``.
 
-    Each write renews the lease in its own database transaction, so a takeover waits for it or precedes it. A read
-    does so only if a renewal is due, which is enough for a process that was frozen to notice its successor.
+    Each write renews the lease in the same database transaction, so a takeover happens either entirely before the
+    write or after it. A read renews the lease only if a renewal is due, which is enough for a process that was
+    frozen to notice that it has been replaced.
 
-    Unlike a node's store, it outlasts its connection, because the sender keeps nothing in memory that depends on
-    the outcome of a write.
+    Unlike a node's store, this executor survives the loss of its connection, because the webhook sender keeps
+    nothing in memory that depends on the outcome of a write.
     """
 
     def __init__(self, location: PostgresLocation, schema_name: str, name: str, holder: str) -> None:

@@ -1,4 +1,4 @@
-"""The gateway's database in PostgreSQL. migrations/gateway has its tables."""
+"""The gateway's database in PostgreSQL. Its tables are defined in migrations/gateway."""
 
 from collections.abc import Collection, Sequence
 from copy import copy
@@ -133,11 +133,14 @@ SELECT coalesce((
     ORDER BY sequence DESC LIMIT 1
 ), 0), coalesce((SELECT max(number) FROM epoch), 0)
 """
-"""That of the newest decision, and the gateway's. The epoch of a heuristic decision can be ahead of it."""
+"""Selects the epoch of the newest decision, and the gateway's current epoch.
+
+Heuristic decisions are excluded, because their epoch can be ahead of the gateway's.
+"""
 
 
 class PostgresGatewayStore(PostgresStore, GatewayStore):
-    """The gateway's database, for the holder of its lease."""
+    """The gateway's database, as used by the replica that holds the lease."""
 
     read_pool: PostgresReadPool
 
@@ -351,7 +354,11 @@ class PostgresGatewayStore(PostgresStore, GatewayStore):
 
 
 async def unknown_banks(connection: Connection, known: Collection[str], *, paid: bool) -> list[str]:
-    """Return the registered banks outside ``known`` that have committed anything but OPENs, or the others."""
+    """Return registered banks that are not in ``known``.
+
+    If ``paid`` is True, return the banks that have committed a transaction other than an OPEN. Otherwise, return
+    the banks that have not.
+    """
 
     async def has_paid(bank: str) -> bool:
         for until in range(await connection.value("SELECT max(sequence) FROM decision") or 0, 0, -_SCAN_ROWS):

@@ -1,4 +1,7 @@
-"""Reading and taking the lease. `nodes.core.lease` says when, and the store or the executor keeps it."""
+"""Reads and takes the lease.
+
+`nodes.core.lease` decides when a replica may take the lease. Afterwards, the store or the executor renews it.
+"""
 
 import asyncio
 import secrets
@@ -110,7 +113,11 @@ class PostgresFollower(Follower):
         return await DECISION.select_range(self._connection, after, min(until, told)) if told > after else []
 
     async def durable_position(self) -> LogPosition | None:
-        """Confirm a position by a later write of the same holder, because a holder stops at a failed commit."""
+        """Return the latest position that is known to be durable.
+
+        A position is confirmed when the same lease holder writes again afterwards, because a holder stops at its
+        first failed commit.
+        """
         if self._unconfirmed is not None:
             (position, seen), lease = self._unconfirmed, await self.read_lease()
             if lease == seen:
@@ -133,7 +140,7 @@ class PostgresFollower(Follower):
 
 
 async def await_expiry(connection: Connection) -> Lease:
-    """Return the lease once it is free or has expired. Raises `DatabaseInUse` if its holder renews it."""
+    """Wait until the lease is free or has expired, and return it. Raises `DatabaseInUse` if it is renewed."""
     timer, first = LeaseTimer(_EXPIRY_MS), await _read_lease(connection)
     lease = first
     while not timer.may_take(lease, time.monotonic_ns() // 1_000_000):

@@ -1,4 +1,4 @@
-"""The leader's connections for long reads, which therefore never delay a commit on the lease's connection."""
+"""The leader's connections for long reads. They keep such reads from delaying commits on the main connection."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -16,7 +16,10 @@ _BEGIN = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT coalesce(max(s
 
 
 class PostgresReadPool(ReadPool):
-    """Connects on demand to the server of ``writer``. ``view`` returns a store that reads on a connection."""
+    """A pool that opens connections on demand, to the same server as ``writer``.
+
+    ``view`` returns a read-only store that uses a given connection.
+    """
 
     def __init__(self, writer: Connection, view: Callable[[Connection], GatewayStore]) -> None:
         self._writer = writer

@@ -34,13 +34,13 @@ SELECT EXISTS (SELECT FROM counters WHERE (committed, declined) = (
 
 
 def block_on(coroutine: Coroutine[Any, Any, Result]) -> Result:
-    """Return the result of a coroutine. It runs in a thread, because the caller's may have an event loop."""
+    """Run a coroutine, and return its result. A new thread runs it, because this one may have an event loop."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, coroutine).result()
 
 
 async def gateway_records(connection: Connection, after: ChainHead | None) -> GatewayRecords:
-    """Return the records of the gateway's database, which last until the connection is closed."""
+    """Return the records of the gateway's database. They can be read until the connection is closed."""
     await _begin_snapshot(connection, GATEWAY)
     chain = await _chain(connection, GATEWAY, after)
     resolutions = await tables.RESOLUTION.select(connection, "ORDER BY entry")

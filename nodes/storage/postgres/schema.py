@@ -1,6 +1,7 @@
-"""What a node requires of the server and of the database, and the migrations that create its tables.
+"""Checks that the PostgreSQL server and database meet a node's requirements, and runs the migrations.
 
-To change a schema, add the next numbered file to migrations/gateway or migrations/bank. Never edit a released one.
+To change a schema, add the next numbered file to migrations/gateway or migrations/bank. Never edit a migration
+that has been released.
 """
 
 import re
@@ -13,12 +14,12 @@ from nodes.storage.interface import API, DatabaseError, DatabaseUnavailable, Sch
 from nodes.storage.postgres.connection import Connection
 
 LONG_TIMEOUT_S = 600
-"""For a statement that reads or rewrites a whole table."""
+"""The timeout for a statement that reads or rewrites a whole table."""
 NO_STANDBY = "synchronous_standby_names is empty, but require_standby is set: configure a synchronous standby"
 
 _MIGRATIONS = Path(__file__).with_name("migrations")
 _SHARED_MIGRATIONS = Path(__file__).parents[1] / "sqlite" / "migrations"
-"""Those of the API are portable."""
+"""The location of the API's migrations, which are portable and shared with SQLite."""
 _VERSION_MIN = 15
 _REQUIRED = {
     "fsync": ("on",),
@@ -96,7 +97,7 @@ async def check_server(connection: Connection) -> None:
 
 
 async def check(connection: Connection, node: str) -> list[str]:
-    """Raise `DatabaseError` where `prepare` would, and return warnings. This writes nothing."""
+    """Raise `DatabaseError` if `prepare` would fail, and otherwise return any warnings. This writes nothing."""
     await check_server(connection)
     location, (owner, version) = connection.location, await read_owner(connection, node)
     _require_owner(connection, owner, node)
@@ -130,9 +131,10 @@ async def exists(connection: Connection) -> bool:
 
 
 async def read_owner(connection: Connection, node: str | None = None) -> tuple[str, int]:
-    """Return the name of the database's node and its schema version, or ("", 0) if it is empty.
+    """Return the name of the node that owns the database and the schema version, or ("", 0) if it is empty.
 
-    Raises `DatabaseError` if it is of another cluster, of a newer version, or not of the same kind as ``node``.
+    Raises `DatabaseError` if the database belongs to another cluster, was written by a newer version, or belongs
+    to a different kind of node than ``node``.
     """
     if not await exists(connection):
         return "", 0

@@ -1,8 +1,9 @@
-"""What the stores of the gateway and of a bank have in common: the fence, the lease's renewal and the hash chain.
+"""The code that the gateway's store and the banks' stores share: fencing, lease renewal and the hash chain.
 
-Each write is one autocommit statement. It updates the row of the lease if this store still holds it, and all its
-other parts are joined to that update. The update locks the row, so a takeover waits for the statement or precedes
-it, and READ COMMITTED suffices. There is never an open transaction that a frozen process could keep.
+Each write is a single autocommit statement. The statement updates the lease row if this store still holds the
+lease, and all of its other parts are joined to that update, so they take effect only if it does. The update locks
+the row, so a takeover happens either entirely before the statement or after it, and the READ COMMITTED isolation
+level is sufficient. No transaction is ever left open, so a frozen process cannot hold one.
 """
 
 import asyncio
@@ -39,7 +40,10 @@ _RESIGN = "UPDATE lease SET holder = '', renewals = renewals + 1, told = greates
 
 
 class PostgresStore(Store):
-    """The store of ``node``, on the connection that has taken the lease as ``holder``. Call `start` first."""
+    """The store of ``node``, using the connection that took the lease with the fencing token ``holder``.
+
+    Call `start` before any other method.
+    """
 
     def __init__(self, connection: Connection, node: str, holder: str) -> None:
         self.commits = 0
@@ -53,7 +57,7 @@ class PostgresStore(Store):
         self._renewer = asyncio.create_task(self._renew())
 
     async def start(self) -> None:
-        """Load what the store keeps in memory. Closes it, and raises `DatabaseError`, if it shows tampering."""
+        """Load the in-memory state. If the database shows tampering, close it and raise `DatabaseError`."""
         try:
             errors = await self._load()
             self._connection.error_type = LeaseLost
@@ -69,13 +73,13 @@ class PostgresStore(Store):
         """Load what the store keeps in memory, and return the signs of tampering that a quick check finds."""
 
     async def _load_newest(self, table: str) -> int:
-        """Note the highest payment id in ``table``, and return its highest sequence."""
+        """Note the highest payment ID in ``table``, and return its highest sequence."""
         newest = f"SELECT payment_id FROM {table} ORDER BY payment_id DESC LIMIT 1"
         self._newest_id = await self._connection.value(newest) or b""
         return await self._connection.value(f"SELECT max(sequence) FROM {table}") or 0
 
     async def _select_payments(self, table: Table[Stored], keys: Collection[IdempotencyKey]) -> list[Stored]:
-        # An id above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
+        # An ID above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
         payment_ids = {payment_id for payment_id, _ in keys if payment_id <= self._newest_id}
         return await table.select_in(self._connection, "payment_id", payment_ids)
 
@@ -169,7 +173,10 @@ class PostgresStore(Store):
 
 
 def offer_channel(holder: str) -> str:
-    """Return the channel for the offers of ``holder``. Any user may notify a channel, so its name is a secret."""
+    """Return the name of the notification channel on which ``holder`` offers its lease.
+
+    Any database user can notify any channel, so the name is derived from the secret fencing token.
+    """
     return f"offer_{hashlib.sha256(holder.encode()).hexdigest()[:32]}"
 
 

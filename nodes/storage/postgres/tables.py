@@ -78,7 +78,7 @@ class Table(Columns[Stored]):
         return self._records(await connection.execute(f"{self._select} {clauses}", *parameters))
 
     async def select_in(self, connection: Connection, column: str, values: Collection[Any]) -> list[Stored]:
-        """Return the records whose ``column`` has one of the ``values``, in any order."""
+        """Return the records whose ``column`` equals one of the ``values``, in any order."""
         if not values:
             return []
         kind = self._types[column]
@@ -93,7 +93,7 @@ class Table(Columns[Stored]):
     async def sum_followups(
         self, connection: Connection, references: Collection[IdempotencyKey]
     ) -> dict[IdempotencyKey, Followups]:
-        """Return the sum of the committed records that refer to each transaction, for those that have any."""
+        """Return the totals of the committed follow-ups of each transaction in ``references`` that has any."""
         rows = await connection.execute(
             f"SELECT reference_id, reference_payer, min(kind), sum(amount_minor) FROM {self._name}"
             " WHERE reference_id = ANY ($1::bytea[]) AND reference_id IS NOT NULL AND outcome <> 3 GROUP BY 1, 2",

@@ -1,7 +1,7 @@
-"""Answers a query of the search index, in steps that each take a few milliseconds.
+"""Answers a query from the search index, in steps that each take a few milliseconds.
 
-The newest decisions, of which there are fewer than a leaf covers, are not in the index. A search reads them from
-the log or from the user's history, and gives them the same terms.
+The newest decisions are not in the index until there are enough of them to fill a leaf. A search reads these
+decisions directly, from the decision log or from the user's history, and computes the same terms for them.
 """
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
@@ -29,16 +29,17 @@ _ListPositions = Callable[[Lookup], Iterable[list[int]]]
 
 
 class Found(NamedTuple):
-    """The result of a step: its matches in the order of the search, and the sequences that it has not examined."""
+    """The result of one search step: the matches in search order, and the sequences that remain to be examined."""
 
     decisions: list[Decision]
     rest: range
 
 
 async def search(store: GatewayStore, query: Query, sequences: range, limit: int) -> Found:
-    """Return up to ``limit`` decisions that ``query`` selects among ``sequences``, whose step is 1 or -1.
+    """Return up to ``limit`` decisions that match ``query``, from the range ``sequences`` with a step of 1 or -1.
 
-    The cost of a call is bounded, so it may return fewer. The search is complete once `Found.rest` is empty.
+    The cost of one call is bounded, so it may return fewer decisions even if more match. The search is complete
+    when `Found.rest` is empty.
     """
     found: list[Decision] = []
     state, cost = None, 0
@@ -69,10 +70,10 @@ async def search(store: GatewayStore, query: Query, sequences: range, limit: int
 async def search_requests(
     store: GatewayStore, merchant: str, ended_by: Kind | None, sequences: range, limit: int
 ) -> Found:
-    """Like `search`, newest first, for a merchant's requests of one status.
+    """Like `search`, but return a merchant's payment requests that have a given status, newest first.
 
-    ``ended_by`` is as in `nodes.storage.search.tree.EndedRequest`, or None for the open requests.
-    After a recovery a request can have two endings, and is then found by both.
+    ``ended_by`` has the same meaning as in `nodes.storage.search.tree.EndedRequest`. Pass None to find the open
+    requests. After a recovery, a request can have ended in two ways, and a search for either finds it.
     """
     tables, before = store.search_tables, sequences.start + 1
     found = set(await tables.read_requests(merchant, ended_by, before, limit + 1))

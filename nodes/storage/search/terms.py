@@ -1,13 +1,13 @@
-"""The terms under which a decision is indexed, and the queries that select decisions by their terms.
+"""Defines the terms under which a decision is indexed, and the queries that select decisions by their terms.
 
-Every entry of the index also records the *shape* of its decision: the kind, the outcome and the two banks. A
-condition on the shape therefore needs no term of its own, and can be combined with any term at no extra cost.
+Every index entry also records the *shape* of its decision: the kind, the outcome and the two banks. A condition on
+the shape therefore needs no term of its own, and can be combined with any term at no extra cost.
 
-A term that names a user is given only to the decisions that this user may see. How long a user's search takes
-therefore does not depend on whether other users' payments would match.
+A term that contains a user's name is assigned only to the decisions that the user is allowed to see. The duration
+of a user's search therefore does not depend on whether other users' payments would match.
 
-Existing databases contain these terms. After any change to them, add a migration that empties the tables
-``search_index`` and ``ended_request``. The gateway then builds the index again when it starts.
+Existing databases contain these terms. If you change the terms, add a migration that empties the tables
+``search_index`` and ``ended_request``. The gateway then rebuilds the index when it starts.
 """
 
 from collections import defaultdict
@@ -46,7 +46,7 @@ _CATEGORIES = [Category(*values) for values in product(Kind, (False, True), (Fal
 
 
 class Lookup(NamedTuple):
-    """Selects the decisions that have a term, and the given banks unless those are empty."""
+    """Selects the decisions that have ``term``. A non-empty ``payer_bank`` or ``payee_bank`` must match too."""
 
     term: Term
     payer_bank: str = ""
@@ -58,9 +58,10 @@ Clause = tuple[Lookup, ...]
 
 
 class Query(Record, frozen=True):
-    """Selects the decisions that meet all of its clauses and its other conditions.
+    """Selects the decisions that match all of the query's clauses and its other conditions.
 
-    Terms and banks are stored as hashes, so the caller must still test each result against its own conditions.
+    Terms and banks are stored as hashes, so a result can be a false match. The caller must check each result
+    against its own conditions.
     """
 
     clauses: tuple[Clause, ...]
@@ -71,7 +72,7 @@ class Query(Record, frozen=True):
     decided_before_us: int = TIME_MAX_US
 
     def accepts(self, lookup: Lookup, shape: bytes) -> bool:
-        """Return whether an entry of the lookup's term is selected if it has this encoded shape."""
+        """Return whether the query selects an index entry that has the lookup's term and this encoded shape."""
         if len(shape) != SHAPE_BYTES:
             return False
         *category, payer_bank, payee_bank = _SHAPE.unpack(shape)
@@ -96,12 +97,12 @@ def user_query(user: str, clause: Clause, condition: Callable[[Category], bool])
 
 
 def by_bank(bank: str) -> Clause:
-    """Select the decisions in which ``bank`` is the payer's or the payee's bank, or all if it is empty."""
+    """Select the decisions in which ``bank`` is the payer's or the payee's bank. An empty name selects all."""
     return _at_either_bank(_EVERY_DECISION, bank)
 
 
 def by_amount(amount_minor: int, bank: str) -> Clause:
-    """Like `by_bank`, for one amount."""
+    """Like `by_bank`, but select only the decisions for the amount ``amount_minor``."""
     return _at_either_bank(amount_minor, bank)
 
 
@@ -116,7 +117,7 @@ def by_payee(user: str) -> Clause:
 
 
 def by_counterparty(user: str, other: str, other_bank: str) -> Clause:
-    """Select the part of a user's history that is with another user, optionally at one bank of that user."""
+    """Select a user's transactions with the user ``other``, optionally only at that user's ``other_bank``."""
     return tuple(
         lookup
         for only_viewer in ((), (user,))
@@ -128,12 +129,15 @@ def by_counterparty(user: str, other: str, other_bank: str) -> Clause:
 
 
 def by_end_to_end_id(end_to_end_id: str, user: str = "", bank: str = "") -> Clause:
-    """Like `by_bank`, for the decisions that have or inherit an end-to-end id, optionally in a user's history."""
+    """Like `by_bank`, but select the decisions that have or inherit an end-to-end ID.
+
+    If ``user`` is given, only the decisions in that user's history are selected.
+    """
     return _at_either_bank((_END_TO_END_ID, end_to_end_id, user), bank)
 
 
 def by_request(request_id: bytes, user: str) -> Clause:
-    """Select from a user's history the approvals of any merchant's request with this id, and their follow-ups."""
+    """Select the approvals of any merchant's request with this ID, and their follow-ups, from a user's history."""
     return (Lookup((_REQUEST, request_id, user)),)
 
 
@@ -159,9 +163,10 @@ def category_of(decision: Decision) -> Category:
 def list_postings(
     decisions: Iterable[Decision], origins: Mapping[IdempotencyKey, Transaction], first_sequence: int = 0
 ) -> Postings:
-    """Return the terms of decisions, with positions that count from ``first_sequence``.
+    """Return the terms of the decisions, with each decision's position counted from ``first_sequence``.
 
-    ``origins`` is the result of `nodes.storage.origins.load_origins`. This loop runs for every payment.
+    ``origins`` is the result of `nodes.storage.origins.load_origins`. This function processes every payment, so it
+    is written for speed.
     """
     by_shape = defaultdict[tuple[int, bool, bool, bool, str, str], dict[Term, list[int]]](
         lambda: defaultdict(list)

@@ -1,12 +1,13 @@
-"""The layout of the search index in its tables, and the reads of those tables on either database.
+"""Defines the layout of the search index in its tables, and reads those tables on either database.
 
-Level 0 has the leaves. Node n of a level covers the nodes from ``n * FANOUT`` of the level below. A node is a hash
-table from a key, which is the fingerprint of a term followed by a shape, to the positions of the children or of
-the decisions that have the key. Each bucket of that hash table is one row. A node has `FANOUT` times as many
-buckets as each of its children, so rows have about the same size at every level, and a lookup reads one row.
+Level 0 contains the leaves. Node n of a higher level covers `FANOUT` nodes of the level below, starting at node
+``n * FANOUT``. Each node is a hash table. Its keys are the fingerprint of a term followed by a shape, and its
+values are the positions of the children (or, in a leaf, of the decisions) that have that key. Each bucket of the
+hash table is stored as one row. A node has `FANOUT` times as many buckets as each of its children, so rows are
+about the same size at every level, and a lookup reads one row.
 
-The first bucket of a node also lists the earliest and the latest decision time of each child, or of each `FANOUT`
-decisions of a leaf. A search by date therefore finds every decision even if the clock has gone back.
+The first bucket of a node also lists the earliest and the latest decision time of each child or, in a leaf, of
+each group of `FANOUT` decisions. A search by date therefore finds every decision, even if the clock was set back.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
@@ -21,14 +22,14 @@ from nodes.storage.interface import CorruptDatabase
 from nodes.storage.search.terms import Term
 
 FANOUT = 32
-"""Existing databases depend on this value. It must divide 256, and tests may lower it."""
+"""The number of children per node. Existing databases depend on it. It must divide 256; tests may lower it."""
 FINGERPRINT_BYTES = 6
 TIMES = b""
 """The key of the decision times in a node's first bucket. Its value alternates between minimum and maximum."""
 
 Bucket = dict[bytes, list[int]]
 SelectIn = Callable[[str, str, list[Any]], Awaitable[list[Any]]]
-"""Takes a table, a column and distinct values. Returns the records that have one of the values, in any order."""
+"""Accepts a table, a column and distinct values. Returns the records that match any value, in any order."""
 
 _LEVEL_SHIFT = 56
 _READ_STATE = (
@@ -54,24 +55,27 @@ _decode = msgpack.Decoder(Bucket).decode
 
 
 class IndexRow(Struct):
-    """A `Bucket` that is not empty, as MessagePack."""
+    """A non-empty `Bucket`, encoded as MessagePack."""
 
     id: int
     bucket: bytes
 
 
 class EndedRequest(Struct, frozen=True):
-    """A payment request that is no longer open. Its status changes after its leaf is written, so it is no term."""
+    """A payment request that is no longer open.
+
+    A request's status can change after its leaf has been written, so the status cannot be indexed as a term.
+    """
 
     merchant: str
     ended_by: Kind
-    """`Kind.PAYMENT` stands for every kind of approval."""
+    """The kind of transaction that ended the request. `Kind.PAYMENT` stands for every kind of approval."""
     sequence: int
     """The sequence of the request."""
 
 
 class IndexState(NamedTuple):
-    """How many leaves the index has, and the secret of its fingerprints."""
+    """The secret that is used to compute the index's fingerprints, and the number of leaves in the index."""
 
     secret: bytes
     leaves: int
@@ -93,21 +97,21 @@ def count_buckets(level: int) -> int:
 
 
 def count_nodes(level: int, leaves: int) -> int:
-    """Return how many nodes of a level are complete once this many leaves are.
+    """Return the number of complete nodes at ``level`` when the index has ``leaves`` leaves.
 
-    A node is written while the leaves of its successor are, a few buckets with each leaf. No commit therefore has
-    much more work than any other.
+    A node is written gradually, a few buckets with each leaf of the node that follows it. As a result, no commit
+    has much more work to do than any other.
     """
     return max(0, (leaves - count_delay(level)) // int(FANOUT**level))
 
 
 def count_delay(level: int) -> int:
-    """Return by how many leaves the completion of a node follows the last leaf that the node covers."""
+    """Return the number of leaves between the last leaf that a node covers and the completion of that node."""
     return sum(FANOUT**lower for lower in range(1, level + 1))
 
 
 def row_id(level: int, node: int, bucket: int) -> int:
-    """Return the id of a bucket's row. The ids of a level increase in the order in which its rows are written."""
+    """Return the ID of a bucket's row. Within a level, IDs increase in the order in which the rows are written."""
     return (level << _LEVEL_SHIFT) + node * count_buckets(level) + bucket
 
 
@@ -120,7 +124,10 @@ def find_bucket(fingerprint: bytes, level: int) -> int:
 
 
 def take_fingerprints(terms: Iterable[Term], secret: bytes) -> Iterator[bytes]:
-    """Yield the fingerprint of each term. Without the secret, a user could crowd one bucket with chosen terms."""
+    """Yield the fingerprint of each term, which is a hash that depends on ``secret``.
+
+    If there were no secret, a user could choose terms that all fall into the same bucket.
+    """
     copy = blake2s(secret, digest_size=FINGERPRINT_BYTES).copy
     for encoded in map(encode, terms):
         digest = copy()
@@ -156,7 +163,7 @@ class SearchTables:
         return IndexState(secret, 0 if last_id is None else last_id // count_buckets(0) + 1)
 
     async def read_rows(self, ids: Iterable[int]) -> dict[int, bytes]:
-        """Return the encoded buckets under those of the ids that have a row."""
+        """Return the encoded bucket for each row ID. IDs that have no row are omitted."""
         return {row.id: row.bucket for row in await self._select_in("search_index", "id", list(set(ids)))}
 
     async def read_decisions(self, sequences: Iterable[int]) -> list[Decision]:
@@ -165,12 +172,16 @@ class SearchTables:
         return sorted(decisions, key=lambda decision: decision.sequence)
 
     async def load_decisions(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
-        """Return the decisions under those of the idempotency keys that have one."""
+        """Return the decision for each of the idempotency keys. Keys that have no decision are omitted."""
         decisions = await self._select_in("decision", "payment_id", list({payment_id for payment_id, _ in keys}))
         return {key: decision for decision in decisions if (key := decision.transaction.key) in keys}
 
     async def read_requests(self, merchant: str, ended_by: Kind | None, before: int, limit: int) -> list[int]:
-        """Return the newest sequences below ``before`` of a merchant's open requests or `EndedRequest` rows."""
+        """Return the newest sequence numbers below ``before`` of a merchant's payment requests.
+
+        If ``ended_by`` is None, the open requests are selected. Otherwise, the `EndedRequest` rows of that kind
+        are.
+        """
         if ended_by is None:
             rows = await self._query(_OPEN_REQUESTS, merchant, before, limit)
         else:

@@ -1,7 +1,7 @@
-"""Computes the rows of the search index, to write them or to check them.
+"""Computes the rows of the search index, either to write them or to check them.
 
-The rows derive from the decisions alone, and each store adds them to the commit that completes a leaf. Backups,
-the commit log and recoveries therefore need not know about the index.
+The rows are derived from the decisions alone, and each store adds them to the commit that completes a leaf.
+Backups, the commit log and recoveries therefore do not need to know about the index.
 """
 
 from collections import ChainMap, defaultdict
@@ -23,7 +23,7 @@ _LEAVES_PER_COMMIT = 16
 
 
 class IndexChanges(NamedTuple):
-    """The rows that a commit adds. A stored row with the same key has the same contents, and is kept."""
+    """The index rows that a commit adds. If a row with the same key exists, it is identical and is kept."""
 
     rows: Sequence[IndexRow] = ()
     ended: Sequence[EndedRequest] = ()
@@ -42,7 +42,7 @@ class IndexWriter:
         """The decisions that this store has written and that no leaf covers yet."""
 
     async def add(self, decisions: Sequence[Decision]) -> IndexChanges:
-        """Return what the commit of ``decisions`` must add. It reads the database only if a leaf is complete."""
+        """Return the rows to commit together with ``decisions``. This reads only if a leaf is complete."""
         if not decisions:
             return _NO_CHANGES
         self._recent += decisions
@@ -51,7 +51,7 @@ class IndexWriter:
         return await self._extend(state, leaves) if leaves > state.leaves else _NO_CHANGES
 
     async def catch_up(self, last_sequence: int) -> AsyncIterator[IndexChanges]:
-        """Yield the commits that index the stored decisions, such as those of an earlier release."""
+        """Yield the changes that index any unindexed stored decisions, such as those of an older release."""
         self._state, leaves = await self._tables.read_state(), last_sequence // tree.node_size(0)
         while self._state.leaves < leaves:
             changes = await self._extend(self._state, min(leaves, self._state.leaves + _LEAVES_PER_COMMIT))
@@ -80,7 +80,8 @@ class IndexWriter:
 async def check_index(tables: SearchTables, last_sequence: int) -> list[str]:
     """Recompute the index from the decisions, and return an error if the stored rows differ.
 
-    A wrong row can hide a decision from searches. It cannot show a decision to the wrong user, or change it.
+    An incorrect row can hide a decision from searches. It cannot change a decision, or show a decision to the
+    wrong user.
     """
     remedy = "stop the gateway and delete all rows of that table; the gateway rebuilds the index when it starts"
     try:

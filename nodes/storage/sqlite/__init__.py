@@ -1,8 +1,8 @@
-"""The SQLite stores: one file for each node. Their methods block until they are done, and never suspend.
+"""The SQLite stores, which use one file for each node. Their methods block until done, and never suspend.
 
 database, schema   open a file for durable commits, and migrate it
 tables             inserts and selects records
-gateway, bank      the stores; `store` has what they share
+gateway, bank      implement the stores; `store` contains the code that they share
 executor           runs the SQL of the API's store
 reader             reads the file of a stopped node
 grouping           sorts rows in a temporary file, for audits and recoveries

@@ -1,7 +1,7 @@
-"""A bank's ledger: one SQLite file, committed once per batch. migrations/bank has its tables.
+"""A bank's ledger in a SQLite file, with one commit per batch. Its tables are defined in migrations/bank.
 
-The schema enforces the main rules a second time: it rejects an overdrawn customer and any change to the
-journal, whatever the calling code does.
+The schema enforces the most important rules a second time. It rejects an overdrawn customer account and any change
+to the journal, regardless of what the calling code does.
 """
 
 from collections.abc import Collection, Mapping
@@ -51,7 +51,7 @@ _TOTALS = "SELECT currency, sum(posted >> 32), sum(posted & 0xffffffff) FROM acc
 
 
 class SqliteBankStore(SqliteStore, BankStore):
-    """The only connection to a bank's ledger. Use `open`, or pass a connection that is migrated."""
+    """The only connection to a bank's ledger. Use `open`, or pass a connection to a migrated database."""
 
     def __init__(self, connection: apsw.Connection, path: Path | None = None) -> None:
         super().__init__(connection, connection.execute("SELECT name FROM bank LIMIT 1").get or "", path)
@@ -149,7 +149,7 @@ class SqliteBankStore(SqliteStore, BankStore):
         return ACCOUNT.select_in(self._connection, "name", sorted(set(names)))
 
     async def load_entries(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Entry]:
-        # An id above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
+        # An ID above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
         wanted = {(payment_id, initiator) for payment_id, initiator in keys if payment_id <= self._newest_id}
         if not wanted:
             return {}
@@ -197,6 +197,6 @@ class SqliteBankStore(SqliteStore, BankStore):
 
 
 def has_payments(connection: apsw.Connection) -> bool:
-    """Return whether a ledger has a committed payment, beyond opening its accounts."""
+    """Return whether a ledger contains a committed transaction other than the opening of an account."""
     query = f"SELECT 1 FROM journal WHERE payment_id > x'' AND outcome = 2 AND {IS_NOT_OPEN} LIMIT 1"  # noqa: S608
     return bool(connection.execute(query).get)

@@ -1,15 +1,15 @@
 """Opens a node's SQLite database so that every commit survives a power loss.
 
-A node keeps its state in one database, with one connection and one commit per batch. `open_database` ensures:
+A node keeps its state in one database, with one connection and one commit per batch. `open_database` ensures that:
 
-- a library without the WAL-reset bug (fixed in 3.51.3), which apsw ships;
-- WAL mode with synchronous=FULL, so that a commit returns only after its fsync;
-- an exclusive lock while the file is open, so that two processes never serve the same database;
-- the current schema (`nodes.storage.sqlite.schema`). A file that cannot be migrated is refused, and not modified.
+- The SQLite library does not have the WAL-reset bug, which was fixed in 3.51.3. apsw ships a fixed library.
+- The database uses a write-ahead log (WAL) with synchronous=FULL, so that a commit returns only after its fsync.
+- The file is locked exclusively while it is open, so that two processes never serve the same database.
+- The schema is current (`nodes.storage.sqlite.schema`). A file that cannot be migrated is rejected unmodified.
 
-An I/O error is fatal by design: the caller lets `apsw.Error` end the process, and the next start recovers. After
-a failed fsync not even the page cache can be trusted, because Linux shows the data as written and never writes
-it. Each start therefore rewrites the WAL before using it.
+An I/O error is fatal by design: the caller lets `apsw.Error` terminate the process, and the next start recovers.
+After a failed fsync, not even the page cache can be trusted, because Linux reports the data as written but never
+writes it. The node therefore rewrites the WAL at every start, before it uses the WAL.
 
 Sources: sqlite.org/wal.html, sqlite.org/pragma.html#pragma_synchronous, wiki.postgresql.org/wiki/Fsync_Errors.
 """
@@ -28,7 +28,7 @@ from nodes.storage.interface import CorruptDatabase, DatabaseError, DatabaseInUs
 from nodes.storage.sqlite.schema import Schema, check_version, migrate
 
 DISK_FAILURES = (apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
-"""After one of these a process cannot know what is durable. It must exit, whichever request failed."""
+"""The errors after which a process cannot know which writes are durable. It must exit after any of them."""
 
 DiskError.register(apsw.FullError)
 DiskError.register(apsw.IOError)
@@ -86,9 +86,10 @@ def open_database(path: Path, schema: Schema) -> apsw.Connection:
 
 
 def connect_unmodified(path: Path, schema: Schema | None, *, busy_ms: int = 0) -> apsw.Connection:
-    """Lock an existing database and check its schema version. Neither this nor closing it modifies a file.
+    """Lock an existing database and check its schema version.
 
-    ``schema`` is None if either will do. Raises `DatabaseError` and `apsw.Error`.
+    No file is modified, either by this function or by closing the connection. Pass None as ``schema`` to accept
+    any schema. Raises `DatabaseError` and `apsw.Error`.
     """
     has_wal = wal_path(path).exists()
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE, statementcachesize=200)
@@ -196,10 +197,11 @@ def _checkpoint_if_due(connection: apsw.Connection, _: str, wal_pages: int) -> i
 
 @contextmanager
 def without_wal(connection: apsw.Connection) -> Iterator[None]:
-    """Write straight to the file, and fsync it only once, when the block ends without an error.
+    """Write directly to the database file, and fsync it only once, when the block ends without an error.
 
-    Text idempotency keys become random ids, so each commit of a copy changes thousands of pages of an index. With
-    a WAL, all of them would reach the disk twice for every commit, which adds up to many times the file's size.
+    Text idempotency keys are converted to random IDs, so each commit of a bulk copy changes thousands of index
+    pages. With a write-ahead log (WAL), all of those pages would be written to disk twice for every commit, which
+    adds up to many times the size of the file.
     """
     connection.pragma("journal_mode", "MEMORY")
     connection.pragma("synchronous", "OFF")

@@ -1,6 +1,6 @@
-"""Runs the statements of `nodes.storage.webhooks` on a SQLite file, in a thread of its own.
+"""Runs the statements of `nodes.storage.webhooks` on a SQLite file, in a dedicated thread.
 
-Unlike the file of the gateway or a bank, this one is not locked exclusively, so that a backup can read it.
+Unlike the files of the gateway and the banks, this file is not locked exclusively, so a backup can read it.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ _BUSY_TIMEOUT_MS = 2000
 
 
 class SqliteExecutor(Executor):
-    """The API's store in the file at ``path``."""
+    """Runs the API's statements on the SQLite file at ``path``."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

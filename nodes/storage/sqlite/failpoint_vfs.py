@@ -1,7 +1,7 @@
-"""Failpoints inside a commit and a checkpoint, between SQLite's writes and its fsyncs.
+"""Adds failpoints inside SQLite's commits and checkpoints, between its writes and its fsyncs.
 
-SQLite does all file I/O through a replaceable layer, the VFS. Only a process that has failpoints enabled wraps
-the default VFS in this one.
+SQLite performs all file I/O through a replaceable layer, the virtual file system (VFS). This module's VFS wraps
+the default VFS, and is installed only in a process that has failpoints enabled.
 
 Sources: sqlite.org/vfs.html, sqlite.org/wal.html (Checkpointing).
 """

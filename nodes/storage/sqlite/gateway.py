@@ -1,4 +1,4 @@
-"""The gateway's database: one SQLite file, committed once per batch. migrations/gateway has its tables."""
+"""The gateway's database in a SQLite file, with one commit per batch. migrations/gateway defines its tables."""
 
 from collections.abc import Collection, Sequence
 from operator import attrgetter, countOf
@@ -104,7 +104,7 @@ _TURNOVER = turnover_query("IN ({})")
 
 
 class SqliteGatewayStore(SqliteStore, GatewayStore):
-    """The only connection to the gateway's database. Use `open`, or pass a connection that is migrated."""
+    """The only connection to the gateway's database. Use `open`, or pass a connection to a migrated database."""
 
     def __init__(self, connection: apsw.Connection, path: Path | None = None) -> None:
         super().__init__(connection, GATEWAY, path)
@@ -243,7 +243,7 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
     # -- reads ------------------------------------------------------------------
 
     async def load_decisions(self, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
-        # An id above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
+        # An ID above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
         wanted = {(payment_id, initiator) for payment_id, initiator in keys if payment_id <= self._newest_id}
         if not wanted:
             return {}
@@ -349,9 +349,10 @@ class SqliteGatewayStore(SqliteStore, GatewayStore):
 
 
 def unknown_banks(connection: apsw.Connection, known: Collection[str], *, paid: bool) -> list[str]:
-    """Return the registered banks outside ``known`` that have a committed payment, or that have none.
+    """Return registered banks that are not in ``known``.
 
-    An OPEN is not one. For each bank, this scans the decisions until it finds one.
+    If ``paid`` is True, return the banks that have a committed payment. Otherwise, return the banks that have
+    none. An OPEN does not count as a payment. For each bank, the decisions are scanned until a payment is found.
     """
     has_paid = (
         "SELECT EXISTS (SELECT 1 FROM decision WHERE ? IN (payer_bank, payee_bank) AND outcome = 2"  # noqa: S608

@@ -18,10 +18,10 @@ WHERE key IN (SELECT key FROM item GROUP BY key HAVING count(*) >= ?) ORDER BY k
 
 
 class Grouping:
-    """Collects rows of (key, position, value), and returns the values of each key. Call `close` in the end.
+    """Collects (key, position, value) rows, and returns the values grouped by key. Call `close` when finished.
 
-    The rows are in memory while they are few, and otherwise in an anonymous temporary file, which disappears even
-    if the process is killed. The methods raise `DatabaseError` if that file cannot be written.
+    A small number of rows is kept in memory. More rows are kept in an anonymous temporary file, which disappears
+    even if the process is killed. The methods raise `DatabaseError` if that file cannot be written.
     """
 
     def __init__(self) -> None:
@@ -36,9 +36,9 @@ class Grouping:
             insert_rows(self._connection, "INSERT OR FAIL INTO item", rows)
 
     def groups(self, at_least: int = 1) -> Iterator[tuple[bytes, Iterator[bytes]]]:
-        """Yield each key that has ``at_least`` rows, with its values in the order of their positions.
+        """Yield each key that has at least ``at_least`` rows, with its values ordered by position.
 
-        A row that was added several times counts each time, but is yielded once.
+        A row that was added several times counts each time towards ``at_least``, but is yielded only once.
         """
         with _explain_errors():
             for key, rows in groupby(self._connection.execute(_GROUPS, (at_least,)), itemgetter(0)):

@@ -1,9 +1,10 @@
-"""The index from each user to the decisions in that user's payment history.
+"""The index that maps each user to the decisions in that user's payment history.
 
-Writing an index row for each party with each payment would dirty one page for each user in the batch, which
-costs several times as much as the payment itself. New sequences therefore collect in a buffer in memory. When it
-is full, they are merged into the table in user order, a slice with each batch, with a list of sequences in each
-row. Startup fills the buffer again from the decisions that the table may lack.
+Writing an index row for each party to each payment would dirty one page for each user in the batch, which would
+cost several times as much as the payment itself. New sequence numbers are therefore collected in an in-memory
+buffer. When the buffer is full, it is merged into the table in order of user name, one slice with each batch. Each
+row of the table holds a list of sequence numbers. At start-up, the buffer is refilled from the decisions that may
+be missing from the table.
 
 Source: O'Neil et al., The Log-Structured Merge-Tree (1996), with one level.
 """
@@ -20,7 +21,7 @@ from nodes.core.models import Decision, Outcome
 from nodes.storage.sqlite.tables import DECISION, insert_rows
 
 _MERGE_THRESHOLD = 25_000
-"""The number of buffered decisions that starts a merge. Indexing as many again at startup takes about 100 ms."""
+"""The number of buffered decisions that starts a merge. Indexing as many again at start-up takes about 100 ms."""
 _SLICE_MIN = 256
 _SEQUENCES_PER_ROW = 100
 """A longer row would need an overflow page."""
@@ -46,7 +47,7 @@ _decode = json.Decoder(list[int]).decode
 
 
 class HistoryIndex:
-    """The index over the decisions of one database."""
+    """The history index of one gateway database."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
@@ -58,7 +59,10 @@ class HistoryIndex:
         )
 
     def add(self, decisions: Sequence[Decision]) -> None:
-        """Index the decisions of a batch, and continue any merge. Call it in the transaction that inserts them."""
+        """Index the decisions of a batch, and continue any merge that is in progress.
+
+        Call this inside the database transaction that inserts the decisions.
+        """
         self._add_to_buffer(decisions)
         if not self._merging and decisions[-1].sequence - self._buffered_after >= _MERGE_THRESHOLD:
             # In reverse, because a dict pops its last item in constant time.
@@ -69,7 +73,7 @@ class HistoryIndex:
             self._merge(max(_SLICE_MIN, 4 * len(decisions)))
 
     def is_complete(self) -> bool:
-        """Return whether the newest decision that should be in the table is there, under whoever ordered it."""
+        """Return whether the newest decision that should be in the table is listed there under its initiator."""
         try:
             return not self._connection.execute(_PROGRESS_IS_WRONG).get
         except apsw.SQLError:  # The row is not JSON.

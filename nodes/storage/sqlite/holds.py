@@ -1,4 +1,4 @@
-"""A bank's holds in SQLite, in the rows of `nodes.storage.hold_batch`."""
+"""Stores a bank's holds in SQLite, in the row format defined by `nodes.storage.hold_batch`."""
 
 from collections.abc import Collection
 from itertools import islice
@@ -24,7 +24,7 @@ class HoldTable:
         self._row_of = {key: number for number, holds in self._rows.items() for key in holds}
 
     def add(self, holds: Collection[Hold]) -> None:
-        """Store holds. Raises `apsw.ConstraintError` for an invalid one, or for a second one of a payment."""
+        """Store holds. Raises `apsw.ConstraintError` if a hold is invalid or its payment already has a hold."""
         if not are_valid(holds):
             raise apsw.ConstraintError("a hold needs a payment ID and a positive amount")
         expected, remaining = len(self._row_of) + len(holds), iter(holds)
@@ -37,7 +37,7 @@ class HoldTable:
             raise apsw.ConstraintError("a payment can have only one hold")
 
     def remove(self, keys: Collection[IdempotencyKey]) -> None:
-        """Delete the holds of those payments that have one."""
+        """Delete the holds with these keys. Keys that have no hold are ignored."""
         changed = set()
         for key in keys:
             if (number := self._row_of.pop(key, None)) is not None:

@@ -1,8 +1,9 @@
-"""Detects corruption of a database below the level of its records: schema, indexes, constraints and counters.
+"""Detects corruption in a database's schema, indexes, constraints and counters.
 
-The hash chain protects the records. But they are looked up through indexes and guarded by triggers, and one
-flipped bit in an index could let a payment be executed twice. A node checks at startup what fits into a quarter
-of a second; an audit of the files checks everything. Every function returns its errors as text.
+The hash chain protects the records themselves. However, records are looked up through indexes and guarded by
+triggers, and one flipped bit in an index could let a payment be executed twice. At start-up, a node runs the
+checks that fit into a quarter of a second. An audit of the files runs all checks. Every function returns a list of
+error messages.
 """
 
 import apsw
@@ -15,7 +16,7 @@ from nodes.storage.sqlite.tables import read_search_tables
 from nodes.storage.turnover import COUNT_WRONG_TURNOVER, WRONG_TURNOVER
 
 _FULL_CHECK_PAGES_MAX = 3_000
-"""A database of up to this many pages (12 MB, about 90,000 payments) is checked completely at startup."""
+"""A database of up to this many pages (12 MB, about 90,000 payments) is checked completely at start-up."""
 _SAMPLED_RECORDS = 20_000
 """In a larger one, this many of the newest records are looked up through the index."""
 _ERRORS_MAX = 10
@@ -46,7 +47,11 @@ FROM listed, progress
 
 
 def quick_check(connection: apsw.Connection, schema: Schema, table: str, index: str, scope: str) -> list[str]:
-    """Run the checks of a startup. Payments are looked up in ``table`` through ``index``, by id and ``scope``."""
+    """Run the start-up checks.
+
+    In a large database, the newest records of ``table`` are looked up through ``index``, by payment ID and by the
+    column ``scope``. A small database is checked completely.
+    """
     if errors := check_schema(connection, schema):
         return errors
     if connection.pragma("page_count") <= _FULL_CHECK_PAGES_MAX:

@@ -1,7 +1,8 @@
 """Reads the database of a stopped node without modifying it, for audit, backup and recovery.
 
-Unlike the stores, it accepts a database that was tampered with, and reports the damage with the records. It raises
-`DatabaseError` for a file that is missing, in use, unreadable, or of a schema that cannot be migrated.
+Unlike the stores, this module accepts a database that has been tampered with, and reports the damage together with
+the records. It raises `DatabaseError` if the file is missing, in use or unreadable, or if its schema cannot be
+migrated.
 """
 
 import fcntl
@@ -53,7 +54,7 @@ def peek(path: Path, schema: Schema | None, query: Callable[[apsw.Connection], R
 
 @contextmanager
 def read(path: Path, schema: Schema, load: Callable[[apsw.Connection, Path], Records]) -> Iterator[Records]:
-    """Yield the records that ``load`` returns. If the file awaits migration, they come from a migrated copy."""
+    """Yield the records that ``load`` returns. If the file needs migrating, a migrated copy is read instead."""
     with ExitStack() as stack:
         with _explain_errors(path):
             connection = _connect(stack, path, schema)

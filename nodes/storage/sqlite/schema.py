@@ -1,8 +1,9 @@
-"""The schemas, each defined by its numbered files in migrations/.
+"""The SQLite schemas, each of which is defined by its numbered files in migrations/.
 
-A database states in its header which schema it has (application_id), and how many of that schema's migrations
-were applied to it (user_version). To change a schema, add the next file. Never edit a released one, not even a
-comment within a statement: `check_schema` would take each existing database for a tampered one.
+The header of a database records which schema it uses (application_id), and how many of that schema's migrations
+have been applied (user_version). To change a schema, add the next numbered file. Never edit a released migration,
+not even a comment inside a statement, because `check_schema` would then report every existing database as tampered
+with.
 """
 
 from contextlib import closing
@@ -25,7 +26,7 @@ _APPLICATION_IDS: dict[Schema, int] = {
 
 
 def migrate(connection: apsw.Connection, schema: Schema) -> bool:
-    """Apply the migrations that a database lacks, all or none. Return whether there were any."""
+    """Apply all pending migrations in one database transaction, and return whether there were any."""
     pending = pending_migrations(connection, schema)
     if pending:
         with connection:
@@ -48,7 +49,10 @@ def pending_migrations(connection: apsw.Connection, schema: Schema) -> tuple[str
 
 
 def check_version(connection: apsw.Connection, path: Path, schema: Schema | None) -> None:
-    """Raise `DatabaseError` unless the database has ``schema`` or can be migrated to it. None means any."""
+    """Raise `DatabaseError` unless the database has ``schema`` or can be migrated to it.
+
+    Pass None as ``schema`` to accept any of this program's schemas.
+    """
     application_id, version = connection.pragma("application_id"), connection.pragma("user_version")
     if version == 0:
         return  # A crash before the first commit leaves this.

@@ -1,4 +1,4 @@
-"""What the stores of the gateway and of a bank have in common."""
+"""The code that the gateway's SQLite store and the banks' SQLite stores share."""
 
 from contextlib import AbstractContextManager
 from functools import partial

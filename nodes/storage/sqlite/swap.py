@@ -23,7 +23,10 @@ class DatabaseReplaced(Exception):
 
 @contextmanager
 def staging_path(database: Path) -> Iterator[Path]:
-    """Yield the path at which to build the replacement of ``database``. It is cleared before and afterwards."""
+    """Yield the path at which to build a replacement for ``database``.
+
+    Any files at that path are deleted before the block starts and after it ends.
+    """
     staging = database.with_name(f"{database.name}.recovering")
 
     def clear() -> None:
@@ -38,7 +41,7 @@ def staging_path(database: Path) -> Iterator[Path]:
 
 
 def swap_in(staging: Path, database: Path) -> Path | None:
-    """Replace ``database`` atomically. Return the new name of the previous file, or None if there was none."""
+    """Atomically replace ``database`` with ``staging``. Return the new path of the old file, if there was one."""
     previous = database.with_name(f"{database.name}.before-recovery-{time.time_ns()}")
     if wal_path(database).exists():
         # SQLite would apply it to the new database.
@@ -53,10 +56,11 @@ def swap_in(staging: Path, database: Path) -> Path | None:
 
 
 def guard_database(watch: FileWatch, database: Path, copy_to: Callable[[Path], None]) -> None:
-    """Write an open database back with ``copy_to`` if its file or its WAL is removed or replaced.
+    """Watch an open database, and write it back with ``copy_to`` if its file or its WAL is removed or replaced.
 
-    An unlinked file vanishes when the process exits, with every acknowledged payment in it. After the write-back
-    ``watch`` raises `DatabaseReplaced`, because further commits would still go to the unlinked file.
+    An unlinked file disappears when the process exits, together with every acknowledged payment in it. After the
+    database has been written back, ``watch`` raises `DatabaseReplaced`, because further commits would still go to
+    the unlinked file.
     """
     wal = wal_path(database)
 

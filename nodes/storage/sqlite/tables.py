@@ -53,7 +53,7 @@ class Table(Columns[Stored]):
         return self._records(connection.execute(f"{self._select} {clauses}", bindings).fetchall())
 
     def select_in(self, connection: apsw.Connection, column: str, values: Sequence[Any]) -> list[Stored]:
-        """Return the records whose ``column`` has one of the distinct ``values``, in any order."""
+        """Return the records whose ``column`` equals one of the distinct ``values``, in any order."""
         rows: list[Row] = []
         for start, size in _chunks(len(values), _KEYS_PER_SELECT):
             query = f"{self._select} WHERE {column} IN ({', '.join('?' * size)})"
@@ -63,7 +63,7 @@ class Table(Columns[Stored]):
     def sum_followups(
         self, connection: apsw.Connection, references: Collection[IdempotencyKey]
     ) -> dict[IdempotencyKey, Followups]:
-        """Return the sum of the committed records that refer to each transaction, for those that have any."""
+        """Return the totals of the committed follow-ups of each transaction in ``references`` that has any."""
         query = f"SELECT min(kind), sum(amount_minor) FROM {self._name} WHERE {FOLLOWS}"  # noqa: S608
         sums = {key: connection.execute(query, key).get for key in references}
         return {key: Followups(Kind(kind), amount_minor) for key, (kind, amount_minor) in sums.items() if kind}
