@@ -58,19 +58,44 @@ def run_bench(checkout: Path, options: list[str]) -> Slice:
 @click.command(context_settings={"show_default": True})
 @click.argument("other", type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path))
 @click.option(
-    "--load", "names", type=click.Choice(list(_LOADS)), multiple=True, help="Only this; may be repeated."
+    "--load",
+    "names",
+    type=click.Choice(list(_LOADS)),
+    multiple=True,
+    help="Measure only this load. Repeat the option to select several loads. By default, all loads are measured.",
 )
-@click.option("--rounds", type=click.IntRange(1), default=3, help="The number of runs of each checkout.")
-@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=3.0, help="The seconds measured in a run.")
 @click.option(
-    "--accounts", type=click.IntRange(1001), default=1_000_000, help="The payees in the load `accounts`."
+    "--rounds", type=click.IntRange(1), default=3, help="The number of times that each checkout runs each load."
 )
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the clusters.")
+@click.option(
+    "--slice",
+    "slice_s",
+    type=click.FloatRange(0.1),
+    default=3.0,
+    help="The duration of the measurement in each run, in seconds.",
+)
+@click.option(
+    "--accounts",
+    type=click.IntRange(1001),
+    default=1_000_000,
+    help="The number of payee accounts in the load named `accounts`.",
+)
+@click.option(
+    "--scratch",
+    type=click.Path(path_type=Path),
+    default="/var/tmp",
+    help="The directory in which to create the temporary clusters.",
+)
 @errors_as_messages()
 def main(
     *, other: Path, names: tuple[str, ...], rounds: int, slice_s: float, accounts: int, scratch: Path
 ) -> None:
-    """Print CPU time per payment (gateway and banks) and rate, here and in the checkout OTHER, in Markdown."""
+    """Compare the performance of this checkout with another checkout of the project.
+
+    OTHER is the directory of the other checkout. The two checkouts take turns running their own `cluster bench`.
+    The results are printed as a Markdown table, which shows the payments per second and the CPU time that the
+    gateway and the banks use for each payment.
+    """
     lines = []
     for name in names or _LOADS:
         title, load = (text.format(accounts=accounts) for text in _LOADS[name])

@@ -86,14 +86,39 @@ def _compare(load: BenchLoad, rounds: int, slice_s: float, scratch: Path) -> lis
 
 @click.command(context_settings={"show_default": True})
 @click.option(
-    "--load", "names", type=click.Choice(list(_LOADS)), multiple=True, help="Only this; may be repeated."
+    "--load",
+    "names",
+    type=click.Choice(list(_LOADS)),
+    multiple=True,
+    help="Measure only this load. Repeat the option to select several loads. By default, all loads are measured.",
 )
-@click.option("--rounds", type=click.IntRange(1), default=20, help="The number of slices of each cluster.")
-@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=1.0, help="The seconds in a slice.")
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the clusters.")
+@click.option(
+    "--rounds",
+    type=click.IntRange(1),
+    default=20,
+    help="The number of times that each of the two clusters is measured under each load.",
+)
+@click.option(
+    "--slice",
+    "slice_s",
+    type=click.FloatRange(0.1),
+    default=1.0,
+    help="The duration of each measurement, in seconds.",
+)
+@click.option(
+    "--scratch",
+    type=click.Path(path_type=Path),
+    default="/var/tmp",
+    help="The directory in which to create the temporary clusters.",
+)
 @errors_as_messages()
 def main(names: tuple[str, ...], rounds: int, slice_s: float, scratch: Path) -> None:
-    """Print a payment's CPU time (gateway and banks) and latency with and without the commit log, in Markdown."""
+    """Measure how much the gateway's commit log adds to the cost of a payment.
+
+    A cluster with a commit log and a cluster without one take turns processing payments. The results are printed
+    as a Markdown table, which shows the CPU time of the gateway and the banks for each payment, the median
+    latency, and the compressed size of a payment in the log.
+    """
     lines = []
     for title, load in (_LOADS[name] for name in names or _LOADS):
         click.echo(f"measuring {title}", err=True)

@@ -23,13 +23,35 @@ _DIRECT = "directly"
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--callers", type=click.IntRange(1, 256), default=64, help="Each has one payment in flight.")
-@click.option("--rounds", type=click.IntRange(1), default=5, help="The number of slices of each way.")
-@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=2.0, help="The seconds in a slice.")
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the cluster.")
+@click.option(
+    "--callers",
+    type=click.IntRange(1, 256),
+    default=64,
+    help="The number of concurrent callers. Each caller sends one payment at a time.",
+)
+@click.option(
+    "--rounds", type=click.IntRange(1), default=5, help="The number of times that each route is measured."
+)
+@click.option(
+    "--slice",
+    "slice_s",
+    type=click.FloatRange(0.1),
+    default=2.0,
+    help="The duration of each measurement, in seconds.",
+)
+@click.option(
+    "--scratch",
+    type=click.Path(path_type=Path),
+    default="/var/tmp",
+    help="The directory in which to create the temporary cluster.",
+)
 @slices.errors_as_messages()
 def main(callers: int, rounds: int, slice_s: float, scratch: Path) -> None:
-    """Print the leader's processor time for each way, and its ratio to that of a direct call, in Markdown."""
+    """Measure how much CPU time a payment costs the gateway's leader, depending on how the payment arrives.
+
+    Callers send single payments by three routes: directly to the leader, through a follower, and through the HTTP
+    API. The results are printed as a Markdown table, which compares each route with a direct call.
+    """
     load, port = BenchLoad("unary", CallStyle.UNARY, callers=callers, replicas=2), reserve_port()
     with bench_cluster(load, scratch, f"api: {{address: 'localhost:{port}'}}") as cluster:
         poll(lambda: cluster.nodes()["api"]["is_ready"], _START_TIMEOUT_S)

@@ -95,11 +95,31 @@ class HttpCallers:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--rounds", type=click.IntRange(1), default=10, help="The number of slices of each protocol.")
-@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=2.0, help="The seconds in a slice.")
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the cluster.")
+@click.option(
+    "--rounds",
+    type=click.IntRange(1),
+    default=10,
+    help="The number of times that each of the three ways of calling is measured.",
+)
+@click.option(
+    "--slice",
+    "slice_s",
+    type=click.FloatRange(0.1),
+    default=2.0,
+    help="The duration of each measurement, in seconds.",
+)
+@click.option(
+    "--scratch",
+    type=click.Path(path_type=Path),
+    default="/var/tmp",
+    help="The directory in which to create the temporary cluster.",
+)
 def main(rounds: int, slice_s: float, scratch: Path) -> None:
-    """Print the rates of both protocols and their ratio, in Markdown."""
+    """Compare the payment rate of the HTTP API with the payment rate of gRPC.
+
+    The benchmark runs 64 concurrent callers against one cluster in three ways: over HTTP with a session token,
+    over HTTP with an API key, and over gRPC. The results and their ratios are printed as a Markdown table.
+    """
     port = reserve_port()
     with (
         slices.errors_as_messages(),

@@ -72,9 +72,18 @@ def mann_whitney_p(first: list[float], second: list[float]) -> float:
 
 
 @click.command()
-@click.option("--samples", default=500, show_default=True, help="Logins of each kind.")
+@click.option(
+    "--samples",
+    default=500,
+    show_default=True,
+    help="The number of failed logins to time for existing users, and also for unknown users.",
+)
 def main(samples: int) -> None:
-    """Compare the response times of failed logins for existing and unknown users."""
+    """Check whether the response time of a failed login reveals that a user exists.
+
+    The command logs in with wrong passwords, alternating between existing and unknown users. It exits with status
+    1 if the median response times differ by more than 2%, or if a statistical test can tell the two groups apart.
+    """
     with tempfile.TemporaryDirectory() as folder, RunningNodes(Path(folder)) as nodes:
         nodes.start("gateway")
         durations = measure(nodes, samples)

@@ -140,21 +140,49 @@ def _publish(rows: Sequence[Row], report: str) -> None:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--load", "names", type=click.Choice(list(CASES)), multiple=True, help="Only this; may be repeated.")
+@click.option(
+    "--load",
+    "names",
+    type=click.Choice(list(CASES)),
+    multiple=True,
+    help="Measure only this load. Repeat the option to select several loads. By default, all loads are"
+    " measured without a network delay, and a subset of them with a delay.",
+)
 @click.option(
     "--round-trip",
     "round_trips_ms",
     type=click.IntRange(0, 1000),
     multiple=True,
     default=_PUBLISHED_ROUND_TRIPS_MS,
-    help="The milliseconds to the banks and back, or 0 for loopback; may be repeated.",
+    help="The simulated round-trip time to the banks, in milliseconds, or 0 for no delay. Repeat the option to"
+    " measure several round-trip times.",
 )
-@click.option("--rounds", type=click.IntRange(1), default=5, help="The number of slices of each contestant.")
-@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=1.0, help="The seconds in a slice.")
 @click.option(
-    "--last-agent/--decision-log", default=True, help="The peers' protocol for single payments on loopback."
+    "--rounds",
+    type=click.IntRange(1),
+    default=5,
+    help="The number of times that each system is measured under each load.",
 )
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put all databases.")
+@click.option(
+    "--slice",
+    "slice_s",
+    type=click.FloatRange(0.1),
+    default=1.0,
+    help="The duration of each measurement, in seconds.",
+)
+@click.option(
+    "--last-agent/--decision-log",
+    default=True,
+    help="Where the PostgreSQL systems record the decision on a single payment: at the payer's bank"
+    " (--last-agent), or in the coordinator's log (--decision-log). With a network delay, they always use"
+    " the coordinator's log.",
+)
+@click.option(
+    "--scratch",
+    type=click.Path(path_type=Path),
+    default="/var/tmp",
+    help="The directory in which to create the temporary databases.",
+)
 @click.option("--publish", is_flag=True, help=f"Also write the tables to README.md, and a chart to {_CHART}.")
 @errors_as_messages()
 def main(
@@ -167,7 +195,12 @@ def main(
     scratch: Path,
     publish: bool,
 ) -> None:
-    """Measure this project and its peers in alternating slices, audit all, and print tables in Markdown."""
+    """Compare the performance of this project with two-phase commit on PostgreSQL.
+
+    Four systems take turns processing the same payments: this project, a gRPC service on two PostgreSQL servers,
+    the same database work without a service, and a gRPC server that does no work. The ledgers are audited
+    afterwards, and the results are printed as Markdown tables.
+    """
     if publish and (names or round_trips_ms != _PUBLISHED_ROUND_TRIPS_MS):
         raise click.UsageError("--publish replaces all of the README's rows: omit --load and --round-trip")
     version, machine = read_version(), describe_machine(scratch)

@@ -124,13 +124,37 @@ def measure_rates(scratch: Path, rounds: int, slice_s: float) -> str:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--only", type=click.Choice(["faults", "rate"]), help="Only this part.")
-@click.option("--rounds", type=click.IntRange(1), default=5, help="How often each fault and each slice occurs.")
-@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=2.0, help="The seconds in a slice.")
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the clusters.")
+@click.option(
+    "--only",
+    type=click.Choice(["faults", "rate"]),
+    help="Run only one part of the benchmark: `faults` measures failovers and rolling restarts, and `rate`"
+    " measures the payment rate. By default, both parts run.",
+)
+@click.option(
+    "--rounds",
+    type=click.IntRange(1),
+    default=5,
+    help="The number of times that each fault and each measurement of the rate is repeated.",
+)
+@click.option(
+    "--slice",
+    "slice_s",
+    type=click.FloatRange(0.1),
+    default=2.0,
+    help="The duration of each measurement of the payment rate, in seconds.",
+)
+@click.option(
+    "--scratch",
+    type=click.Path(path_type=Path),
+    default="/var/tmp",
+    help="The directory in which to create the temporary clusters.",
+)
 @errors_as_messages()
 def main(*, only: str | None, rounds: int, slice_s: float, scratch: Path) -> None:
-    """Measure takeovers, rolling restarts and the rate on PostgreSQL, audit all, and print tables in Markdown."""
+    """Measure failovers, rolling restarts and the payment rate of a replicated cluster on PostgreSQL.
+
+    The clusters are audited afterwards, and the results are printed as Markdown tables.
+    """
     machine = describe_machine(scratch)
     if only != "rate":
         click.echo(measure_faults(scratch, rounds) + "\n")

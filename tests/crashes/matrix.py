@@ -310,18 +310,37 @@ def _check_shell(context: ScenarioContext, point: Failpoint) -> list[str]:
 
 @click.command()
 @click.option(
-    "--points", "patterns", multiple=True, metavar="GLOB", help="Only these failpoints; may be repeated."
+    "--points",
+    "patterns",
+    multiple=True,
+    metavar="GLOB",
+    help="Test only the failpoints whose names match this pattern. Repeat the option to give several patterns."
+    " By default, all failpoints are tested.",
 )
-@click.option("--seed", default=0, show_default=True, help="Chooses the bank and the hit at each failpoint.")
-@click.option("--every-bank/--one-bank", help="Crash every bank at each failpoint, or only one.")
+@click.option(
+    "--seed",
+    default=0,
+    show_default=True,
+    help="The random seed. It selects which bank crashes, and how many times a process passes a frequently"
+    " reached failpoint before it crashes.",
+)
+@click.option(
+    "--every-bank/--one-bank",
+    help="Whether to test each failpoint at every bank, or at only one randomly chosen bank. The default is"
+    " one bank.",
+)
 @output_option
 def main(*, patterns: tuple[str, ...], seed: int, every_bank: bool, output: str) -> None:
-    """Crash processes at every failpoint while payments run, and check each recovery.
+    """Crash processes at every failpoint while payments are running, and check each recovery.
 
-    Runs in temporary clusters on free ports; a cluster that is running here is not touched. After each crash the
-    cluster must serve again, nothing may stay in doubt, no money may be created or lost, and every acknowledged
-    outcome must still hold, both when the payment is looked up and when it is retried. At the end all databases
-    are audited. Each failpoint takes some seconds. Exits with 1 if one was not reached or a check fails.
+    A failpoint is a named place in the code at which a test can crash a process. The command uses temporary
+    clusters on free ports, so it does not affect a cluster that is already running. Each failpoint takes a few
+    seconds.
+
+    After each crash, the cluster must serve payments again, no transaction may stay in doubt, and no money may be
+    created or lost. Looking up or retrying a payment must return the outcome that was acknowledged before. At the
+    end, all databases are audited. The command exits with status 1 if a failpoint was never reached or a check
+    fails.
     """
     try:
         selected = match_failpoints(patterns or ["*"])

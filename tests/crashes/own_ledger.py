@@ -192,15 +192,28 @@ def _check_command(cluster: ClusterHandle, *args: str) -> Verdict:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--kills", type=click.IntRange(1), default=200, help="The number of processes to kill.")
-@click.option("--seed", default=1, help="The seed of the kills and the load.")
-@click.option("--replicated", is_flag=True, help="Run two replicas of each node on PostgreSQL, and kill leaders.")
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the cluster.")
+@click.option("--kills", type=click.IntRange(1), default=200, help="The total number of times to kill a process.")
+@click.option("--seed", default=1, help="The random seed, which determines the kills and the transactions.")
+@click.option(
+    "--replicated",
+    is_flag=True,
+    help="Run two replicas of each node on PostgreSQL, and kill the replicas that are leaders.",
+)
+@click.option(
+    "--scratch",
+    type=click.Path(path_type=Path),
+    default="/var/tmp",
+    help="The directory in which to create the temporary cluster.",
+)
 @errors_as_messages()
 def main(*, kills: int, seed: int, replicated: bool, scratch: Path) -> None:
-    """Kill a bank, its own ledger and the gateway under every kind of transaction, and check all balances.
+    """Test crash recovery for a bank that keeps its balances in its own ledger.
 
-    A run of 100 kills or more also fails if any of its counts is 0. After a failure the cluster's folder is kept.
+    The command repeatedly kills the bank, its ledger and the gateway while every kind of transaction is running,
+    and then checks all balances. It prints how often each kind of event occurred. A run with 100 or more kills
+    also fails if any kind of event never occurred.
+
+    If a check fails, the command exits with status 1 and keeps the cluster's directory for inspection.
     """
     spec = replace(cluster_spec(BANKS, is_replicated=replicated), ledgers={BANK: EXAMPLE})
     with TempCluster(spec, scratch) as cluster:

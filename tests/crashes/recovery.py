@@ -221,15 +221,28 @@ def prove(cluster: ClusterHandle, rounds: int, seed: int) -> tuple[list[Verdict]
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--rounds", type=click.IntRange(1), default=50, help="How often the database is lost.")
-@click.option("--seed", default=1, help="The seed of the kills and the payments.")
+@click.option(
+    "--rounds",
+    type=click.IntRange(1),
+    default=50,
+    help="The number of times to delete and recover the gateway's database.",
+)
+@click.option("--seed", default=1, help="The random seed, which determines the kills and the payments.")
 @click.option("--replicated", is_flag=True, help="Run two replicas of each node on PostgreSQL.")
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the cluster.")
+@click.option(
+    "--scratch",
+    type=click.Path(path_type=Path),
+    default="/var/tmp",
+    help="The directory in which to create the temporary cluster.",
+)
 @errors_as_messages()
 def main(*, rounds: int, seed: int, replicated: bool, scratch: Path) -> None:
-    """Lose the gateway's database under load, recover it, and check that nothing acknowledged was lost.
+    """Test the recovery of a lost gateway database from the commit log.
 
-    After a failure the cluster's folder is kept.
+    Each round kills the gateway under load, deletes its database and recovers it. The command then checks that
+    every acknowledged outcome and every withdrawal of access has survived.
+
+    If a check fails, the command exits with status 1 and keeps the cluster's directory for inspection.
     """
     with TempCluster(cluster_spec(is_replicated=replicated), scratch) as cluster:
         verdicts, counts = prove(cluster, rounds, seed)

@@ -70,11 +70,31 @@ def _count_kills(rounds: Sequence[Round]) -> Counter[str]:
 
 
 @click.command()
-@click.option("--cycles", default=500, show_default=True, help="The total number of kills.")
-@click.option("--seed", default=1, show_default=True, help="The seed of the first round; each round adds 1.")
-@click.option("--report", type=click.Path(path_type=Path), default="torture", help="The folder for the results.")
+@click.option(
+    "--cycles",
+    default=500,
+    show_default=True,
+    help="The total number of times to kill a process, across all rounds.",
+)
+@click.option(
+    "--seed",
+    default=1,
+    show_default=True,
+    help="The random seed of the first round. Each later round uses the next number.",
+)
+@click.option(
+    "--report",
+    type=click.Path(path_type=Path),
+    default="torture",
+    help="The directory for the results. If it contains the results of an earlier run, the test continues"
+    " where that run stopped.",
+)
 def main(cycles: int, seed: int, report: Path) -> None:
-    """Kill processes under load, round after round, and check each round."""
+    """Test crash recovery by repeatedly killing processes while payments are running.
+
+    The test runs in rounds, each with a new cluster, until it has reached the requested number of kills. It checks
+    the cluster after each round. If a round fails, the command stops and exits with status 1.
+    """
     report.mkdir(parents=True, exist_ok=True)
     with (report / "rounds.jsonl").open("a+", buffering=1) as log:
         log.seek(0)

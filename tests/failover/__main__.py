@@ -94,17 +94,42 @@ def _format_gaps(events: Sequence[Event], attempts: Sequence[Attempt]) -> str:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--faults", type=click.IntRange(1), default=125, help="The number of faults.")
-@click.option("--seed", type=int, default=1, help="Selects their order and targets, and the payments.")
-@click.option("--only", type=click.Choice(list(KINDS)), multiple=True, help="Only this kind; may be repeated.")
-@click.option("--asynchronous", is_flag=True, help="Replicate asynchronously, to see the run fail.")
-@click.option("--scratch", type=click.Path(exists=True), default="/var/tmp", help="Where to put all files.")
+@click.option("--faults", type=click.IntRange(1), default=125, help="The number of faults to inject.")
+@click.option(
+    "--seed",
+    type=int,
+    default=1,
+    help="The random seed, which determines the order of the faults, their targets and the payments.",
+)
+@click.option(
+    "--only",
+    type=click.Choice(list(KINDS)),
+    multiple=True,
+    help="Inject only this kind of fault. Repeat the option to select several kinds. By default, all kinds are"
+    " used.",
+)
+@click.option(
+    "--asynchronous",
+    is_flag=True,
+    help="Use asynchronous PostgreSQL replication, which can lose commits in a failover. The run is then"
+    " expected to fail, which shows that the checks detect such a loss.",
+)
+@click.option(
+    "--scratch",
+    type=click.Path(exists=True),
+    default="/var/tmp",
+    help="The directory in which to create the temporary databases and logs.",
+)
 @click.option("--isolated", type=click.Path(path_type=Path), hidden=True)
 @errors_as_messages()
 def main(
     *, faults: int, seed: int, only: tuple[str, ...], asynchronous: bool, scratch: str, isolated: Path | None
 ) -> None:
-    """Pay on three hosts with Patroni while leaders, databases and hosts fail; then check the databases."""
+    """Test failover by making payments while leaders, databases and whole hosts fail.
+
+    The cluster runs on three simulated hosts, with PostgreSQL managed by Patroni. After the last fault, the
+    command checks the databases. The hosts are network namespaces, so you must run the command as root on Linux.
+    """
     if isolated:
         schedule = make_schedule(only or list(KINDS), faults, Random(seed))
         sys.exit(0 if _run(isolated, schedule, seed, is_synchronous=not asynchronous) else 1)

@@ -114,21 +114,64 @@ def _run_in_parallel(run: Callable[[str], None], names: Sequence[str], jobs: int
     type=click.IntRange(1000),
     multiple=True,
     default=(20_000, 2_000_000),
-    help="The payments in a history; may be repeated.",
+    help="The number of payments in a generated history. Repeat the option to compare several sizes.",
 )
-@click.option("--store", type=click.Choice([SQLITE, POSTGRESQL]), default=SQLITE, help="The nodes' databases.")
-@click.option("--only", type=click.Choice(list(SECTIONS)), multiple=True, help="A section; may be repeated.")
+@click.option(
+    "--store",
+    type=click.Choice([SQLITE, POSTGRESQL]),
+    default=SQLITE,
+    help="The kind of database that the nodes use.",
+)
+@click.option(
+    "--only",
+    type=click.Choice(list(SECTIONS)),
+    multiple=True,
+    help="Run only this section of the benchmark. Repeat the option to select several sections. By default,"
+    " all sections run.",
+)
 @click.option(
     "--keep",
     type=click.Path(path_type=Path, file_okay=False),
-    help="A folder in which the histories and the figures are kept, and reused by later runs.",
+    help="A directory in which to keep the generated histories and the measurements, so that later runs can"
+    " reuse them. By default, they are deleted at the end of the run.",
 )
-@click.option("--jobs", type=click.IntRange(1), default=2, help="How many long commands are measured at once.")
-@click.option("--rounds", type=click.IntRange(1), default=5, help="The slices of a load, and repeats of a read.")
-@click.option("--slice", "slice_s", type=click.FloatRange(0.1), default=2.0, help="The seconds in a slice.")
-@click.option("--statement-rows", type=click.IntRange(1), default=500_000, help="The length of the statement.")
-@click.option("--scratch", type=click.Path(path_type=Path), default="/var/tmp", help="Where to put the clusters.")
-@click.option("--publish", is_flag=True, help="Write the figures, also the kept ones, into docs/how-to/sizing.md.")
+@click.option(
+    "--jobs",
+    type=click.IntRange(1),
+    default=2,
+    help="The number of long-running operations, such as backups, to measure in parallel.",
+)
+@click.option(
+    "--rounds",
+    type=click.IntRange(1),
+    default=5,
+    help="The number of times that each payment load and each read is measured.",
+)
+@click.option(
+    "--slice",
+    "slice_s",
+    type=click.FloatRange(0.1),
+    default=2.0,
+    help="The duration of each measurement of a payment load, in seconds.",
+)
+@click.option(
+    "--statement-rows",
+    type=click.IntRange(1),
+    default=500_000,
+    help="The approximate number of rows in the account statement whose download is measured.",
+)
+@click.option(
+    "--scratch",
+    type=click.Path(path_type=Path),
+    default="/var/tmp",
+    help="The directory in which to create the temporary clusters.",
+)
+@click.option(
+    "--publish",
+    is_flag=True,
+    help="Also write the measurements to docs/how-to/sizing.md, including any that earlier runs saved with"
+    " --keep. This requires at least two history sizes.",
+)
 @errors_as_messages()
 def main(
     *,
@@ -143,7 +186,11 @@ def main(
     scratch: Path,
     publish: bool,
 ) -> None:
-    """Measure what a long history costs, check each result, and print a table in Markdown."""
+    """Measure how a long payment history affects the cluster's speed, memory use and disk use.
+
+    The benchmark generates histories of the given sizes, and measures payments, reads and operator commands on
+    them. It checks the result of each operation, and prints the measurements as a Markdown table.
+    """
     if publish and len(set(sizes)) < 2:
         raise click.UsageError("--publish needs two sizes, to tell a command's fixed time from its growth")
     machine, names = describe_machine(scratch), [name for name in SECTIONS if name in (only or SECTIONS)]

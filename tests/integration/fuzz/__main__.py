@@ -28,12 +28,31 @@ async def fuzz(target: Target, rng: random.Random, *, for_s: float = float("inf"
 
 
 @click.command()
-@click.option("--for", "for_s", type=parse_duration, metavar="DURATION", default="60s", help="Total time.")
-@click.option("--seed", default=0, help="The same seed generates the same requests.")
-@click.option("--requests", default=2**63, help="The most requests to send to each target.")
+@click.option(
+    "--for",
+    "for_s",
+    type=parse_duration,
+    metavar="DURATION",
+    default="60s",
+    help="The total duration of the run, such as 30s or 5m, which is divided equally among the targets. The"
+    " default is 60s.",
+)
+@click.option(
+    "--seed", default=0, help="The random seed. The same seed generates the same requests. The default is 0."
+)
+@click.option(
+    "--requests",
+    default=2**63,
+    help="The maximum number of requests to send to each target. By default, only the duration limits the run.",
+)
 @click.argument("targets", nargs=-1)
 def main(for_s: float, seed: int, requests: int, targets: tuple[str, ...]) -> None:
-    """Fuzz the targets whose names contain one of TARGETS, or all."""
+    """Send randomly generated requests to the fuzzing targets, such as the RPCs, and report any failures.
+
+    To fuzz only some targets, pass parts of their names as TARGETS, for example `Pay Transact`. By default, all
+    targets are fuzzed. If the fuzzer finds a failure, it prints the input that reproduces the failure, and exits
+    with status 1.
+    """
     chosen = [target for target in all_targets() if not targets or any(part in target.name for part in targets)]
     found = 0
     for target in chosen:

@@ -34,11 +34,24 @@ _PASSES = (
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--requests", type=click.IntRange(1), default=10_000, help="The least number of requests.")
-@click.option("--seed", default=0)
-@click.option("--program", default=str(ROOT / ".venv-schemathesis/bin/schemathesis"))
+@click.option(
+    "--requests",
+    type=click.IntRange(1),
+    default=10_000,
+    help="The minimum number of requests to send. Schemathesis is rerun until it has sent this many.",
+)
+@click.option("--seed", default=0, help="The random seed from which the seed of each Schemathesis run is derived.")
+@click.option(
+    "--program",
+    default=str(ROOT / ".venv-schemathesis/bin/schemathesis"),
+    help="The path of the Schemathesis executable.",
+)
 def main(requests: int, seed: int, program: str) -> None:
-    """Exit with 1 if schemathesis or the audit finds anything, or an operation never succeeds."""
+    """Fuzz the HTTP API of a temporary cluster with Schemathesis, and then audit the cluster.
+
+    The command exits with status 1 if Schemathesis or the audit finds a problem, or if any operation of the API
+    never succeeded during the run.
+    """
     with tempfile.TemporaryDirectory() as scratch, RunningCluster(Path(scratch), is_web=True) as cluster:
         cluster.run("up")
         folder = ClusterFolder(cluster.folder)

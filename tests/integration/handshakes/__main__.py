@@ -11,10 +11,18 @@ from tests.integration.handshakes.stress import run_stress
 
 
 @click.command()
-@click.option("--handshakes", default=100_000, show_default=True)
-@click.option("--every", default=0.05, show_default=True, help="Seconds between two replacements.")
+@click.option("--handshakes", default=100_000, show_default=True, help="The number of TLS handshakes to perform.")
+@click.option(
+    "--every",
+    default=0.05,
+    show_default=True,
+    help="The interval between replacements of the certificate, in seconds.",
+)
 def main(handshakes: int, every: float) -> None:
-    """Make TLS handshakes while the server's certificate is replaced."""
+    """Test that TLS handshakes keep succeeding while the server's certificate is repeatedly replaced.
+
+    The command exits with status 1 if a handshake fails or the server exits.
+    """
     started = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
         result = run_stress(Path(folder), handshakes=handshakes, replace_every_s=every)

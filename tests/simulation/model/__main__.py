@@ -11,13 +11,39 @@ from tests.simulation.model.space import Bounds, small_cluster
 
 
 @click.command()
-@click.option("--states", default=20_000_000, help="Visit at most this many states.")
-@click.option("--payments", type=click.IntRange(1, 2), default=1, help="The number of payments.")
-@click.option("--epochs", default=2, help="How often the gateway starts at most.")
-@click.option("--streams", type=int, help="How many streams each bank opens at most. Unbounded by default.")
-@click.option("--inquiries", type=int, help="How many inquiries each bank makes at most. Unbounded by default.")
+@click.option(
+    "--states", default=20_000_000, help="The maximum number of states to explore. The default is 20 million."
+)
+@click.option(
+    "--payments",
+    type=click.IntRange(1, 2),
+    default=1,
+    help="The number of payments in the model. The default is 1.",
+)
+@click.option(
+    "--epochs",
+    default=2,
+    help="The maximum number of times that the gateway starts, including its first start. The default is 2.",
+)
+@click.option(
+    "--streams",
+    type=int,
+    help="The maximum number of streams between the gateway and each bank, including reconnections. By"
+    " default, there is no limit.",
+)
+@click.option(
+    "--inquiries",
+    type=int,
+    help="The maximum number of times that each bank asks the gateway for a missing decision. By default,"
+    " there is no limit.",
+)
 def main(states: int, payments: int, epochs: int, streams: int | None, inquiries: int | None) -> None:
-    """Run the search that the options describe."""
+    """Check the commit protocol by exploring every reachable state of a small cluster with two banks.
+
+    If a state violates an invariant, the command prints the shortest sequence of events that leads to that state,
+    and exits with status 1. If the search reaches the limit set by --states before it has explored every state,
+    the command exits with status 2.
+    """
     bounds = Bounds(epochs, streams, inquiries)
     started = time.monotonic()
     gc.disable()

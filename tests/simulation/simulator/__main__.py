@@ -17,14 +17,36 @@ _PROGRESS_EVERY = 10_000
 
 
 @click.command()
-@click.option("--schedules", "count", default=1, help="How many, from --seed upwards.")
-@click.option("--seed", default=0)
-@click.option("--jobs", default=1, help="The number of processes.")
+@click.option(
+    "--schedules",
+    "count",
+    default=1,
+    help="The number of schedules to run, with consecutive seeds starting at --seed. The default is 1.",
+)
+@click.option(
+    "--seed",
+    default=0,
+    help="The random seed of the first schedule. Seeds from 9000000 upwards include banks that have their own"
+    " ledgers. The default is 0.",
+)
+@click.option(
+    "--jobs", default=1, help="The number of processes that run schedules in parallel. The default is 1."
+)
 @click.option("--log", is_flag=True, help="Print every event of the first schedule.")
-@click.option("--rows", is_flag=True, help="Print how often each row of the state tables was reached.")
-@click.option("--digests", is_flag=True, help="Print the hash of each schedule's events.")
+@click.option(
+    "--rows", is_flag=True, help="Print how often the schedules reached each row of the protocol's state tables."
+)
+@click.option(
+    "--digests",
+    is_flag=True,
+    help="Print a hash of each schedule's events, so that you can check whether two runs were identical.",
+)
 def main(count: int, seed: int, jobs: int, log: bool, rows: bool, digests: bool) -> None:
-    """Run the schedules that the options describe. Exit with 1 if an invariant was violated."""
+    """Run the protocol in a deterministic simulator with random faults, and check its invariants.
+
+    A schedule is one simulated run of a cluster, and the same seed always produces the same schedule. If a
+    schedule violates an invariant, the command prints how to replay that schedule, and exits with status 1.
+    """
     if log:
         lines: list[str] = []
         run_schedule(seed, lines)

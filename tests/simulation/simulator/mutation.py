@@ -138,9 +138,18 @@ def _generate_seeds(sort: str) -> Iterator[int]:
 
 @click.command()
 @click.argument("words", nargs=-1, metavar="[NAME]")
-@click.option("--update-hints", is_flag=True, help="Save the seeds that the search finds in hints.json.")
+@click.option(
+    "--update-hints",
+    is_flag=True,
+    help="Save the seed that caught each mutant in hints.json, so that later runs try that seed first.",
+)
 def main(words: tuple[str, ...], update_hints: bool) -> None:
-    """Print how each mutant is caught, or the named mutant with all events. Exit with 1 if a mutant survives."""
+    """Check that the simulator detects each mutant, which is a deliberate bug in the real code.
+
+    For each mutant, the command prints the seed of a failing schedule and the check that caught the bug. If you
+    pass the NAME of a mutant, it tests only that mutant, and prints every event of the failing schedule. The
+    command exits with status 1 if a mutant is not detected.
+    """
     name, hints = " ".join(words), read_hints()
     mutants = [mutant for mutant in MUTANTS if name in ("", mutant.name)]
     survivors = {mutant.name for mutant in mutants}
