@@ -22,14 +22,14 @@ def test_a_target_is_judged_at_the_largest_size():
 
 def test_disk_is_extrapolated_in_proportion_and_time_without_multiplying_its_fixed_part():
     assert sizing.format_extrapolation(FIGURES).splitlines()[2:] == [
-        "| gateway's database | 430 MB | 4.3 GB | 43 GB | 430 GB |",
-        "| restore of both backups | 13 s | 100 s | 17 min | 2.8 h |",
+        "| Gateway's database | 430 MB | 4.3 GB | 43 GB | 430 GB |",
+        "| Restore of a full and an incremental backup | 13 s | 100 s | 17 min | 2.8 h |",
     ]
 
 
 @pytest.mark.parametrize(("store", "other"), [("sqlite", "postgresql"), ("postgresql", "sqlite")])
 def test_publishing_replaces_only_the_tables_of_its_store(store, other):
-    guide = sizing.publish(sizing.GUIDE.read_text(encoding="utf-8"), other, FIGURES, "The other store.")
+    guide = sizing.publish(sizing.PAGE.read_text(encoding="utf-8"), other, FIGURES, "The other store.")
     once = sizing.publish(guide, store, FIGURES, "Measured today.")
     assert "The other store." in once
     assert "Measured today." in once

@@ -61,8 +61,8 @@ def test_every_section_of_the_growth_benchmark_passes_its_checks(sections):
         skip_for_lack_of("PostgreSQL")
     titles, messages = run(sys.executable, "growth", " --only ".join(["--payments 1000", *sections]))
     assert messages.count(": done") == len(sections)
-    assert ("finding an old payment by `counterparty`, ms" in titles) == ("search" in sections)
-    assert ("restore of both backups, peak MB" in titles) == ("backup" in sections)
+    assert ("Search for an old payment by `counterparty` (ms)" in titles) == ("search" in sections)
+    assert ("Restore of a full and an incremental backup: peak memory (MB)" in titles) == ("backup" in sections)
 
 
 def test_a_gateway_with_a_commit_log_is_compared_with_one_that_writes_none():

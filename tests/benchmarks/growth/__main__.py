@@ -169,7 +169,7 @@ def _run_in_parallel(run: Callable[[str], None], names: Sequence[str], jobs: int
 @click.option(
     "--publish",
     is_flag=True,
-    help="Also write the measurements to docs/how-to/sizing.md, including any that earlier runs saved with"
+    help="Also write the measurements to docs/reference/growth.md, including any that earlier runs saved with"
     " --keep. This requires at least two history sizes.",
 )
 @errors_as_messages()
@@ -204,15 +204,15 @@ def main(
                 run(name)
         _run_in_parallel(run, [name for name in names if not SECTIONS[name].needs_idle_machine], jobs)
     conditions = (
-        f"Measured on {machine['at'][:10]} with {machine['cores']} cores, {machine['memory_bytes'] / 2**30:.0f} GB"
-        f" of memory, Python {machine['python']} and an fsync of {machine['fsync_ms']:.2f} ms."
-        f" Long commands ran {jobs} at a time."
+        f"These figures were measured on {machine['at'][:10]} with Python {machine['python']}, on a machine with"
+        f" {machine['cores']} cores and {machine['memory_bytes'] / 2**30:.0f} GB of memory.\n"
+        f"An fsync took {machine['fsync_ms']:.2f} ms. Long-running commands were measured {jobs} at a time."
     )
     click.echo(f"{format_figures(results.figures(names))}\n\n{conditions}")
     if publish:
-        guide = sizing.GUIDE.read_text(encoding="utf-8")
-        sizing.GUIDE.write_text(
-            sizing.publish(guide, store, results.figures(SECTIONS), conditions), encoding="utf-8"
+        page = sizing.PAGE.read_text(encoding="utf-8")
+        sizing.PAGE.write_text(
+            sizing.publish(page, store, results.figures(SECTIONS), conditions), encoding="utf-8"
         )
     if results.failures:
         raise CommandError("\n".join(f"{name} failed: {error}" for name, error in results.failures.items()))

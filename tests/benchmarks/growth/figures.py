@@ -54,5 +54,5 @@ def format_figures(figures: Sequence[Figure]) -> str:
         values = (format_number(by_size[size].value) if size in by_size else "" for size in sizes)
         return [title, *values, largest.verdict, largest.note]
 
-    heading = ["figure", *(f"{size:,} payments" for size in sizes), "target", "remark"]
+    heading = ["Measurement", *(f"{size:,} payments" for size in sizes), "Target", "Notes"]
     return format_table(heading, (line(*group) for group in by_title(figures).items()))

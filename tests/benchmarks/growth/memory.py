@@ -81,6 +81,6 @@ class NodeMemory:
 
 
 def describe_largest(sizes_mb: Mapping[str, float]) -> str:
-    """Return the three processes with the most memory, such as ``gateway 120, HDFC 95, api 90``."""
+    """Return the three processes with the most memory, such as ``gateway 120 MB, HDFC 95 MB, api 90 MB``."""
     largest = sorted(sizes_mb, key=sizes_mb.__getitem__, reverse=True)[:3]
-    return ", ".join(f"{name} {sizes_mb[name]:.0f}" for name in largest)
+    return ", ".join(f"{name} {max(0, sizes_mb[name]):.0f} MB" for name in largest)

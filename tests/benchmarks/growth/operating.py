@@ -24,21 +24,22 @@ from tests.benchmarks.growth.shop import (
 )
 from tests.support.cluster_files import compressed_size, lose_database
 
-START = "start"
-UPGRADE = "first start after an upgrade from release 1.1"
-COMMIT_LOG_CATCH_UP = "writing the commit log in the background after that"
-AUDIT, AUDIT_OF_FILES = "full audit of the running cluster", "full audit of the files"
-INCREMENTAL_AUDIT = "audit of 1 % new records"
-BACKUP, INCREMENTAL_BACKUP = "full backup of the running cluster", "backup of 1 % new records"
-RESTORE = "restore of both backups"
-RECOVER_BANK, RECOVER_GATEWAY = "recovery of the merchant's bank", "recovery of the gateway"
-MIGRATE = "migration of the gateway to PostgreSQL"
+START = "Start of the cluster"
+UPGRADE = "First start after an upgrade from release 1.1"
+COMMIT_LOG_CATCH_UP = "Background writing of the commit log after that upgrade"
+AUDIT, AUDIT_OF_FILES = "Full audit of the running cluster", "Full audit of the database files"
+INCREMENTAL_AUDIT = "Incremental audit after 1% more payments"
+BACKUP, INCREMENTAL_BACKUP = "Full backup of the running cluster", "Incremental backup after 1% more payments"
+RESTORE = "Restore of a full and an incremental backup"
+RECOVER_BANK, RECOVER_GATEWAY = "Recovery of the merchant's bank", "Recovery of the gateway"
+MIGRATE = "Migration of the gateway to PostgreSQL"
 """The operations. The figure of each one's duration has the title that `duration_title` returns."""
 
-GATEWAY_DISK = "gateway's database"
-BUSY_BANK_DISK, OTHER_BANKS_DISK = "database of the merchant's bank", "databases of the other banks together"
-COMMIT_LOG_DISK, TRANSACTION_LOG_DISK, AUDIT_LOG_DISK = "commit log", "transactions.json", "gateway's audit log"
-BACKUP_DISK = "full backup"
+GATEWAY_DISK = "Gateway's database"
+BUSY_BANK_DISK, OTHER_BANKS_DISK = "Database of the merchant's bank", "Databases of all other banks"
+COMMIT_LOG_DISK, AUDIT_LOG_DISK = "Commit log", "Gateway's audit log"
+TRANSACTION_LOG_DISK = "Transaction log (transactions.json)"
+BACKUP_DISK = "Full backup"
 """What takes disk space. The figure of each has the title that `disk_title` returns."""
 
 _MEMORY_TARGET_MB, _INCREMENT_TARGET = 400, 0.1
@@ -52,17 +53,17 @@ _EMPTY_DERIVED_TABLES = (
 
 def duration_title(operation: str) -> str:
     """Return the title of the figure for the duration of an operation."""
-    return f"{operation}, s"
+    return f"{operation}: duration (s)"
 
 
 def disk_title(files: str) -> str:
     """Return the title of the figure for the disk space of some files."""
-    return f"{files}, bytes per payment"
+    return f"{files}: size (bytes per payment)"
 
 
 def _cost_figures(operation: str, history: History, cost: Cost, note: str = "") -> Iterator[Figure]:
     yield Figure(duration_title(operation), history.payments, cost.duration_s)
-    yield Figure(f"{operation}, peak MB", history.payments, cost.peak_mb, note, at_most=_MEMORY_TARGET_MB)
+    yield Figure(f"{operation}: peak memory (MB)", history.payments, cost.peak_mb, note, at_most=_MEMORY_TARGET_MB)
 
 
 def _require_history(shop: Shop, balance_minor: int) -> None:
@@ -85,12 +86,17 @@ def measure_start(history: History, _: Settings) -> Iterator[Figure]:
             # In the middle, the opening balance is as far as possible from both ends of the history.
             day, started_s = history.first_day + timedelta(days=365), time.monotonic()
             [statement] = client.statements(day, day)
-        duration_ms, note = (time.monotonic() - started_s) * 1000, f"{len(statement.movements):,} rows"
-        yield Figure("first statement of one day after the start, ms", history.payments, duration_ms, note)
+        duration_ms, note = (
+            (time.monotonic() - started_s) * 1000,
+            f"The statement has {len(statement.movements):,} rows.",
+        )
+        yield Figure("First one-day statement after a start: duration (ms)", history.payments, duration_ms, note)
         shop.down()
         shutil.rmtree(shop.folder.logs)
         shutil.rmtree(shop.folder.root / shop.config.gateway.commit_log)
-        yield Figure(duration_title("start without logs"), history.payments, shop.start())
+        yield Figure(
+            duration_title("Start without the log files and the commit log"), history.payments, shop.start()
+        )
 
 
 def measure_upgrade(history: History, _: Settings) -> Iterator[Figure]:
@@ -139,7 +145,7 @@ def measure_disk(history: History, _: Settings) -> Iterator[Figure]:
         per_payment[AUDIT_LOG_DISK] = line_bytes * decisions / history.payments
     for files, size in per_payment.items():
         yield Figure(disk_title(files), history.payments, size)
-    yield Figure(disk_title("all of these"), history.payments, sum(per_payment.values()))
+    yield Figure(disk_title("All databases and logs together"), history.payments, sum(per_payment.values()))
 
 
 # -- audits and backups ---------------------------------------------------------------
@@ -154,13 +160,15 @@ def _add_one_percent(shop: Shop, history: History) -> None:
 def _run_online(shop: Shop, *args: str) -> tuple[Cost, str]:
     """Run a command that reads the running nodes. Also return a remark on the memory of those nodes."""
     nodes = NodeMemory(shop)
-    return run_command(shop, *args), f"meanwhile {describe_largest(nodes.peaks_mb())}"
+    return run_command(shop, *args), f"Largest processes of the cluster: {describe_largest(nodes.peaks_mb())}"
 
 
 def _increment_figures(operation: str, history: History, increment: Cost, full: Cost) -> Iterator[Figure]:
     yield Figure(duration_title(operation), history.payments, increment.duration_s)
     ratio = increment.duration_s / full.duration_s
-    yield Figure(f"{operation}, relative to a full one", history.payments, ratio, at_most=_INCREMENT_TARGET)
+    yield Figure(
+        f"{operation}: duration relative to a full run", history.payments, ratio, at_most=_INCREMENT_TARGET
+    )
 
 
 def measure_audit(history: History, _: Settings) -> Iterator[Figure]:
@@ -188,7 +196,7 @@ def measure_backup(history: History, _: Settings) -> Iterator[Figure]:
             lose_database(shop, node)
         yield from _cost_figures(RESTORE, history, run_command(shop, "restore", str(second)))
         yield from _cost_figures(
-            AUDIT_OF_FILES, history, run_command(shop, "audit", "--files"), "of the restored cluster"
+            AUDIT_OF_FILES, history, run_command(shop, "audit", "--files"), "Measured on the restored cluster."
         )
         _require_history(shop, balance_minor)
 

@@ -126,20 +126,24 @@ def measure_rate(histories: Sequence[History], settings: Settings) -> Iterator[F
         shops = {history.payments: stack.enter_context(history.serving()) for history in histories}
         memory = {size: NodeMemory(shop) for size, shop in shops.items()}
         payers = {size: stack.enter_context(_paying(shop, runner)) for size, shop in shops.items()}
-        for keys, new_key, target in (("ordered ids", _ordered_key, 0.9), ("text keys", text_key, None)):
+        for keys, new_key, target in (("time-ordered IDs", _ordered_key, 0.9), ("text keys", text_key, None)):
             contestants = {
                 str(size): partial(own.in_batches, settings.slice_s, new_key) for size, own in payers.items()
             }
             alternate(contestants, 1)
             slices = alternate(contestants, settings.rounds)
             for size in shops:
-                yield Figure(f"rate with {keys}, payments/s", size, median(slices[str(size)]).payments_per_s)
+                yield Figure(
+                    f"Payment rate with {keys} (payments/s)", size, median(slices[str(size)]).payments_per_s
+                )
             for size in sorted(shops)[1:]:
                 ratio = median_ratio(slices[str(size)], slices[str(min(shops))]).payments_per_s
-                yield Figure(f"rate with {keys}, relative to the smallest size", size, ratio, at_least=target)
+                yield Figure(
+                    f"Payment rate with {keys}, relative to the smallest history", size, ratio, at_least=target
+                )
         for size, nodes in memory.items():
             peaks_mb = nodes.peaks_mb()
-            title = "largest process under that load, MB"
+            title = "Peak memory of the largest process under that load (MB)"
             yield Figure(title, size, max(peaks_mb.values()), describe_largest(peaks_mb), at_most=300)
 
 
@@ -192,7 +196,7 @@ async def _log_in_readers(shop: Shop, users: Sequence[str], channels: AsyncExitS
 def measure_readers(history: History, settings: Settings) -> Iterator[Figure]:
     """Compare the rate of one payer beside 16 readers of histories with the rate beside none."""
     others = [customer(_PAYERS + number)[0] for number in range(_READERS - 1)]
-    groups = {"of one merchant": [MERCHANT] * _READERS, "of 16 users": [MERCHANT, *others]}
+    groups = {"as one merchant": [MERCHANT] * _READERS, "as 16 users": [MERCHANT, *others]}
     with (
         history.serving() as shop,
         asyncio.Runner() as runner,
@@ -213,11 +217,14 @@ def measure_readers(history: History, settings: Settings) -> Iterator[Figure]:
         contestants = {name: partial(beside, group) for name, group in readers.items()}
         payers.singly(settings.slice_s)
         slices = alternate({"none": partial(payers.singly, settings.slice_s), **contestants}, settings.rounds)
-    yield Figure("rate of one payer, payments/s", history.payments, median(slices["none"]).payments_per_s)
+    yield Figure(
+        "Payment rate of a single payer (payments/s)", history.payments, median(slices["none"]).payments_per_s
+    )
     for name, group in readers.items():
         ratio = median_ratio(slices[name], slices["none"]).payments_per_s
-        note = f"{group.pages / settings.rounds:,.0f} pages read in a slice"
-        yield Figure(f"the same beside 16 readers {name}, relative", history.payments, ratio, note, at_least=0.6)
+        note = f"The readers fetched {group.pages / settings.rounds:,.0f} pages per round."
+        title = f"Single payer's rate with 16 readers logged in {name}, relative to no readers"
+        yield Figure(title, history.payments, ratio, note, at_least=0.6)
 
 
 # -- beside the console ---------------------------------------------------------------
@@ -272,7 +279,8 @@ def measure_open_console(history: History, settings: Settings) -> Iterator[Figur
             measure()
             slices = alternate({"with": measure, "without": without}, settings.rounds)
     ratio = median_ratio(slices["with"], slices["without"]).payments_per_s
-    yield Figure("rate beside five open screens of the console, relative", history.payments, ratio, at_least=0.9)
+    title = "Payment rate with five console screens open, relative to no console"
+    yield Figure(title, history.payments, ratio, at_least=0.9)
 
 
 # -- webhooks -------------------------------------------------------------------------
@@ -322,4 +330,5 @@ def measure_webhooks(history: History, settings: Settings) -> Iterator[Figure]:
         times_s = asyncio.run(receive(shop))
     require(len(times_s) == events, f"{len(times_s):,} webhooks arrived for {events:,} payments")
     rate = events / (times_s[-1] - times_s[0] + _ENDPOINT_DELAY_S)
-    yield Figure("webhooks to one endpoint that takes 100 ms, a second", history.payments, rate, at_least=240)
+    title = "Webhook rate to one endpoint that responds in 100 ms (webhooks/s)"
+    yield Figure(title, history.payments, rate, at_least=240)

@@ -101,7 +101,7 @@ def _list_searches(
         ("bank", f"bank={RARE_BANK}", NEEDLE_ID),
         ("kind", "kind=void", _VOID_ID),
         ("amount", f"amount={Decimal(NEEDLE_AMOUNT_MINOR).scaleb(-2)}", NEEDLE_ID),
-        ("end-to-end id", f"end_to_end_id={NEEDLE_END_TO_END_ID}", NEEDLE_ID),
+        ("end-to-end ID", f"end_to_end_id={NEEDLE_END_TO_END_ID}", NEEDLE_ID),
         ("day", f"last={history.first_day}", NEEDLE_ID),
     ]
     return {
@@ -132,10 +132,12 @@ def measure_searches(history: History, settings: Settings) -> Iterator[Figure]:
                 started_s = time.monotonic()
                 calls[name] = search()
                 times_ms.append((time.monotonic() - started_s) * 1000)
-            note = f"{calls[name]:,} {'call' if calls[name] == 1 else 'calls'}; first {times_ms[0]:,.0f} ms"
+            note = f"The first search took {times_ms[0]:,.0f} ms. Calls per search: {calls[name]:,}."
             median_ms = statistics.median(times_ms)
-            yield Figure(f"finding {name}, ms", history.payments, median_ms, note, at_most=_SEARCH_TARGET_MS)
-        yield Figure("the most calls of any of these searches", history.payments, max(calls.values()), at_most=1)
+            yield Figure(f"Search for {name} (ms)", history.payments, median_ms, note, at_most=_SEARCH_TARGET_MS)
+        yield Figure(
+            "Most calls needed by any of these searches", history.payments, max(calls.values()), at_most=1
+        )
 
 
 def measure_pages(history: History, settings: Settings) -> Iterator[Figure]:
@@ -158,9 +160,14 @@ def measure_pages(history: History, settings: Settings) -> Iterator[Figure]:
             title = f"`{path.replace(NEEDLE_ID, 'ID')}` as {user}"
             worst_ms[title] = max(response.elapsed.total_seconds() * 1000 for response in responses)
     slowest = max(worst_ms, key=worst_ms.__getitem__)
-    note = f"{slowest}; the median of {len(worst_ms)} pages is {statistics.median(worst_ms.values()):.0f} ms"
+    median_ms = statistics.median(worst_ms.values())
+    note = f"The slowest page is {slowest}. The median of {len(worst_ms)} pages is {median_ms:.0f} ms."
     yield Figure(
-        "the console's slowest page, ms", history.payments, worst_ms[slowest], note, at_most=_PAGE_TARGET_MS
+        "Load time of the slowest console page (ms)",
+        history.payments,
+        worst_ms[slowest],
+        note,
+        at_most=_PAGE_TARGET_MS,
     )
 
 
@@ -242,6 +249,6 @@ def measure_statements(history: History, settings: Settings) -> Iterator[Figure]
             expected_rows = expected_rows or rows
             require(0 < rows == expected_rows, f"the statement as {name} has {rows:,} of {expected_rows:,} rows")
             extra_mb |= {"shell": client_mb - idle_client_mb} if client_mb else {}
-            note = f"{rows:,} rows in {duration_s:,.0f} s; {describe_largest(extra_mb)}"
-            title = f"a statement as {name}, extra MB"
+            note = f"{rows:,} rows took {duration_s:,.0f} s. Largest increases: {describe_largest(extra_mb)}"
+            title = f"Statement as {name}: extra memory (MB)"
             yield Figure(title, history.payments, max(extra_mb.values()), note, at_most=_STATEMENT_TARGET_MB)

@@ -1,4 +1,4 @@
-"""Writes the measured figures, and their extrapolation to larger histories, into the sizing guide."""
+"""Writes the measured figures, and their extrapolation to larger histories, into the growth reference."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -7,7 +7,7 @@ from tests.benchmarks.growth import operating
 from tests.benchmarks.growth.figures import Figure, by_title, format_figures, format_number
 from tests.benchmarks.table import format_table, put_between_marks
 
-GUIDE = Path(__file__).parents[3] / "docs/how-to/sizing.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/growth.md"
 
 _SIZES = {"1 million": 10**6, "10 million": 10**7, "100 million": 10**8, "1 billion": 10**9}
 _FILES = (
@@ -62,10 +62,10 @@ def format_extrapolation(figures: Sequence[Figure]) -> str:
             lines.append(
                 [operation, *(_format_duration(extrapolate_s(by_size, size)) for size in _SIZES.values())]
             )
-    return format_table(["extrapolated", *_SIZES], lines)
+    return format_table(["Disk space or duration", *(f"{size} payments" for size in _SIZES)], lines)
 
 
-def publish(guide: str, store: str, figures: Sequence[Figure], conditions: str) -> str:
-    """Return the text of the guide with the two tables of ``store`` replaced."""
-    guide = put_between_marks(guide, f"{conditions}\n\n{format_figures(figures)}", f"measured-{store}")
-    return put_between_marks(guide, format_extrapolation(figures), f"extrapolated-{store}")
+def publish(page: str, store: str, figures: Sequence[Figure], conditions: str) -> str:
+    """Return the text of the page with the two tables of ``store`` replaced."""
+    page = put_between_marks(page, f"{conditions}\n\n{format_figures(figures)}", f"measured-{store}")
+    return put_between_marks(page, format_extrapolation(figures), f"extrapolated-{store}")
