@@ -44,7 +44,8 @@ VARIABLE = re.compile(
 
 
 def code_blocks(page):
-    return re.findall(r"^```(\w+)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+    """Return the language and the text of each block. Of those that are indented in a list, only ``sh`` counts."""
+    return re.findall(r"^(?: +(?=```sh\n))?```(\w+)\n(.*?)^ *```", page.read_text(), re.DOTALL | re.MULTILINE)
 
 
 def pages_with(*languages, but=(), guide_marks=()):
@@ -184,7 +185,7 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
 @pages_with("sh")
 def test_commands_that_cannot_run_here_exist_with_their_options(page):
     script = "".join(block for language, block in code_blocks(page) if language == "sh")
-    for target in re.findall(r"^make ([a-z-]+)", script, re.MULTILINE):
+    for target in re.findall(r"^ *make ([a-z-]+)", script, re.MULTILINE):
         assert f"\n{target}:" in (ROOT / "Makefile").read_text()
     for line in re.findall(r"/cluster ([^;&|#\n]*)", script):
         command, words = cluster_command, line.split()
