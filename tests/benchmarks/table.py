@@ -60,7 +60,7 @@ def format_peers(rows: Sequence[Row]) -> str:
         ]
         for row in rows
     )
-    return format_table([title, OURS, FAIR, "ratio", *rows[0].bounds, "CPU µs per payment, ours / fair peer"], lines)
+    return format_table([title, OURS, FAIR, "ratio", *rows[0].bounds, "CPU µs per payment, ours / fair"], lines)
 
 
 def put_between_marks(text: str, table: str, name: str = "bench-peers") -> str:

@@ -361,7 +361,7 @@ def main(*, patterns: tuple[str, ...], seed: int, every_bank: bool, output: str)
         is_passed = not findings and all(result.is_passed for result in results)
         if not is_passed:
             cluster.keep()
-            click.echo(f"the cluster's folder is kept: {cluster.folder.root}", err=True)
+            click.echo(f"the cluster's directory is kept: {cluster.folder.root}", err=True)
     for finding in findings:
         show(finding, fg="red")
     show(summarize(results, findings, runner.acknowledged))

@@ -108,7 +108,7 @@ def parse_change(request: pb.ChangeAccountRequest) -> Transaction:
     kind, account = Kind(request.kind), split_account(request.account)
     payment_id = _parse_order(request, request.amount_minor if kind in FUNDING else None)
     if account is None:
-        raise invalid_fields(("account", "must be an account written user@BANK, such as bob@HDFC"))
+        raise invalid_fields(("account", "must be an account in the form user@BANK, such as bob@HDFC"))
     if kind in STATUS_CHANGES and request.amount_minor:
         raise invalid_fields(("amount_minor", "must be 0 when freezing, unfreezing or closing an account"))
     if request.currency not in EXPONENTS:

@@ -290,7 +290,9 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         user, payment_id = current_principal().user, payment_id_from_request(request.payment_id)
         link, account = codec.parse_link(request.link), split_account(request.payer_account)
         if account is None:
-            raise invalid_fields(("payer_account", "must be an account written user@BANK, such as alice@ICICI"))
+            raise invalid_fields(
+                ("payer_account", "must be an account in the form user@BANK, such as alice@ICICI")
+            )
         if account[0] != user:
             raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
 
