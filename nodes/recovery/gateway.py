@@ -120,7 +120,7 @@ class _Start(Struct):
         if not self.log and any(log.start.head.number for log in self.logs):
             lines.append(
                 "The first segments of the commit log were deleted. To replay the rest, you need gateway.db from"
-                " a backup that covers the deleted segments."
+                " a backup that covers the deleted segments, or, on PostgreSQL, a physical backup of the database."
             )
         return "\n".join([*lines, f"There may be later changes that are not known, because {doubt}."])
 

@@ -260,7 +260,8 @@ def recover(
 
     The gateway's database is rebuilt by replaying its commit log, and is then checked against the latest ledgers
     of all banks. If the log is intact, the rebuilt database is identical to the lost one. If you have deleted old
-    segments of the log, first copy state/gateway.db from a backup that covers those segments.
+    segments of the log, first put back a copy of the database that covers those segments: state/gateway.db from a
+    full backup, or, on PostgreSQL, a physical backup of the server.
 
     If the commit log is damaged, incomplete or missing, the command reports how much of it can be trusted, and
     changes nothing until you pass `--uncertain-access`. It then reconstructs the missing payments from the banks'
