@@ -265,7 +265,7 @@ __all__ = [
     "statements_to_csv",
 ]
 
-__version__ = "1.1.0"
+__version__ = "1.2.0"
 """The version of the library and of the server. The builds of both packages read it from here."""
 
 
