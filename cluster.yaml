@@ -37,7 +37,7 @@ gateway:
   # listen: localhost:50052
   # How long the gateway waits for the banks to vote on a payment before it declines the payment. Raise the timeout
   # if a bank is distant or slow. The deadlines of other calls between the nodes then grow in proportion. See
-  # docs/how-to/configuration.md.
+  # docs/reference/timeouts.md.
   # payment_timeout: 2s
   # The limits that apply to each client. The gateway rejects calls above a limit with RESOURCE_EXHAUSTED and a
   # retry delay, and `cluster status` counts the rejections. The rate limit is in requests per second, and each

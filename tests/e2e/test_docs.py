@@ -178,7 +178,7 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
         try:
             Reader(cluster).follow(page)
         finally:
-            for lock in cluster.folder.glob("*/state/supervisor.lock"):  # of a cluster that the page has created
+            for lock in tmp_path.rglob("state/supervisor.lock"):  # also of any cluster that the page has created
                 call(lock.parents[1], "down")
 
 
