@@ -299,9 +299,11 @@ class _ProtoFile:
             facts = [_field_type(field, message)] + ["deprecated"] * field.options.deprecated
             if field.HasField("oneof_index") and not field.proto3_optional:
                 facts.append(f"one of `{message.oneof_decl[field.oneof_index].name}`")
-            yield _item(
-                field.name, facts, self._locations[*path, message.FIELD_FIELD_NUMBER, index].leading_comments
-            )
+            if not (comment := self._locations[*path, message.FIELD_FIELD_NUMBER, index].leading_comments):
+                raise click.ClickException(
+                    f"{message.name}.{field.name} has no comment, so it cannot be documented"
+                )
+            yield _item(field.name, facts, comment)
         prefix += f"{message.name}."
         for index, nested in enumerate(message.nested_type):
             if not nested.options.map_entry:
