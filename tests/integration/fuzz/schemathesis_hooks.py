@@ -23,7 +23,7 @@ _NOWHERE = "http://127.0.0.1:1"
 _cases = Counter()
 
 
-def _call(user, method, path, **body):
+def _call(user, method, path, /, **body):
     headers = {"Authorization": f"Bearer {_SETTINGS['tokens'][user]}", "Idempotency-Key": str(uuid4())}
     response = requests.request(
         method, f"{_SETTINGS['url']}/v1/{path}", json=body or None, headers=headers, timeout=60, **_TLS
@@ -41,6 +41,8 @@ def _request(**more):
 
 def _approval(**more):
     """Return bob's approval of a new request. No pass logs in as bob, so his account is never empty."""
+    if "mandate" in more:  # which requires a login in the last five minutes, and a pass can take longer
+        _SETTINGS["tokens"]["bob"] = _call("bob", "POST", "sessions", user="bob", password="bob123")["token"]
     body = {"url": _request(**more)["url"], "payer_account": "bob@HDFC", "grants_mandate": "mandate" in more}
     return _call("bob", "POST", "checkout/approve", **body)
 
