@@ -87,7 +87,7 @@ class BalanceMonitor:
                 totals = ", ".join(f"{format_amount(minor, currency)} {currency}" for currency, minor in paid_in)
                 outside = ", ".join(each.bank for each in snapshot.banks if each.has_own_ledger)
                 exclusion = f", not counting the balances at {outside}" if outside else ""
-                return BalanceCheck(f"OK {totals}{exclusion}", False, time.monotonic())
+                return BalanceCheck(f"OK {totals}".rstrip() + exclusion, False, time.monotonic())
         if len(imbalances) > _IMBALANCES_SHOWN_MAX:
             imbalances[_IMBALANCES_SHOWN_MAX:] = [f"{len(imbalances) - _IMBALANCES_SHOWN_MAX} more differences"]
         self._log.critical("balance_check_failed", imbalances=imbalances)
