@@ -7,6 +7,7 @@
     cluster.yaml users.json  the configuration of the recorded cluster
     sqlite/ postgresql/      its databases: the files, and the dumps after `cluster migrate`
     outbox.db.gz             an outbox with a committed payment, and one whose outcome is unknown
+    recovery/                since 1.2: its commit log, and a full and an incremental backup without their keys
     responses.json.gz        what its HTTP API responded, by path, and the ids and API keys that the test needs
 """
 

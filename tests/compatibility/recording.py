@@ -15,13 +15,17 @@ import psycopg
 import yaml
 
 import interbank
+from interbank.names import Identity, PeerKind
 from interbank.outbox import Outbox, OutboxState
+from interbank.tls import dial_blocking, load_client_tls
+from interbank.v1 import passkey_pb2, passkey_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.supervisor.postmaster import find_programs
 from tests.compatibility.openapi import current_document
 from tests.e2e.test_webhooks import ENDPOINTS, Customer
+from tests.support.authenticator import Authenticator
 from tests.support.every_kind import authorization, write_history
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.postgres import CLUSTER_ID, PASSWORD, Postgres
@@ -31,6 +35,7 @@ NODES = "gateway", *BANKS, "api"
 RENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "125", "currency": "INR"}
 PAYMENT_FILE = b"payer,payee,amount,currency,end_to_end_id\nalice@ICICI,bob@HDFC,0.20,INR,INV-18\n"
 _YEAR_2200_US = 7_258_118_400_000_000
+_RECOVERY_FILES = "backups/**/*", "commit-log/**/*", "logs/commit-log.head"
 
 
 def pay(customer: Customer, key: str):
@@ -53,6 +58,9 @@ def record(target: Path, buf: str, scratch: Path) -> None:
         files["outbox.db.gz"] = folder.outbox.read_bytes()
         for node in NODES:
             files[f"sqlite/{node}.db.gz"] = folder.database(node).read_bytes()
+        for path in (path for pattern in _RECOVERY_FILES for path in folder.root.glob(pattern) if path.is_file()):
+            if "certs" not in (name := path.relative_to(folder.root)).parts:
+                files[f"recovery/{name}.gz"] = path.read_bytes()
         assert not [path for path in folder.state.glob("*-wal") if path.stat().st_size]
         for node in NODES:
             url = postgres.create_database().url
@@ -100,9 +108,12 @@ def _make_history(cluster: RunningCluster) -> dict:
             assert client.pay_many([request])[0].outcome == "committed"
             if key == "known":
                 outbox.settle(item, OutboxState.COMMITTED, "")
+        cluster.run("backup", "backups/full")
         checkout = _make_checkout(cluster, client)
+        _add_passkey(cluster, "charlie")
         paths = "/v1/payments?limit=100", "/v1/balances", "/v1/events?limit=100", ENDPOINTS
         responses = {path: bob.call("GET", path) for path in paths}
+    cluster.run("backup", "backups/incremental", "--since", "backups/full")
     cluster.run("down")
     return responses | {"open_authorization": str(UUID(bytes=still_open.payment_id)), "checkout": checkout}
 
@@ -131,6 +142,23 @@ def _make_checkout(cluster: RunningCluster, alice: interbank.Client) -> dict:
     }
 
 
+def _add_passkey(cluster: RunningCluster, user: str) -> None:
+    tls, device = (
+        load_client_tls(cluster.folder / "certs", "shell", [None] * 3, None),
+        Authenticator(cluster.console_url),
+    )
+    gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
+    with dial_blocking(f"localhost:{cluster.gateway_port}", tls, gateway) as channel:
+        login = payment_pb2.LoginRequest(user=user, password=f"{user}123")
+        session = [("authorization", f"Bearer {payment_pb2_grpc.PaymentServiceStub(channel).Login(login).token}")]
+        stub = passkey_pb2_grpc.PasskeyServiceStub(channel)
+        begin = passkey_pb2.BeginPasskeyRegistrationRequest(
+            origin=device.origin, name="Key", password=login.password
+        )
+        credential = device.create(stub.BeginPasskeyRegistration(begin, metadata=session).options)
+        stub.AddPasskey(passkey_pb2.AddPasskeyRequest(credential=credential, name="Key"), metadata=session)
+
+
 def restore(recording: Path, cluster: RunningCluster, postgres: Postgres | None) -> None:
     """Give a new cluster the recorded files, and with ``postgres`` the recorded dumps in place of SQLite's."""
     folder = ClusterFolder(cluster.folder)
@@ -151,6 +179,23 @@ def restore(recording: Path, cluster: RunningCluster, postgres: Postgres | None)
         else:
             folder.database(node).write_bytes(read(recording / f"sqlite/{node}.db.gz"))
     folder.config.write_text(yaml.safe_dump(config))
+
+
+def unpack_recovery_files(recording: Path, cluster: RunningCluster) -> Path:
+    """Give a cluster that `restore` has prepared the recorded commit log and backups. Return the newest backup.
+
+    Before release 1.2 there was no commit log, and a backup was a copy of the cluster's files.
+    """
+    for path in recording.glob("recovery/**/*.gz"):
+        target = cluster.folder / path.relative_to(recording / "recovery").with_suffix("")
+        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        target.write_bytes(read(path))
+    if (backup := cluster.folder / "backups/incremental").exists():
+        return backup
+    shutil.copytree(cluster.folder / "state", (backup := cluster.folder / "backups/full") / "state")
+    for name in "cluster.yaml", "users.json":
+        shutil.copy(cluster.folder / name, backup)
+    return backup
 
 
 def read(path: Path) -> bytes:
