@@ -290,7 +290,7 @@ class _ProtoFile:
             yield f"#### {service.name}.{method.name}"
             yield self._comment(*path, service.METHOD_FIELD_NUMBER, index)
             yield f"**Request:** {request}. **Response:** {response}."
-            yield _describe_callers(method.options.Extensions[access_pb2.access])  # type: ignore[index]
+            yield _describe_callers(method.options.Extensions[access_pb2.access])
 
     def _describe_message(self, message: _Message, prefix: str, *path: int) -> Blocks:
         yield f"### {prefix}{message.name}"
@@ -334,7 +334,7 @@ def main(buf: str, check: bool) -> None:
     pages = {
         "cluster-yaml.md": describe_keys(ClusterConfig),
         "users-json.md": describe_users_json(),
-        "http-api.md": describe_http_api(create_app(None).openapi()),
+        "http-api.md": describe_http_api(create_app(None).openapi()),  # type: ignore[arg-type]  # No route is called.
         "grpc.md": describe_grpc_api(buf),
     }
     for name, blocks in pages.items():
