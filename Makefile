@@ -237,7 +237,7 @@ references: setup .venv-proto/.stamp ## Regenerate the references for cluster.ya
 .PHONY: docs
 docs: .venv-docs/.stamp ## Build the documentation site into build/site. A broken link fails the build.
 	rm -rf build/site build/doctrees
-	PYTHONPATH=.:client:integrations/http-client .venv-docs/bin/python -m sphinx --quiet --fail-on-warning \
+	PYTHONPATH=.:client:integrations/http-client .venv-docs/bin/python -m sphinx --quiet --jobs auto --fail-on-warning \
 		--conf-dir docs/site --doctree-dir build/doctrees . build/site
 	@echo "Open build/site/index.html in a browser."
 

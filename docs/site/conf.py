@@ -25,13 +25,21 @@ language = "en_GB"
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_click", "sphinx_copybutton"]
 
 root_doc = "README"
-include_patterns = ["*.md", "docs/**.md", "*/README.md", "integrations/*/README.md", "tests/benchmarks/README.md"]
-exclude_patterns = [".*", "backups", "build", "state", "**/node_modules"]
+# A pattern such as */README.md would also match the exports and clusters that a user has created in the checkout.
+include_patterns = [
+    "*.md",
+    "docs/**.md",
+    "integrations/**README.md",
+    *(f"{directory}/README.md" for directory in ("certs", "client", "connectors", "logs", "tests/benchmarks")),
+]
+exclude_patterns = [".*", "**/.*", "**/node_modules"]
 
 myst_enable_extensions = ["html_image"]
 myst_heading_anchors = 4
-# The examples abbreviate long values with "...", which the strict lexers reject.
-suppress_warnings = ["misc.highlighting_failure"]
+suppress_warnings = [
+    "misc.highlighting_failure",  # The examples abbreviate long values with "...", which the strict lexers reject.
+    "ref.python",  # Both client libraries have a class named Client, which makes a type annotation ambiguous.
+]
 
 default_role = "py:obj"
 add_module_names = False
@@ -70,9 +78,11 @@ def _add_navigation(_app: Sphinx, name: str, source: list[str]) -> None:
     if name == root_doc:
         index = ROOT / "docs/README.md"
         source[0] += _toctree(["Overview <self>", "All guides </docs/README>"])
-        for section in re.split(r"^#{2,3} ", index.read_text(encoding="utf-8"), flags=re.MULTILINE)[1:]:
-            if pages := _linked_pages(index, section):
-                source[0] += _toctree(pages, caption=section.partition("\n")[0])
+        for part in re.split(r"^## ", index.read_text(encoding="utf-8"), flags=re.MULTILINE)[1:]:
+            for section in re.split(r"^### ", part, flags=re.MULTILINE):
+                headings = dict.fromkeys(text.partition("\n")[0] for text in (part, section))
+                if pages := _linked_pages(index, section):
+                    source[0] += _toctree(pages, caption=": ".join(headings))
     elif name == "docs/decisions/README":
         source[0] += _toctree(_linked_pages(ROOT / f"{name}.md", source[0]))
 
