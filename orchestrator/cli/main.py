@@ -70,6 +70,8 @@ _COMMANDS_BY_HEADING = {
 }
 """The commands, grouped by their heading in ``--help``, each with its ``module:function`` and its summary."""
 COMMANDS = {name: entry for commands in _COMMANDS_BY_HEADING.values() for name, entry in commands.items()}
+_SYNONYMS = {"start": "up", "stop": "down"}
+"""Natural guesses for which the most similarly spelled command, such as `shop`, would be bad advice."""
 
 
 class _LazyGroup(click.Group):
@@ -80,6 +82,8 @@ class _LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             if ctx.resilient_parsing:
                 return None
+            if meant := _SYNONYMS.get(cmd_name):
+                raise click.UsageError(f"No such command {cmd_name!r}. Did you mean {meant!r}?", ctx)
             raise click.NoSuchCommand(cmd_name, possibilities=COMMANDS, ctx=ctx)
         module, _, function = COMMANDS[cmd_name][0].partition(":")
         command = getattr(importlib.import_module(f"orchestrator.cli.{module}"), function)

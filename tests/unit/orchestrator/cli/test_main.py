@@ -96,6 +96,7 @@ def test_an_unknown_command_is_a_usage_error(run):
     result = run("explode")
     assert (result.code, "No such command 'explode'" in result.stderr) == (2, True)
     assert "'status'" in run("stauts").stderr, "what was probably meant"
+    assert "Did you mean 'down'?" in run("stop").stderr
 
 
 @pytest.mark.parametrize(
