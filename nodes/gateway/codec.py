@@ -157,11 +157,9 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
             advice = (
                 "use a separate key for a payment request, for its capture and for each refund"
                 if field == "kind"
-                else "look up that payment before you pay again with a new ID"
+                else "look up that payment before you pay again with a new key"
             )
-            message = (
-                f"this payment ID is already the idempotency key of another payment: {field} differs; {advice}"
-            )
+            message = f"this is already the idempotency key of another payment: {field} differs; {advice}"
             return FailedPrecondition(message, [(field, message)])
         case BankUnknown(bank, field):
             message = f"there is no bank {bank[:40]!r}"

@@ -226,7 +226,7 @@ def main(*, kills: int, seed: int, replicated: bool, scratch: Path) -> None:
                 click.echo(f"{'':11}{finding}")
         if not (is_passed := all(each.is_passed for each in verdicts)):
             cluster.keep()
-        click.echo("PASSED" if is_passed else f"FAILED: the cluster's folder is kept: {cluster.folder.root}")
+        click.echo("PASSED" if is_passed else f"FAILED: the cluster's directory is kept: {cluster.folder.root}")
     sys.exit(OK if is_passed else FAILED)
 
 

@@ -254,7 +254,7 @@ def main(*, rounds: int, seed: int, replicated: bool, scratch: Path) -> None:
                 click.echo(f"{'':11}{finding}")
         if not (is_passed := all(found.is_passed for found in verdicts)):
             cluster.keep()
-        click.echo("PASSED" if is_passed else f"FAILED: the cluster's folder is kept: {cluster.folder.root}")
+        click.echo("PASSED" if is_passed else f"FAILED: the cluster's directory is kept: {cluster.folder.root}")
     sys.exit(OK if is_passed else FAILED)
 
 
