@@ -85,7 +85,7 @@ class Balances:
             yield (f"account {name} is in {currency}, which does not match the currency in its name")
         if account.reserved != self._reserved[name]:
             found, due = (format_amount(minor, currency) for minor in (account.reserved, self._reserved[name]))
-            yield (f"account {name} has {found} reserved, but according to the journal it should have {due}")
+            yield f"account {name} has {found} reserved, but according to the journal it should have {due}"
         if account.status != (status := self._statuses.get(name, AccountStatus.ACTIVE)):
             yield (f"account {name} is not {status.name.lower()}, but according to the journal it should be")
         actual, expected = (account.posted, account.held), (self._posted.get(name, 0), held_minor)

@@ -66,7 +66,7 @@ def test_the_summary_shows_a_failed_final_audit():
 @pytest.mark.parametrize(
     ("crash", "fired_at_s", "starts", "finding"),
     [
-        (CRASH, None, [1, 1], "not reached; that should happen when payments run"),
+        (CRASH, None, [1, 1], "not reached; that should happen when payments are being made"),
         (CRASH, 1.0, [1, 1], "gateway kept running after the action full"),
         (CRASH, 1.0, [1, 2], "the checks have run"),
         # The scenario itself kills the node once.

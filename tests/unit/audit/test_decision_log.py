@@ -53,7 +53,7 @@ ACCOUNTS = [
     (
         "ICICI",
         "UPDATE account SET reserved = 0",
-        "account alice has reserved 0.00, but according to the journal it should be 0.70",
+        "account alice has 0.00 reserved, but according to the journal it should have 0.70",
     ),
     ("SBI", "UPDATE account SET status = 1 WHERE name = 'alice'", "account alice is not frozen"),
     ("SBI", "UPDATE account SET status = 2 WHERE name = 'bob'", "account bob is not closed"),
