@@ -62,7 +62,7 @@ class Balances:
             if is_customer(account.name):
                 first_customers.setdefault(account.is_external, account.name)
             if account.name in opening:
-                yield (f"account {account.name} already exists, but a pending transaction is about to open it")
+                yield f"account {account.name} already exists, but a pending transaction is about to open it"
             yield from self._compare_account(account, held[account.name])
         if len(first_customers) > 1:  # No hash chain covers the mark, which would allow any overdraft.
             external, internal = first_customers[True], first_customers[False]
@@ -71,7 +71,7 @@ class Balances:
                 f" {internal} is not"
             )
         for name in sorted(missing):
-            yield (f"account {name} is missing, but the journal or a hold refers to it")
+            yield f"account {name} is missing, but the journal or a hold refers to it"
         for currency, total_minor in totals.items():
             if total_minor:
                 yield (
@@ -82,12 +82,12 @@ class Balances:
     def _compare_account(self, account: Account, held_minor: int) -> Iterator[str]:
         name, currency = account.name, account.currency
         if not is_customer(name) and not name.endswith(f"/{currency}"):
-            yield (f"account {name} is in {currency}, which does not match the currency in its name")
+            yield f"account {name} is in {currency}, which does not match the currency in its name"
         if account.reserved != self._reserved[name]:
             found, due = (format_amount(minor, currency) for minor in (account.reserved, self._reserved[name]))
             yield f"account {name} has {found} reserved, but according to the journal it should have {due}"
         if account.status != (status := self._statuses.get(name, AccountStatus.ACTIVE)):
-            yield (f"account {name} is not {status.name.lower()}, but according to the journal it should be")
+            yield f"account {name} is not {status.name.lower()}, but according to the journal it should be"
         actual, expected = (account.posted, account.held), (self._posted.get(name, 0), held_minor)
         if actual != expected:
             found, due = (

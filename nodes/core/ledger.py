@@ -407,7 +407,7 @@ def check_accounts(
         summed = account if journal is None else journal.get(name) or Account(name, "")
         if account.reserved != summed.reserved:
             found, due = (format_amount(version.reserved, account.currency) for version in (account, summed))
-            yield f"account {name} has reserved {found}, but according to the journal it should be {due}"
+            yield f"account {name} has {found} reserved, but according to the journal it should have {due}"
         if account.status != summed.status:
             yield f"account {name} is not {summed.status.name.lower()}, but according to the journal it should be"
         actual, expected = (account.posted, account.held), (summed.posted, held[name])
