@@ -36,6 +36,7 @@ exclude_patterns = [".*", "**/.*", "**/node_modules"]
 
 myst_enable_extensions = ["html_image"]
 myst_heading_anchors = 4
+smartquotes = False  # They would turn an option such as --since into a dash and a word.
 suppress_warnings = [
     "misc.highlighting_failure",  # The examples abbreviate long values with "...", which the strict lexers reject.
     "ref.python",  # Both client libraries have a class named Client, which makes a type annotation ambiguous.
