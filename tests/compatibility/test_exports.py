@@ -36,7 +36,7 @@ def test_the_module_that_exports_of_1_0_run_is_the_command_of_the_api(monkeypatc
     with pytest.raises(SystemExit) as ended:
         runpy.run_module("nodes.api", run_name="__main__")
     assert ended.value.code == 0
-    assert main.help.splitlines()[0] in capsys.readouterr().out
+    assert "".join(main.help.split()) in "".join(capsys.readouterr().out.split())  # Click wraps the lines.
 
 
 def test_the_command_line_of_a_gateway_of_1_0_is_refused_with_the_remedy():
