@@ -1,7 +1,5 @@
 """Builds the OpenAPI document, including the API's real error responses, and the reference page at /docs."""
 
-import html
-import re
 from importlib.resources import files
 from typing import Any
 
@@ -9,6 +7,7 @@ import jinja2
 from fastapi import FastAPI, Request, Response
 from fastapi.openapi.utils import get_openapi
 from fastapi.responses import HTMLResponse, JSONResponse, RedirectResponse
+from markdown_it import MarkdownIt
 from markupsafe import Markup
 from pydantic.json_schema import models_json_schema
 
@@ -273,7 +272,8 @@ def add_documentation(app: FastAPI) -> None:
     document = _describe(app)
     app.openapi = lambda: document  # type: ignore[method-assign]
     environment = jinja2.Environment(autoescape=True, trim_blocks=True, lstrip_blocks=True)
-    environment.filters["prose"] = _prose
+    markdown = MarkdownIt("commonmark", {"html": False})
+    environment.filters["prose"] = lambda text: Markup(markdown.render(text))  # noqa: S704 - HTML is escaped
     folder = files(__package__)
     page = environment.from_string((folder / "reference.html").read_text("utf-8")).render(document, errors=_ERRORS)
     style = (folder / "reference.css").read_bytes()
@@ -407,17 +407,3 @@ def _allow_null_for_optional_members(schemas: dict[str, Any]) -> None:
             if not (name in schema.get("required", ()) or name.endswith("_minor") or "anyOf" in member):
                 notes = {key: member.pop(key) for key in ("title", "description", "examples") if key in member}
                 schema["properties"][name] = {"anyOf": [member, {"type": "null"}], **notes}
-
-
-def _prose(text: str) -> Markup:
-    """Render the subset of Markdown that descriptions use: paragraphs, headings, flat lists and code spans."""
-    blocks = []
-    for block in filter(None, re.sub(r"``?([^`]+)``?", r"<code>\1</code>", html.escape(text)).split("\n\n")):
-        if block.startswith("## "):
-            blocks.append(f"<h3>{block.removeprefix('## ')}</h3>")
-        elif block.startswith("- "):
-            items = block.removeprefix("- ").split("\n- ")
-            blocks.append(f"<ul><li>{'</li><li>'.join(items)}</li></ul>")
-        else:
-            blocks.append(f"<p>{block}</p>")
-    return Markup("".join(blocks))  # noqa: S704 - escaped
