@@ -229,7 +229,7 @@ class Probe:
         return {each.name: each for each in accounts}
 
     def read_balances(self) -> dict[str, int]:
-        """Return the balances of the two test accounts and of the node's own accounts."""
+        """Return the balances of the two test accounts and of the internal accounts."""
         found = self.accounts(names := [self.first, self.second, *OWN_ACCOUNTS])
         if missing := [name for name in names if name not in found]:
             raise Failure(f"{', '.join(missing)} not found", [f"accounts({names})"], [f"only {list(found)}"])

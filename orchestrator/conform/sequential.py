@@ -19,9 +19,9 @@ _NAME_MAX = 64
 
 @case(
     "rules 5 and 6",
-    "A lookup returns the test accounts and the node's four own accounts, even among 1,000 names, and omits"
+    "A lookup returns the test accounts and the four internal accounts, even among 1,000 names, and omits"
     " unknown names.",
-    "One of the node's own accounts has not been created or linked. Or an unknown name causes an error, or is"
+    "One of the internal accounts has not been created or linked. Or an unknown name causes an error, or is"
     " returned as an empty account.",
 )
 def accounts(probe: Probe) -> None:
@@ -76,7 +76,7 @@ def lookup_order(probe: Probe) -> None:
     "rules 6 and 7",
     "A large transfer between any two accounts is applied and listed, and is refused only if it would overdraw"
     " an account.",
-    "The list of transfers is built from the history of only some accounts, the node's own accounts have limits,"
+    "The list of transfers is built from the history of only some accounts, the internal accounts have limits,"
     " or funds are checked only for transfers to the suspense account.",
 )
 def all_pairs(probe: Probe) -> None:
@@ -366,8 +366,8 @@ def currency(probe: Probe) -> None:
 
 @case(
     "the rules on refusals",
-    "An account in another currency is returned with that currency, and every transfer between it and the node's"
-    " own accounts is refused.",
+    "An account in another currency is returned with that currency, and every transfer between it and the"
+    " internal accounts is refused.",
     "The transfer's currency is compared with a configured currency, or with only one of the two accounts.",
 )
 def foreign_account(probe: Probe) -> None:

@@ -33,7 +33,7 @@ _SENT = [
 class LaterTransfers(HttpConnector):
     """A view of the ledger that looks unused, as a new node requires.
 
-    The view hides the transfers up to position ``after``, and offsets the balances of the node's own accounts so
+    The view hides the transfers up to position ``after``, and offsets the balances of the internal accounts so
     that they start at 0. The alternative, a reconciliation with ``correct``, would reverse every earlier transfer
     in the ledger.
     """
@@ -44,7 +44,7 @@ class LaterTransfers(HttpConnector):
         self._after, self._offsets_minor = after, Counter(balances_minor)
 
     def accounts(self, names: Sequence[str]) -> list[Account]:
-        """Return the accounts, subtracting the initial balances from the node's own accounts."""
+        """Return the accounts, subtracting the initial balances from the internal accounts."""
         return [
             replace(each, balance_minor=each.balance_minor - self._offsets_minor[each.name])
             for each in super().accounts(names)

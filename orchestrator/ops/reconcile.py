@@ -108,11 +108,11 @@ def describe_differences(found: ReconcileResponse, currency: str) -> Iterator[st
 
 
 def describe_reconciliation(name: str, found: ReconcileResponse, currency: str) -> Iterator[str]:
-    """Yield the differences, the balances of the node's own accounts, and a summary as the last line."""
+    """Yield the differences, the balances of the internal accounts, and a summary as the last line."""
     yield from describe_differences(found, currency)
     balances = found.own_balances_minor
     rows = [(each, format_money(balances[each], currency) if each in balances else "-") for each in OWN_ACCOUNTS]
-    yield from render_table([("OWN ACCOUNT", "BALANCE"), *rows])
+    yield from render_table([("INTERNAL ACCOUNT", "BALANCE"), *rows])
     yield from describe_unapplied(_unapplied(found), currency)
     if is_reconciled(found):
         verdict = "the ledger agrees with the node"
