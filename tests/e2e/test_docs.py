@@ -27,6 +27,7 @@ from pathlib import Path
 
 import click
 import pytest
+from tenacity import Retrying, stop_after_delay, wait_fixed
 
 from orchestrator.cli.main import cluster as cluster_command
 from tests.support.running_cluster import RunningCluster, call, environment, forked_command, require_postgres
@@ -120,8 +121,14 @@ class Reader:
                 definitions = f"{script}\n"
             if is_lasting:
                 self.functions += f"{self.cluster.with_own_ports(command)}\n"
-            output = self.run("bash", "-o", "pipefail", "-c", script, expect=int(status[1]) if status else 0)
-            assert_shows(expected, output)
+            # The gateway checks the ledgers a moment after its start, which is sooner than a reader can type.
+            patience_s = 30 if re.fullmatch(r"\S*cluster status", command) else 0
+            for attempt in Retrying(stop=stop_after_delay(patience_s), wait=wait_fixed(0.2), reraise=True):
+                with attempt:
+                    output = self.run(
+                        "bash", "-o", "pipefail", "-c", script, expect=int(status[1]) if status else 0
+                    )
+                    assert_shows(expected, output)
             self.response = None if expected.strip() else output
 
     def follow(self, page):
