@@ -113,15 +113,23 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Iterable[str]) -> int:
     """Return the exit code as `exit_code` does, but ignore conditions that are normal just after a start.
 
     Replicas and banks on other hosts may be started later. After a restore, or after an upgrade of a cluster with
-    a long history, the gateway already serves while it rewrites its logs.
+    a long history, the gateway already serves while it rewrites its logs. A bank that has only just connected to
+    the gateway has not had time to resolve the transactions that were in doubt when it stopped.
     """
     pending = tuple(f"{bank} will open its new accounts" for bank in remote_banks)
 
     def is_expected(warning: str) -> bool:
         return warning.startswith(pending) or " has been catching up for " in warning
 
+    def without_expected(node: Node) -> Node:
+        connected_at, counters = node.get("connected_at"), node["counters"]
+        if connected_at and node["checked_at"] - connected_at <= _IN_DOUBT_LIMIT_S:
+            counters = {**counters, "oldest_in_doubt_ms": 0}
+        warnings = [warning for warning in node["warnings"] if not is_expected(warning)]
+        return {**node, "counters": counters, "warnings": warnings}
+
     counted = [
-        {**node, "warnings": [warning for warning in node["warnings"] if not is_expected(warning)]}
+        without_expected(node)
         for node in nodes
         if node["state"] != "REMOTE" or node["is_responding"] or node["name"] == node["node"]
     ]

@@ -362,3 +362,9 @@ def test_a_start_succeeds_while_the_commit_log_catches_up_but_not_if_it_cannot_b
         node("gateway", warnings=["the disk is full; the commit log is missing the changes of the last 14 s"])
     ]
     assert exit_code_of_start(failed, []) == 16
+
+
+@pytest.mark.parametrize(("connected_at", "code"), [(100.0, 0), (90.0, 0), (89.0, 4), (0.0, 4)])
+def test_a_slow_start_gives_a_bank_time_to_resolve_old_transactions_after_it_connects(connected_at, code):
+    nodes = [node("gateway"), node("HDFC", checked_at=100.0, connected_at=connected_at, **OLD)]
+    assert (exit_code(nodes), exit_code_of_start(nodes, [])) == (4, code)
