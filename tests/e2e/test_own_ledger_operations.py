@@ -120,7 +120,7 @@ def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster)
     assert_stopped(cluster)
     assert changes(cluster)["@suspense"] == 2_000
     assert "own ledger stopped" in cluster.run("status", expect=None).stdout
-    assert "own ledger: HDFC: it differs" in cluster.run("audit", expect=8).stdout
+    assert "own ledger: HDFC: the ledger differs" in cluster.run("audit", expect=8).stdout
     assert "-₹53.00" in cluster.run("reconcile", "HDFC", expect=1).stdout
     assert "no confirmation" in cluster.run("reconcile", "HDFC", "--correct", "--reason", "x", expect=1).stderr
     assert correct(cluster)["newly_unapplied_minor"] == {"bob": -5_300}
