@@ -88,9 +88,9 @@ def ask_for_mandate(cluster):
 
 
 def test_doctor_tests_the_provider_through_the_proxy_before_and_after_the_start(cluster):
-    assert "responds to this host" in diagnose(cluster, "ok")
+    assert "is reachable from this host" in diagnose(cluster, "ok")
     cluster.run("up")
-    assert "responds to the gateway" in diagnose(cluster, "ok")
+    assert "is reachable from the gateway" in diagnose(cluster, "ok")
     (cluster.folder / "client.secret").write_text("wrong")
     assert "does not accept the cluster's client ID or secret; correct" in diagnose(cluster, "fail")
     (cluster.folder / "client.secret").write_text(SECRET)
