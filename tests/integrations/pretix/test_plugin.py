@@ -449,8 +449,9 @@ def test_refunds_made_elsewhere_are_recorded_once_each(shop):
     shop.refund(code, "10.00")
     with shop.losing_webhooks(code) as lost:
         shop.refund_elsewhere(code, "10.00")
-    with ThreadPoolExecutor(4) as pool, shop.api.holding_responses("GET", r"/v1/payments\?") as held:
+        # The first refund's webhook may also be lost, and must not end the block.
         wait_until(lambda: any(b"pretix/" not in webhook.body for webhook in lost), "the second refund's webhook")
+    with ThreadPoolExecutor(4) as pool, shop.api.holding_responses("GET", r"/v1/payments\?") as held:
         webhook = next(webhook for webhook in lost if b"pretix/" not in webhook.body)
         for _ in range(4):
             pool.submit(shop.front.forward, webhook)
