@@ -17,14 +17,16 @@ After the interceptors in `nodes.rpc` have authenticated the caller, a payment t
 Only the engine uses the store directly. Other components read and write it through `engine.PaymentEngine.query`,
 or read it through `engine.PaymentEngine.read`.
 
-Other modules support that path:
+Each module or package imports only from those that follow it in this list:
 
 - `main` assembles the process.
-- `registry` stores changes to the users and the admitted banks, and `access` makes those changes take effect.
-- `opening` opens the users' accounts at their banks.
-- `auth` manages sessions.
-- `snapshots` and `barrier` take consistent snapshots, which `balance_monitor` uses to check that the ledgers
-  balance.
-- `status` reports the gateway's state to operators.
-- `transaction_log` and `audit_log` write the log files that people read.
+- `services` contains the gRPC services.
+- `access` applies each change of the registry to the sessions, limits, bank connections and accounts.
+- `actions` starts transactions, and `queries` reads them.
+- `auth` determines who is calling, and what the caller must confirm.
+- `registry` maintains the users and the admitted banks.
+- `logs` writes the log files, and `monitoring` reports the gateway's state.
+- `engine` decides transactions.
+- `banks` exchanges messages with the banks.
+- `batch` is one step of the engine, and `codecs` converts between messages and records.
 """

@@ -9,12 +9,12 @@ from nodes.core.registry import User
 from nodes.gateway.auth.oidc import OidcLogins
 from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.auth.sessions import SessionManager
-from nodes.gateway.banks.registry import BankRegistry
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.limits import ConfiguredLimits
-from nodes.gateway.opening import AccountOpener
-from nodes.gateway.registry import NOT_APPLIED, Registry
+from nodes.gateway.registry.bank_dialer import BankDialer
+from nodes.gateway.registry.limits import ConfiguredLimits
+from nodes.gateway.registry.live import NOT_APPLIED, LiveRegistry
+from nodes.gateway.registry.opening import AccountOpener
 from nodes.security.tokens import TokenIssuer
 
 
@@ -28,8 +28,8 @@ class Access:
     def __init__(  # noqa: PLR0913
         self,
         engine: PaymentEngine,
-        registry: Registry,
-        banks: BankRegistry,
+        registry: LiveRegistry,
+        banks: BankDialer,
         issuer: TokenIssuer,
         currency: str,
         passkeys: PasskeySettings,

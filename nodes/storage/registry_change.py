@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from nodes.core.hash_chain import HashChain
 from nodes.core.registry import RegistryChange, StoredPassword, User, digest_users, user_rows
 from nodes.storage.interface import GatewayChanges, GatewayStore
-from nodes.storage.registry import RegistryWrites
+from nodes.storage.registry_tables import RegistryWrites
 
 
 async def store_registry_change(

@@ -30,9 +30,9 @@ from nodes.core.records import GATEWAY
 from nodes.core.registry import DeclaredUser
 from nodes.core.settlement import Window
 from nodes.gateway.batch import GatewayState, begin_epoch
-from nodes.gateway.commit_log import CommitLog
-from nodes.gateway.opening import opening_of, with_opening_id
-from nodes.gateway.transaction_log import TransactionLog
+from nodes.gateway.logs.commit_log import CommitLog
+from nodes.gateway.logs.transaction_log import TransactionLog
+from nodes.gateway.registry.opening import opening_of, with_opening_id
 from nodes.recovery.bank import OpeningAccounts, open_all_accounts
 from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage import database_at

@@ -11,8 +11,8 @@ from nodes.core.coordinator import Answer, Decided, Superseded
 from nodes.core.followups import refund_of
 from nodes.core.models import Kind, MandateTerms, Period, Reason, RequestTerms, Transaction
 from nodes.core.payment_requests import approval_of, cancellation_of, request_expiry_of
-from nodes.gateway.commit_log import CommitLog
-from nodes.gateway.expiry import due_expiries
+from nodes.gateway.actions.expiry import due_expiries
+from nodes.gateway.logs.commit_log import CommitLog
 from tests.support.every_kind import CHECKOUT_KINDS, DEADLINE_US, new_id
 from tests.support.in_process_cluster import InProcessCluster, complete
 from tests.support.recovery import log_location

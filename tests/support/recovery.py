@@ -12,7 +12,7 @@ from nodes.common.location import LogLocation
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
 from nodes.core.registry import Bank
-from nodes.gateway.commit_log import CommitLog
+from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.access import AccessChoice
 from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
 from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway

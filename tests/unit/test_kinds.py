@@ -16,9 +16,10 @@ from nodes import storage
 from nodes.core import followups, kinds, ledger, payment_requests
 from nodes.core.kinds import TRAITS, names_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Outcome
-from nodes.gateway import checkout_codec, expiry
-from nodes.gateway.codec import payment_to_proto
-from nodes.gateway.services import events, views
+from nodes.gateway.actions import expiry
+from nodes.gateway.codecs import checkout as checkout_codec
+from nodes.gateway.codecs.payments import payment_to_proto
+from nodes.gateway.queries import events, views
 from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness import kinds as harness
@@ -108,7 +109,9 @@ def test_a_trait_whose_rules_name_one_kind_belongs_to_no_other_kind(trait, value
 def test_the_gateway_orders_each_of_its_own_kinds_when_it_is_due():
     due = [decision(1, kind=kind, reference=(bytes(16), "bob")).transaction for kind in expiry._ENDINGS]
     ordered = {expiry._ENDINGS[original.kind](original, 0).kind for original in due}
-    assert ordered == kinds.ORDERED_BY_GATEWAY, "update nodes/gateway/expiry.py and nodes/storage/gateway_rows.py"
+    assert ordered == kinds.ORDERED_BY_GATEWAY, (
+        "update nodes/gateway/actions/expiry.py and nodes/storage/gateway_rows.py"
+    )
 
 
 def test_only_money_between_customers_is_marked_as_spending_or_refundable():
@@ -166,7 +169,7 @@ def test_a_customer_can_subscribe_to_the_events_of_a_kind(kind):
     decisions = example(kind), example(kind, Outcome.DECLINED)
     types = {position.type for decided in decisions for position in events._positions(decided, "bob")}
     assert types - {""} <= client_models.EVENT_TYPES, (
-        "update EVENT_TYPES in client/interbank/models.py, or _TYPES in nodes/gateway/services/events.py"
+        "update EVENT_TYPES in client/interbank/models.py, or _TYPES in nodes/gateway/queries/events.py"
     )
 
 

@@ -1,1 +1,1 @@
-"""User authentication: passwords, sessions, tokens and API keys."""
+"""Authentication and authorization: logins, sessions, API keys, passkeys and the second approver."""

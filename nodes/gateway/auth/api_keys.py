@@ -24,12 +24,12 @@ from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.registry import User
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
-from nodes.gateway.registry import Registry
+from nodes.gateway.registry.live import LiveRegistry
 from nodes.rpc.context import Principal
 from nodes.rpc.errors import RETRY_AFTER_S, ResourceExhausted, Unauthenticated, Unavailable
 from nodes.security.tokens import LIFETIME_S_MAX, TokenIssuer
 from nodes.storage.interface import GatewayChanges
-from nodes.storage.registry import RegistryWrites, key_uses_note
+from nodes.storage.registry_tables import RegistryWrites, key_uses_note
 
 FAILURES_PER_SOURCE = 24
 _FAILURE_INTERVAL_S = 2.0
@@ -63,7 +63,7 @@ class ApiKeyVerifier:
 
     def __init__(
         self,
-        registry: Registry,
+        registry: LiveRegistry,
         tokens: TokenIssuer,
         query: RunQuery,
         clock: Callable[[], float],

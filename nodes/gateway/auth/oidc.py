@@ -37,7 +37,7 @@ from nodes.core.registry import ProviderIdentity, User, identity_at
 from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
-from nodes.gateway.registry import Registry, secret_note
+from nodes.gateway.registry.live import LiveRegistry, secret_note
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, ResourceExhausted, Unauthenticated, Unavailable
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
 from nodes.security.id_tokens import IdTokenError, UnknownKey, has_subject_claims, read_subject, verify_id_token
@@ -69,7 +69,7 @@ class OidcLogins:
 
     def __init__(
         self,
-        registry: Registry,
+        registry: LiveRegistry,
         query: RunQuery,
         proxy: Proxy | None,
         *,

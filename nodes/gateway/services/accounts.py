@@ -13,14 +13,14 @@ from nodes.core.followups import void_of
 from nodes.core.kinds import FROM_BANK, FUNDING, RESERVATIONS, STATUS_CHANGES
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_followup
-from nodes.gateway.codec import payment_id_from_request, payment_to_proto, rejection_error
+from nodes.gateway.actions.submitter import Submitter, actor_of
+from nodes.gateway.codecs.payments import payment_id_from_request, payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.scans import start_scan
-from nodes.gateway.services.balances import list_banks_of
-from nodes.gateway.services.lookup import find_original, parse_id
-from nodes.gateway.services.transactions import Submitter, actor_of
+from nodes.gateway.queries.balances import list_banks_of
+from nodes.gateway.queries.lookup import find_original, parse_id
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
+from nodes.rpc.scans import start_scan
 
 _PAGE_SIZE_MAX = 1000
 

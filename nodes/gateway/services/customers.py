@@ -17,11 +17,11 @@ from nodes.common.limits import LeakyBuckets
 from nodes.core import enrolment
 from nodes.core.registry import RegistryError, User, check_subjects, identity_at
 from nodes.gateway.access import Access
-from nodes.gateway.admin_codec import USERS_PAGE, check_field, parse_name, parse_reason, parse_subject
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.codec import timestamp_to_proto
+from nodes.gateway.codecs.admin import USERS_PAGE, check_field, parse_name, parse_reason, parse_subject
+from nodes.gateway.codecs.payments import timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.registry import calling_bank
+from nodes.gateway.services.bank_registration import calling_bank
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, ResourceExhausted
 

@@ -3,14 +3,14 @@
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.failpoints import failpoint
-from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.session_scope import parse_session_scope
 from nodes.gateway.auth.sessions import LoginResult, SessionManager
-from nodes.gateway.checkout_codec import parse_link
-from nodes.gateway.codec import (
+from nodes.gateway.codecs.checkout import parse_link
+from nodes.gateway.codecs.payments import (
     timestamp_to_proto,
 )
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.context import Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import (
     NotFound,

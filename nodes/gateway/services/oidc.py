@@ -7,9 +7,9 @@ from interbank.v1 import oidc_pb2 as pb
 from interbank.v1 import oidc_pb2_grpc
 from nodes.core.providers import is_url
 from nodes.gateway.access import Access
-from nodes.gateway.admin_codec import check_field
-from nodes.gateway.audit_log import PaymentAuditLog
 from nodes.gateway.auth.session_scope import parse_session_scope
+from nodes.gateway.codecs.admin import check_field
+from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.login import login_to_proto
 from nodes.rpc.context import Context, current_caller, peer_host
 

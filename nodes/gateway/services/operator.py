@@ -23,16 +23,16 @@ from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.ledger import Hold, counterparty_bank
 from nodes.core.models import BY_OPERATOR, AttemptKey, Decision
 from nodes.core.roles import Role
-from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.actions.submitter import actor_of
 from nodes.gateway.banks.connection import fan_out
+from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.codec import keys_from_request
+from nodes.gateway.codecs.payments import keys_from_request
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.lookup import Selector, parse_id
-from nodes.gateway.services.search import search_payments
-from nodes.gateway.services.transactions import actor_of
-from nodes.gateway.services.views import describe_payment, describe_request_states, find_merchant_names
-from nodes.gateway.snapshots import SnapshotUnavailable
+from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.queries.lookup import Selector, parse_id
+from nodes.gateway.queries.search import search_payments
+from nodes.gateway.queries.views import describe_payment, describe_request_states, find_merchant_names
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.rpc.interceptors.base import current_call

@@ -15,10 +15,10 @@ from interbank.v1 import settlement_pb2_grpc
 from nodes.common.clock import clock
 from nodes.core.records import GATEWAY
 from nodes.core.settlement import Debt, Window
-from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.actions.submitter import Submitter, actor_of
 from nodes.gateway.batch import GatewayState, close_window, store_window
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.transactions import Submitter, actor_of
+from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError, Unavailable, invalid_fields
 

@@ -5,7 +5,7 @@ from types import ModuleType
 
 
 class _NoCommitLog:
-    """Has the methods of `nodes.gateway.commit_log.CommitLog` that a gateway without replicas calls."""
+    """Has the methods of `nodes.gateway.logs.commit_log.CommitLog` that a gateway without replicas calls."""
 
     def _ignore(self, *_: object) -> None:
         pass
@@ -18,5 +18,5 @@ class _NoCommitLog:
 
 
 if "nodes.gateway" in sys.orig_argv:
-    _module = sys.modules["nodes.gateway.commit_log"] = ModuleType("nodes.gateway.commit_log")
+    _module = sys.modules["nodes.gateway.logs.commit_log"] = ModuleType("nodes.gateway.logs.commit_log")
     vars(_module)["CommitLog"] = _NoCommitLog

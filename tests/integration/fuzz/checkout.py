@@ -15,7 +15,7 @@ from nodes.core.mandates import charge_of, format_mandate_id, revocation_of, ter
 from nodes.core.models import Transaction
 from nodes.core.registry import Merchant
 from nodes.core.validation import format_payment_id
-from nodes.gateway.checkout_codec import checkout_to_proto
+from nodes.gateway.codecs.checkout import checkout_to_proto
 from tests.integration.fuzz import history
 
 _GRANTED, _RECEIVED = history.GRANTS

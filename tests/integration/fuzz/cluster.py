@@ -65,20 +65,23 @@ from nodes.core.models import Consent, Prepare, Transaction
 from nodes.core.registry import Bank, DeclaredUser, Merchant, RegistryChange
 from nodes.core.roles import Role, Scope
 from nodes.gateway.access import Access
-from nodes.gateway.audit_log import PaymentAuditLog
-from nodes.gateway.audit_search import AuditSearch
+from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.auth import sessions
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.passkeys import PasskeySettings
-from nodes.gateway.balance_monitor import BalanceMonitor
+from nodes.gateway.auth.second_approver import ApprovalGate
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import GatewayState, Tick
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.registry import Registry
-from nodes.gateway.second_approver import ApprovalGate
+from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.logs.audit_search import AuditSearch
+from nodes.gateway.monitoring.balance_monitor import BalanceMonitor
+from nodes.gateway.monitoring.status import GatewayStatusReporter
+from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.api_keys import ApiKeyService
+from nodes.gateway.services.bank_registration import BankRegistrationService
 from nodes.gateway.services.checkout import CheckoutService
 from nodes.gateway.services.customers import CustomerService
 from nodes.gateway.services.feed import FeedService
@@ -88,11 +91,8 @@ from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.passkeys import PasskeyService
 from nodes.gateway.services.payments import PaymentService
 from nodes.gateway.services.proposals import ProposalService
-from nodes.gateway.services.registry import RegistryService
 from nodes.gateway.services.settlement import SettlementService
-from nodes.gateway.services.transactions import Submitter
 from nodes.gateway.services.webhooks import WebhookService
-from nodes.gateway.status import GatewayStatusReporter
 from nodes.rpc.clock_service import ClockService
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY, Caller, Principal
 from nodes.rpc.health_service import HealthService
@@ -108,8 +108,8 @@ from nodes.security.provider_client import ProviderClient
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.storage.interface import Counters, GatewayChanges
-from nodes.storage.registry import RegistryWrites
 from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.schema import migrate
@@ -402,7 +402,7 @@ class FuzzCluster:
         complete(seed_registry(self.store, USERS, ADMITTED.values(), state.chain, providers=(logins.PROVIDER,)))
         dialer: Any = SimpleNamespace(admit=self._admit)
         settings = PasskeySettings(CLUSTER, "id", (passkeys.ORIGIN,))
-        self._access = Access(self.gateway, Registry(_NullAuditLog()), dialer, issuer, "INR", settings)
+        self._access = Access(self.gateway, LiveRegistry(_NullAuditLog()), dialer, issuer, "INR", settings)
         self.sessions = self._access.sessions
         # The tokens of the calls have no sessions (`_gateway_services`).
         self.sessions.require_current = lambda _caller: None  # type: ignore[method-assign, assignment]
@@ -588,7 +588,7 @@ class FuzzCluster:
         )
         webhooks = WebhookService(registry, manager, self.gateway, audit_log, dict)
         webhook_pb2_grpc.add_WebhookServiceServicer_to_server(webhooks, services)
-        banks = RegistryService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None), registry)
+        banks = BankRegistrationService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None), registry)
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(banks, services)
         customer_pb2_grpc.add_CustomerServiceServicer_to_server(
             CustomerService(self.gateway, self._access), services

@@ -24,7 +24,7 @@ from interbank.tls import load_tls
 from interbank.v1 import bank_pb2, bank_pb2_grpc, registry_pb2, registry_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.file_watch import POLL_INTERVAL_S
-from nodes.gateway.banks import registry as bank_registry
+from nodes.gateway.registry import bank_dialer
 from tests.support.credentials import swap_in
 from tests.support.running_nodes import DEADLINE_S, UserClient
 from tests.support.timing import until, wait_until
@@ -88,7 +88,7 @@ class Streaming:
 
 
 def test_the_timers_that_delay_a_revocation_add_up_to_less_than_the_promised_second():
-    assert POLL_INTERVAL_S + max(bank_registry._REVOCATION_GRACE_S, async_connection._REVOCATION_GRACE_S) < 1
+    assert POLL_INTERVAL_S + max(bank_dialer._REVOCATION_GRACE_S, async_connection._REVOCATION_GRACE_S) < 1
 
 
 def test_a_revoked_client_is_disconnected_on_a_live_channel_and_in_mid_stream(nodes):

@@ -29,7 +29,7 @@ from nodes.core.models import (
 from nodes.core.settlement import Debt, Window
 from nodes.core.validation import format_payment_id
 from nodes.gateway import batch as gateway_batch
-from nodes.gateway import expiry
+from nodes.gateway.actions import expiry
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import GatewayState

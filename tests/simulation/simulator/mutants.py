@@ -50,11 +50,12 @@ from nodes.core.participant import Participant
 from nodes.core.settlement import Debt, Window, Windows
 from nodes.core.totals import Totals
 from nodes.gateway import batch as gateway_batch
-from nodes.gateway import engine, expiry
+from nodes.gateway import engine
+from nodes.gateway.actions import expiry
 from nodes.gateway.banks import handshake, stream
+from nodes.gateway.banks.barrier import SnapshotBarrier
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.stream import BankStream
-from nodes.gateway.barrier import SnapshotBarrier
 from nodes.gateway.engine import PaymentEngine
 from nodes.storage import gateway_rows
 from nodes.storage.sqlite import gateway as gateway_store

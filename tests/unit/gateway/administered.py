@@ -13,13 +13,13 @@ from nodes.common.tasks import cancel_all
 from nodes.core.registry import Bank, DeclaredUser
 from nodes.core.roles import Role
 from nodes.gateway.access import Access
+from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.auth.oidc import OidcLogins
 from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.batch import begin_epoch
-from nodes.gateway.registry import Registry
+from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.admin import AdminService
-from nodes.gateway.services.transactions import Submitter
 from nodes.rpc.context import Caller, set_caller
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
@@ -63,7 +63,7 @@ class Administered:
         if self._started:
             await settle(self.engine)
         self.state = await begin_epoch(self.store, timeout_ms=600_000)
-        self.engine, self.registry = await make_engine(self.state), Registry(self.audit, start_id)
+        self.engine, self.registry = await make_engine(self.state), LiveRegistry(self.audit, start_id)
         banks = Mock(admit=AsyncMock(side_effect=lambda _, banks: self.engine.banks.admit(banks.keys())))
         manager = partial(SessionManager, clock=self.clock, monotonic=monotonic or self.clock)
         logins = partial(OidcLogins, monotonic=self.clock)

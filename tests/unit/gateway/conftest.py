@@ -1,15 +1,20 @@
-"""The gateway's store in a file of its own, whose commits a test can suspend."""
+"""The gateway's store, whose commits a test can suspend, and the gateways that tests build on the store."""
 
 import asyncio
 import time
 
 import pytest
 
+from interbank.v1 import bank_pb2
+from nodes.common.tasks import cancel_all
+from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.batch import begin_epoch
 from nodes.storage import database_at
 from tests.support.fake_provider import fake_provider
 from tests.unit.gateway.administered import Administered
 from tests.unit.gateway.enrolling import Enrolling
+from tests.unit.gateway.parts import GatewayParts
+from tests.unit.gateway.support import make_engine, settle
 
 
 class SuspendingStore:
@@ -67,7 +72,7 @@ async def state(store):
 @pytest.fixture
 async def administered(store, monkeypatch):
     """Return a gateway that has not been started, and accepts cheap password hashes."""
-    monkeypatch.setattr("nodes.gateway.admin_codec.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
     gateway = Administered(store)
     yield gateway
     await gateway.close()
@@ -80,3 +85,16 @@ async def enrolling(administered):
         gateway = Enrolling(administered, provider)
         await gateway.start()
         yield gateway
+
+
+@pytest.fixture
+async def gateway(store):
+    await store.begin_epoch()
+    state = await begin_epoch(store, timeout_ms=600_000)
+    parts = GatewayParts(state, await make_engine(state, report=pytest.fail))
+    for name in parts.banks:
+        await parts.engine.divergence.check(state, name, Challenge(None, None), bank_pb2.CompareHeadsResponse())
+    running = asyncio.create_task(parts.engine.run())
+    await settle(parts.engine)
+    yield parts
+    await cancel_all(running)

@@ -21,14 +21,14 @@ from nodes.core.payment_requests import cancellation_of
 from nodes.core.records import RegisteredFile
 from nodes.core.registry import RegistryChange, StoredPassword, new_user, stamp
 from nodes.core.roles import Scope
-from nodes.gateway.commit_log import CommitLog
+from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.access import AccessChoice, ChoiceNeeded
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import commit_log
 from nodes.storage.gateway_tables import CHAINED, RECENT_COMMITS_KEPT, UNCHAINED
 from nodes.storage.interface import GatewayChanges, Session, SessionChanges
-from nodes.storage.registry import RegistryWrites
 from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_tables import RegistryWrites
 from nodes.telemetry.archives import list_archives
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, payment, settle
@@ -206,7 +206,7 @@ def test_the_log_catches_up_on_what_took_effect_while_its_disk_was_full(used, lo
 
 async def test_a_catch_up_gains_on_payments_however_rare_its_turns_are(tmp_path, monkeypatch):
     for name, value in (("_START_CATCH_UP_S", 0), ("_PAGE_RECORDS", 2), ("_GAIN_MIN", 1), ("_LAG_WARNING_S", 0)):
-        monkeypatch.setattr(f"nodes.gateway.commit_log.{name}", value)
+        monkeypatch.setattr(f"nodes.gateway.logs.commit_log.{name}", value)
     logged, turns = Logged(tmp_path), 0
     with logged.running(with_log=False) as nodes:
         for _ in range(10):
@@ -221,7 +221,7 @@ async def test_a_catch_up_gains_on_payments_however_rare_its_turns_are(tmp_path,
         await function(nodes.gateway)
 
     with logged.running() as nodes:
-        with patch("nodes.gateway.commit_log.asyncio.sleep", side_effect=EOFError), suppress(EOFError):
+        with patch("nodes.gateway.logs.commit_log.asyncio.sleep", side_effect=EOFError), suppress(EOFError):
             await logged.log.run(after_payments)  # It sleeps only once it has caught up.
         assert turns > 5
         assert logged.warnings() == []

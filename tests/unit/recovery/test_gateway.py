@@ -16,7 +16,7 @@ from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import begin_epoch
 from nodes.recovery.rules import RecoveryError
 from nodes.storage.interface import DatabaseError, GatewayChanges, Session, SessionChanges
-from nodes.storage.registry import RegistryWrites
+from nodes.storage.registry_tables import RegistryWrites
 from tests.support.databases import alter, rehash_chain
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 from tests.support.recovery import commit_resolution, open_store, rebuild_gateway

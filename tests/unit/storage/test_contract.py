@@ -50,8 +50,8 @@ from nodes.storage.interface import (
 )
 from nodes.storage.postgres import lease
 from nodes.storage.postgres import schema as postgres_schema
-from nodes.storage.registry import RegistryWrites
 from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite import schema as sqlite_schema
 from nodes.storage.turnover import DAY_US
 from tests.support import checkout

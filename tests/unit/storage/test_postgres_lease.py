@@ -22,7 +22,7 @@ from nodes.storage.interface import (
     SessionChanges,
 )
 from nodes.storage.postgres import lease, store
-from nodes.storage.registry import RegistryWrites
+from nodes.storage.registry_tables import RegistryWrites
 from tests.support.postgres import PASSWORD, Postgres
 from tests.support.stored_records import (
     DECLINED,

@@ -13,7 +13,7 @@ from nodes.core.coordinator import Request
 from nodes.core.models import BY_OPERATOR, Consent, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.registry import check_users, new_user, reconcile, stamp, user_rows
 from nodes.core.roles import Role
-from nodes.gateway.services.balances import read_accounts
+from nodes.gateway.queries.balances import read_accounts
 from nodes.recovery.access import LaterChanges, carry_over
 from nodes.rpc.errors import (
     FailedPrecondition,

@@ -23,7 +23,7 @@ from interbank.v1.payment_pb2 import (
 )
 from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.roles import Role
-from nodes.gateway.second_approver import ApprovalGate, may_need_approval
+from nodes.gateway.auth.second_approver import ApprovalGate, may_need_approval
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.proposals import (
@@ -487,7 +487,7 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
         debit_account="bob", credit_account="@ICICI/INR", amount_minor=5, currency="INR"
     )
     hold.kind = TRANSACTION_KIND_PAYMENT
-    monkeypatch.setattr("nodes.gateway.services.proposal_text.find_prepared", AsyncMock(return_value=hold))
+    monkeypatch.setattr("nodes.gateway.queries.proposal_text.find_prepared", AsyncMock(return_value=hold))
 
     async def read(fields):
         proposal = await desk.propose(method, ParseDict(fields, GetMessageClass(input_type)()))

@@ -14,9 +14,9 @@ from nodes.common.clock import Clock
 from nodes.common.tasks import cancel_all
 from nodes.core.models import Reason, Transaction
 from nodes.core.totals import Flow
+from nodes.gateway.actions.window_schedule import close_windows, next_close_us, parse_times
 from nodes.gateway.batch import close_window
 from nodes.gateway.services.settlement import SettlementService
-from nodes.gateway.window_schedule import close_windows, next_close_us, parse_times
 from nodes.rpc.errors import Unavailable
 from tests.support.timing import run_ready_tasks
 from tests.unit.gateway.support import settle
@@ -79,8 +79,8 @@ async def test_the_schedule_continues_after_the_clock_was_corrected(gateway, mon
         if now_us >= 3 * DAY_US:
             raise TimeoutError
 
-    monkeypatch.setattr("nodes.gateway.window_schedule.clock", Clock(lambda: now_us))
-    monkeypatch.setattr("nodes.gateway.window_schedule.asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr("nodes.gateway.actions.window_schedule.clock", Clock(lambda: now_us))
+    monkeypatch.setattr("nodes.gateway.actions.window_schedule.asyncio", SimpleNamespace(sleep=sleep))
     await gateway.engine.query(lambda state: close_window(state, "priya", now_us + ahead_us))
     with pytest.raises(TimeoutError):
         await close_windows(gateway.engine, gateway.audit, [0])

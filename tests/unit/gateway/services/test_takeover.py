@@ -9,9 +9,9 @@ import pytest
 from interbank.v1 import admin_pb2, bank_pb2, checkout_pb2, payment_pb2
 from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.roles import Role
+from nodes.gateway.actions import revocations
 from nodes.gateway.auth.sessions import RECENT_LOGIN_S
 from nodes.gateway.banks.handshake import Challenge
-from nodes.gateway.services import revocations
 from nodes.gateway.services.checkout import CheckoutService
 from nodes.gateway.services.payments import PaymentService
 from nodes.rpc.context import set_caller
@@ -20,7 +20,7 @@ from nodes.wire.codec import votes_to_proto
 from tests.support.timing import Clock
 from tests.unit.gateway.administered import BANKS, caller, hash_cheaply
 from tests.unit.gateway.enrolling import CONSOLE, CONTEXT
-from tests.unit.gateway.services.conftest import FakeConnection
+from tests.unit.gateway.parts import FakeConnection
 from tests.unit.gateway.support import settle
 
 SHELL, NEW_HASH = caller(), hash_cheaply("new")

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from nodes.core.models import Kind
-from nodes.gateway.transaction_log import TransactionLog
+from nodes.gateway.logs.transaction_log import TransactionLog
 from orchestrator.chaos.history import DAY_US, NEEDLE_AMOUNT_MINOR, NEEDLE_DECLINE_KEY, NEEDLES_US
 from orchestrator.chaos.preload import main
 from orchestrator.config.cluster_yaml import load_config

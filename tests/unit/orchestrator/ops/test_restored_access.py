@@ -11,7 +11,7 @@ import pytest
 from nodes.core.mandates import revocation_of
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
 from nodes.core.roles import Role
-from nodes.gateway.audit_log import PaymentAuditLog
+from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.recovery.access import AccessChoice, ChoiceNeeded
 from nodes.rpc.errors import FailedPrecondition, Unauthenticated
 from nodes.storage import database_at
@@ -79,7 +79,7 @@ async def who_can_log_in(folder, file=FILE):
 
 @pytest.fixture
 def backup(folder, monkeypatch):
-    monkeypatch.setattr("nodes.gateway.admin_codec.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
     asyncio.run(start(folder))
     return save(folder)[0]
 
@@ -145,7 +145,7 @@ def damage_segments(segments):
 
 @pytest.mark.parametrize("is_abandoned", [False, True])
 def test_a_restore_reads_no_segment_of_the_log_that_its_backup_covers(folder, monkeypatch, is_abandoned):
-    monkeypatch.setattr("nodes.gateway.admin_codec.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
     monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 200)  # one for each commit
     asyncio.run(start(folder, is_used=True))
     [current] = log_location(folder.root).folder.glob("*.log")

@@ -1,0 +1,78 @@
+"""Closes settlement windows at fixed times of day.
+
+The next closing time is computed from the start of the open window, which is stored in the database. A restart or
+a failover therefore never closes a window twice, and any number of missed closing times result in a single
+closing. If a window appears to have started in the future, because the clock has since been corrected, it is
+treated as having started when the gateway noticed this.
+"""
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import Sequence
+from datetime import datetime, timedelta, tzinfo
+from functools import partial
+
+from nodes.common.clock import clock
+from nodes.core.models import BY_GATEWAY
+from nodes.core.records import GATEWAY
+from nodes.gateway.batch import CLOCK_SKEW_MAX_US, GatewayState, close_window
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.logs.audit_log import PaymentAuditLog
+
+DAY_S = 86_400
+_SLEEP_MAX_S = 30.0
+"""Bounds the delay after the clock has been set forward."""
+
+
+class _Schedule:
+    """The caller of a scheduled closing in the audit log. It presents no certificate."""
+
+    @property
+    def audit_fields(self) -> dict[str, str]:
+        return {"certificate": "", "thumbprint": ""}
+
+
+def parse_times(text: str) -> list[int]:
+    """Parse times of day, such as ``09:00,17:00``, into seconds since midnight. Raises ValueError."""
+    return [(datetime.strptime(each, "%H:%M") - datetime(1900, 1, 1)).seconds for each in text.split(",")]
+
+
+def next_close_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> int:
+    """Return the first time after ``after_us`` at which the local time is one of ``times_s``.
+
+    ``times_s`` contains seconds since midnight, in ascending order. If a daylight saving change repeats a time,
+    that time counts only once. If the change skips a time, that time is postponed by the length of the gap.
+    """
+    after = datetime.fromtimestamp(after_us // 1_000_000, time_zone)
+    midnight = after.replace(hour=0, minute=0, second=0)
+    days, index = divmod(bisect_right(times_s, (after - midnight).seconds), len(times_s))
+    return int((midnight + timedelta(days, times_s[index])).replace(fold=after.fold).timestamp()) * 1_000_000
+
+
+async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: Sequence[int]) -> None:
+    """Close the open window whenever one of ``times_s`` has passed since it was opened, until cancelled."""
+    await clock.wait_until_known()
+    started_at_us = clock.now_us()
+    corrected_at_us: dict[int, int] = {}  # by the number of the window
+
+    async def close_if_due(state: GatewayState) -> float:
+        if state.coordinator.may_lack_records:  # The window may have been closed, with another report.
+            return 1.0
+        if GATEWAY in state.coordinator.wrong_clocks:
+            return 1.0
+        window = state.windows.current(state.coordinator.totals)
+        began_at_us = corrected_at_us.get(window.number, window.opened_at_us)
+        if not began_at_us:
+            began_at_us = min(
+                [started_at_us, *(each.decided_at_us for each in await state.store.read_decisions(0, 1))]
+            )
+        now_us = clock.now_us()
+        if began_at_us > now_us + CLOCK_SKEW_MAX_US:
+            began_at_us = corrected_at_us[window.number] = now_us
+        if (wait_us := next_close_us(began_at_us, times_s, state.coordinator.time_zone) - now_us) <= 0:
+            await close_window(state, BY_GATEWAY, now_us, partial(audit.record_closing, _Schedule()))
+        return wait_us / 1_000_000
+
+    while times_s:
+        wait_s = await engine.query(close_if_due)
+        await asyncio.sleep(min(wait_s, _SLEEP_MAX_S))

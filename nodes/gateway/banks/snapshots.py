@@ -1,0 +1,93 @@
+"""Takes consistent snapshots, in which every bank has applied exactly the same decisions.
+
+All payments pass through the engine's batches, and messages to a bank arrive in order. A barrier message that is
+sent to every bank between two batches therefore marks the same point in the sequence of decisions at each bank.
+Payments do not wait for a snapshot. `nodes.gateway.banks.barrier` contains the state machine, and this module adds
+timeouts and retries.
+
+Source: Chandy and Lamport, Distributed Snapshots (1985).
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import NamedTuple
+
+from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_fixed
+
+from interbank.deadlines import deadlines
+from interbank.v1 import bank_pb2 as pb
+from nodes.core.coordinator import Coordinator
+from nodes.core.hash_chain import ChainHead, HashChain
+from nodes.core.settlement import Positions
+from nodes.gateway.banks.barrier import SnapshotBarrier
+from nodes.gateway.banks.connection import BankConnection
+from nodes.wire.codec import positions_from_proto
+
+_RETRY_FOR_S = 2.0
+"""How long to wait for an unavailable bank. A restart takes about half a second."""
+_RETRY_INTERVAL_S = 0.1
+
+
+class SnapshotUnavailable(Exception):
+    """No snapshot can be taken now. The message gives the reason."""
+
+
+class Snapshot(NamedTuple):
+    """The gateway's chain head and each bank's state at one barrier."""
+
+    number: int
+    head: ChainHead
+    banks: list[pb.BankSnapshot]
+
+    @property
+    def positions(self) -> Positions:
+        """The clearing positions of each bank."""
+        return positions_from_proto(self.banks)
+
+
+class SnapshotManager(SnapshotBarrier):
+    """Takes snapshots, one at a time.
+
+    ``wake_engine`` makes the engine run a batch, which sends the barrier. ``confirm_lease`` must return only if
+    this replica was still the leader when the function was called.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        chain: HashChain,
+        connections: Mapping[str, BankConnection],
+        wake_engine: Callable[[], None],
+        confirm_lease: Callable[[], Awaitable[None]],
+    ) -> None:
+        super().__init__(coordinator, chain, connections)
+        self._wake_engine = wake_engine
+        self._confirm_lease = confirm_lease
+        self._lock = asyncio.Lock()
+
+    async def take(self, *, retain_state: bool = False) -> Snapshot:
+        """Take a snapshot, with the options of `CreateSnapshotRequest`. Raises `SnapshotUnavailable`."""
+        retrying = AsyncRetrying(
+            retry=retry_if_exception_type(SnapshotUnavailable),
+            stop=stop_after_delay(_RETRY_FOR_S),
+            wait=wait_fixed(_RETRY_INTERVAL_S),
+            reraise=True,
+        )
+        async with self._lock:
+            return await retrying(self._attempt, retain_state)
+
+    async def _attempt(self, retain_state: bool) -> Snapshot:
+        results: asyncio.Queue[tuple[list[pb.BankSnapshot], str]] = asyncio.Queue()
+        self.start(lambda banks, error: results.put_nowait((banks, error)), retain_state=retain_state)
+        self._wake_engine()
+        try:
+            async with asyncio.timeout(deadlines.snapshot_s):
+                banks, error = await results.get()
+        except TimeoutError:
+            banks, error = [], f"{', '.join(self.pending_banks)} did not respond within {deadlines.snapshot_s:g} s"
+        finally:
+            self.abort()
+        if error:
+            raise SnapshotUnavailable(error)
+        await self._confirm_lease()  # a successor's decisions would not respect this barrier
+        return Snapshot(self.number, self.head, banks)

@@ -1,0 +1,1 @@
+"""The read side of the services: lookups, lists, searches and statements. Nothing here changes a record."""

@@ -1,0 +1,248 @@
+"""Describes a proposed request in words, so that the second approver can review every field that has an effect.
+
+The description uses each value as the RPC will parse it, for example a user name in lower case. A request that the
+RPC would reject as invalid is therefore rejected before another operator is asked to approve it.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import NamedTuple
+
+from google.protobuf.message import Message
+
+from interbank.money import format_money
+from interbank.names import format_transaction_id
+from interbank.v1.account_pb2 import ChangeAccountRequest
+from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+from interbank.v1.operator_pb2 import ResolveInDoubtRequest
+from interbank.v1.payment_pb2 import Balance
+from interbank.v1.settlement_pb2 import SettleWindowRequest
+from nodes.core.kinds import FROM_BANK
+from nodes.core.ledger import counterparty_bank
+from nodes.core.models import Kind
+from nodes.core.registry import NO_LIMITS, User
+from nodes.core.roles import Role
+from nodes.gateway.banks.connection import BankConnection, fan_out
+from nodes.gateway.codecs import admin as codec
+from nodes.gateway.codecs.payments import keys_from_request
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.accounts import parse_change
+from nodes.gateway.services.operator import find_prepared, validate_justification
+from nodes.gateway.services.settlement import find_window, validate_settlement
+from nodes.rpc.errors import FailedPrecondition, NotFound
+from nodes.wire.codec import hold_from_proto
+
+_Detail = tuple[str, str]
+
+_ACCOUNT_CHANGES = {
+    Kind.DEPOSIT: ("Deposit {amount} into {account}", "The account's owner can spend the money immediately."),
+    Kind.WITHDRAWAL: ("Withdraw {amount} from {account}", "The money is taken from the available balance."),
+    Kind.UNFREEZE: ("Unfreeze {account}", "The account can send and receive money again."),
+    Kind.CLOSE: ("Close {account}", "The account can never send or receive money again. This cannot be undone."),
+}
+_ROLES = {
+    Role.CUSTOMER: "customer, who pays from their own accounts",
+    Role.OPERATOR: "operator, who can change users and accounts",
+    Role.AUDITOR: "auditor, who can read every user, account and payment",
+}
+
+
+class Description(NamedTuple):
+    """A one-line summary of a request, and a (label, text) pair for each of its effects."""
+
+    title: str
+    details: list[_Detail]
+
+
+async def describe_request(
+    request: Message, user: User | None, engine: PaymentEngine, currency: str
+) -> Description:
+    """Describe a request for the second approver.
+
+    The request's ``actor`` must be the proposer. ``user`` is the current record of the user that the request
+    changes, if any. Raises `RpcError` if the request is invalid, or is of a type that cannot be described.
+    """
+    match request:
+        case ChangeAccountRequest():
+            return _describe_account_change(request)
+        case AddUserRequest():
+            return await _describe_new_user(request, user, engine, currency)
+        case ChangeUserRequest():
+            return _describe_user_change(request, user, currency)
+        case SettleWindowRequest():
+            return await _describe_settlement(request, engine)
+        case ResolveInDoubtRequest():
+            return await _describe_resolution(request, engine)
+    raise FailedPrecondition("this request cannot be shown to a second approver: use the operator's certificate")
+
+
+def _describe_account_change(request: ChangeAccountRequest) -> Description:
+    change = parse_change(request)
+    is_credit = change.kind in FROM_BANK
+    account = f"{change.payee}@{change.payee_bank}" if is_credit else f"{change.payer}@{change.payer_bank}"
+    amount = format_money(change.amount_minor, change.currency)
+    title, effect = _ACCOUNT_CHANGES[change.kind]
+    details = [("Account", account), *([("Amount", amount)] if change.amount_minor else []), ("Effect", effect)]
+    details += [("Transaction", format_transaction_id(*change.key)), ("Reason", change.memo)]
+    return Description(title.format(amount=amount, account=account), details)
+
+
+async def _describe_new_user(
+    request: AddUserRequest, known: User | None, engine: PaymentEngine, currency: str
+) -> Description:
+    name, role = codec.parse_name(request.name), codec.parse_role(request.role)
+    if known:
+        raise FailedPrecondition(
+            f"there is already a user {name}, and user names cannot be reused: choose another name"
+        )
+    codec.check_field(
+        "subject", not (request.subject and request.password_hash), "cannot be combined with a password"
+    )
+    login = _describe_subject(request.subject) if request.subject else _describe_password(request)
+    common = list(_describe_common_fields(request, None, currency))
+    linked = await _describe_linked_accounts(name, request.actor, engine)
+    details = [("User", name), ("Role", _ROLES[role]), login, *linked, *common]
+    return Description(f"Add the {role.name.lower()} {name}", details)
+
+
+async def _describe_linked_accounts(name: str, proposer: str, engine: PaymentEngine) -> list[_Detail]:
+    """Describe the accounts that banks with their own ledgers have already linked to the name of a new user."""
+
+    async def read_linked(connection: BankConnection) -> list[Balance]:
+        # Other banks do not learn the name, which they could use to make the gateway refuse the user.
+        if not (await connection.get_balances(proposer)).has_own_ledger:
+            return []
+        return list((await connection.get_balances(name)).balances)
+
+    answers, errors = await fan_out(engine.banks.sorted_connections(), read_linked)
+    details = [
+        (
+            "Existing account",
+            f"Anyone who logs in as {name} can spend the {format_money(balance.available_minor, balance.currency)}"
+            f" that {bank} already holds for this name in its own ledger.",
+        )
+        for bank, balances in answers.items()
+        for balance in balances
+    ]
+    unknown = "{bank} is not responding. If it has its own ledger, it may already hold money for this name."
+    return details + [("Existing account", unknown.format(bank=bank)) for bank in errors]
+
+
+def _describe_user_change(request: ChangeUserRequest, user: User | None, currency: str) -> Description:
+    if user is None:
+        raise NotFound(
+            f"there is no user {codec.parse_name(request.name)}: run `cluster user ls` to list the users"
+        )
+    details = [("User", user.name)]
+    if request.HasField("role"):
+        details.append(("New role", _ROLES[codec.parse_role(request.role)]))
+    if request.HasField("is_disabled"):
+        status = "Disabled: the user cannot log in." if request.is_disabled else "Enabled: the user can log in."
+        details.append(("Status", status))
+    if request.HasField("password_hash"):
+        details.append(_describe_password(request))
+        if user.secured_at_us and not (user.password_digest or user.passkeys or user.identity):
+            details.append(
+                (
+                    "Secured account",
+                    "An operator has secured this account. The new password lets the user log in again.",
+                )
+            )
+        mandates = "stay in force" if request.keep_mandates else "are revoked"
+        details.append(("Mandates", f"The mandates that the user has granted {mandates}."))
+    if request.remove_passkeys:
+        removed = (
+            f"All of the user's passkeys are removed (currently {len(user.passkeys)}),"
+            " so the password alone is enough to log in."
+        )
+        details.append(("Passkeys", removed))
+    if request.HasField("subject"):
+        details.append(_describe_subject(request.subject))
+    if request.end_sessions:
+        details.append(("Sessions", "The user is logged out everywhere."))
+    if request.remove_merchant:
+        details.append(("Merchant", "Removed: the user can no longer ask others for money."))
+    details += _describe_common_fields(request, user, currency)
+    subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
+    if request.is_disabled or request.HasField("role") or request.password_hash or request.HasField("subject"):
+        effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
+        details.insert(-1, ("Side effects", effect))
+    return Description(f"Change the {user.role.name.lower()} {user.name}: {subjects}", details)
+
+
+def _describe_password(request: AddUserRequest | ChangeUserRequest) -> _Detail:
+    codec.parse_password_hash(request.password_hash)
+    return "Password", f"Chosen by {request.actor}, who can log in as this user until the user changes it."
+
+
+def _describe_subject(subject: str) -> _Detail:
+    if not subject:
+        return "Login", "The user no longer logs in through the staff login provider, and needs a new password."
+    return (
+        "Login",
+        f"The person with the subject {codec.parse_subject(subject)} at the staff login provider can log in"
+        " as this user.",
+    )
+
+
+def _describe_common_fields(
+    request: AddUserRequest | ChangeUserRequest, user: User | None, currency: str
+) -> Iterator[_Detail]:
+    """Describe the accounts, the limits and the merchant, and last the reason."""
+
+    def format_limit(minor: int | None) -> str:
+        return "none" if minor is None else format_money(minor, currency)
+
+    for account in codec.accounts_from_proto(request.accounts):
+        codec.check_field(
+            "accounts", not account.iban, "cannot include an IBAN, because IBANs can be set only in users.json"
+        )
+        balance = format_money(account.opening_minor, currency)
+        yield "New account", f"At {account.bank}, with an opening balance of {balance}"
+    requested, present = codec.limits_from_proto(request.limits) or NO_LIMITS, (user and user.limits) or NO_LIMITS
+    for period in ("payment", "day"):
+        field = f"per_{period}_minor"
+        if getattr(requested, field) is not None or getattr(request, f"remove_per_{period}_limit", False):
+            before = f" (before: {format_limit(getattr(present, field))})" if user else ""
+            yield f"Limit per {period}", format_limit(getattr(requested, field)) + before
+    if merchant := codec.merchant_from_proto(request):
+        yield "Merchant name", merchant.name
+        yield "Merchant sites", f"Payers can be sent back to {', '.join(merchant.origins) or 'no site'}"
+    codec.check_field("idempotency_key", codec.is_key(request.idempotency_key), codec.KEY_RULE)
+    yield "Reason", codec.parse_reason(request.reason)
+
+
+async def _describe_settlement(request: SettleWindowRequest, engine: PaymentEngine) -> Description:
+    validate_settlement(request)
+    window = await engine.query(partial(find_window, number=request.number))
+    if not window.closed_at_us:  # Its debts could grow after the approver has read them.
+        raise FailedPrecondition(f"window {window.number} is open; close it first")
+    details = [
+        ("Debt", f"{debt.debtor} has paid {debt.creditor} {format_money(debt.amount_minor, debt.currency)}")
+        for debt in window.debts()
+    ] or [("Debts", "None")]
+    details.append(("Effect", "The debts are recorded as paid outside the cluster. This cannot be undone."))
+    return Description(f"Settle window {window.number}", [*details, ("Reference", request.reference)])
+
+
+async def _describe_resolution(request: ResolveInDoubtRequest, engine: PaymentEngine) -> Description:
+    [attempt] = keys_from_request([request.transaction])
+    validate_justification(request.reason)
+    hold = hold_from_proto(await find_prepared(engine, request.bank, attempt))
+
+    def name_side(account: str) -> str:
+        # A bank knows only its own customer. The other side is an account such as @HDFC/INR.
+        return counterparty_bank(account) or request.bank if account[:1] == "@" else f"{account}@{request.bank}"
+
+    amount = format_money(hold.amount_minor, hold.currency)
+    verb, effect = ("Commit", "takes effect") if request.commit else ("Abort", "is declined")
+    details = [
+        ("Transaction", f"{format_transaction_id(*attempt.key)}, attempted in epoch {attempt.epoch}"),
+        ("In doubt at", request.bank),
+        ("From", name_side(hold.debit_account)),
+        ("To", name_side(hold.credit_account)),
+        ("Amount", amount),
+        ("Effect", f"The transaction {effect} at every bank that takes part. This cannot be undone."),
+        ("Reason", request.reason),
+    ]
+    return Description(f"{verb} an in-doubt {hold.kind.name.lower()} of {amount}", details)

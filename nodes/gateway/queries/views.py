@@ -1,0 +1,146 @@
+"""Builds the messages in which callers see transactions and payment requests, using their related records.
+
+A follow-up, such as a refund, stores only the key of its original. It inherits the original's references, such as
+the end-to-end ID, when it is read. The references are therefore also available for follow-ups that an earlier
+release recorded, or that a recovery rebuilt from the banks' ledgers.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from interbank.names import format_transaction_id
+from interbank.v1 import checkout_pb2
+from interbank.v1 import payment_pb2 as pb
+from nodes.core.coordinator import PendingAttempt
+from nodes.core.kinds import WITHOUT_POSTING
+from nodes.core.models import Decision, IdempotencyKey, Kind
+from nodes.core.validation import format_payment_id
+from nodes.gateway.codecs.checkout import request_to_proto
+from nodes.gateway.codecs.payments import payment_to_proto
+from nodes.storage.interface import GatewayStore
+from nodes.storage.origins import load_origins
+
+_REFUND_IDS_MAX = 1000
+_STATE_AFTER = {
+    Kind.CAPTURE: pb.AUTHORIZATION_STATE_CAPTURED,
+    Kind.VOID: pb.AUTHORIZATION_STATE_VOIDED,
+    Kind.EXPIRY: pb.AUTHORIZATION_STATE_EXPIRED,
+}
+_PAYMENT_STATE_AFTER = {
+    Kind.CAPTURE: checkout_pb2.PAYMENT_STATE_CAPTURED,
+    Kind.VOID: checkout_pb2.PAYMENT_STATE_VOIDED,
+    Kind.EXPIRY: checkout_pb2.PAYMENT_STATE_EXPIRED,
+}
+
+
+async def find_endings(
+    store: GatewayStore, references: Sequence[IdempotencyKey]
+) -> dict[IdempotencyKey, Decision]:
+    """Return the decision that ended each request, authorization or mandate. Those still open are omitted."""
+    endings = {}
+    for reference in await store.load_followups(references):
+        found = await store.read_followups(reference, 2)
+        # A recovery can find the payment of a request that had seemed unpaid. The payment counts.
+        endings[reference] = next((ending for ending in found if ending.transaction.request_key), found[0])
+    return endings
+
+
+async def encode_payments(
+    store: GatewayStore, records: Sequence[Decision | PendingAttempt], user: str
+) -> list[pb.Payment]:
+    """Encode transactions as ``user`` sees them, without the fields that change over time."""
+    origins = await load_origins(store, [record.transaction for record in records])
+    return [payment_to_proto(record, user, origins.get(record.transaction.key)) for record in records]
+
+
+async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], user: str) -> list[pb.Payment]:
+    """Like `encode_payments`, but also set the refunded amounts and the states of authorizations."""
+    followups = await store.load_followups([decision.transaction.key for decision in decisions])
+    messages = await encode_payments(store, decisions, user)
+    for decision, message in zip(decisions, messages, strict=True):
+        if decision.is_committed and decision.transaction.kind is Kind.AUTHORIZATION:
+            message.authorization_state = pb.AUTHORIZATION_STATE_AUTHORIZED
+        if found := followups.get(decision.transaction.key):
+            message.authorization_state = _STATE_AFTER.get(found.kind, pb.AUTHORIZATION_STATE_UNSPECIFIED)
+            message.captured_minor = found.amount_minor if found.kind is Kind.CAPTURE else 0
+            message.refunded_minor = found.amount_minor if found.kind is Kind.REFUND else 0
+    return messages
+
+
+async def describe_payment(store: GatewayStore, record: Decision | PendingAttempt, user: str) -> pb.Payment:
+    """Like `describe_payments` for one transaction, which may be in flight. Also list its follow-ups' IDs."""
+    if not isinstance(record, Decision):
+        return (await encode_payments(store, [record], user))[0]
+    [message] = await describe_payments(store, [record], user)
+    if record.transaction.kind in WITHOUT_POSTING:
+        return message
+    for followup in await store.read_followups(record.transaction.key, _REFUND_IDS_MAX):
+        if followup.transaction.kind is Kind.REFUND:
+            message.refund_transaction_ids.append(format_transaction_id(*followup.transaction.key))
+            message.refund_ids.append(format_payment_id(followup.transaction.payment_id))
+        else:
+            ending = await describe_payment(store, followup, user)
+            message.ended_by_transaction_id, message.ended_by_id = ending.transaction_id, ending.payment_id
+            message.refunded_minor = ending.refunded_minor
+            message.refund_transaction_ids.extend(ending.refund_transaction_ids)
+            message.refund_ids.extend(ending.refund_ids)
+    return message
+
+
+async def find_merchant_names(
+    store: GatewayStore, records: Iterable[Decision | PendingAttempt], user: str
+) -> dict[str, str]:
+    """Map each transaction ID to the registered name of the merchant that ``user`` paid or was refunded by.
+
+    A plain payment that was not committed is omitted. Otherwise, anyone could discover the merchants' names at no
+    cost by sending payments that are declined.
+    """
+    sellers = {}
+    for record in records:
+        transaction = record.transaction
+        seller = transaction.payer if transaction.kind is Kind.REFUND else transaction.payee
+        if seller != user and (transaction.reference or (isinstance(record, Decision) and record.is_committed)):
+            sellers[format_transaction_id(*transaction.key)] = seller
+    users = await store.registry.load_users(set(sellers.values())) if sellers else {}
+    names = {name: found.merchant.name for name, found in users.items() if found.merchant}
+    return {transaction_id: names[seller] for transaction_id, seller in sellers.items() if seller in names}
+
+
+async def describe_requests(
+    store: GatewayStore, created: Sequence[Decision], base_url: str
+) -> list[checkout_pb2.PaymentRequest]:
+    """Encode payment requests for their merchant, in their present state. Links begin with ``base_url``."""
+    endings = await find_endings(store, [decision.transaction.key for decision in created])
+    approvals = {key: it.transaction for key, it in endings.items() if it.transaction.amount_minor}
+    authorizations = [approval.key for approval in approvals.values() if approval.kind is Kind.AUTHORIZATION]
+    later = {key: ending.transaction for key, ending in (await find_endings(store, authorizations)).items()}
+    latest = {key: later.get(approval.key, approval) for key, approval in approvals.items()}
+    refunds = await store.load_followups([transaction.key for transaction in latest.values()])
+    messages = []
+    for decision in created:
+        key = decision.transaction.key
+        messages.append(message := request_to_proto(decision, endings.get(key), base_url))
+        if (last := latest.get(key)) is None:
+            continue
+        message.payment_state = _PAYMENT_STATE_AFTER.get(last.kind, message.payment_state)
+        if last.kind is Kind.CAPTURE:
+            message.captured_minor = last.amount_minor
+        if refunded := refunds.get(last.key):
+            message.refunded_minor = refunded.amount_minor
+            message.payment_state = (
+                checkout_pb2.PAYMENT_STATE_REFUNDED
+                if message.refunded_minor >= message.captured_minor
+                else checkout_pb2.PAYMENT_STATE_PARTIALLY_REFUNDED
+            )
+    return messages
+
+
+async def describe_request_states(
+    store: GatewayStore, records: Iterable[Decision | PendingAttempt]
+) -> dict[IdempotencyKey, checkout_pb2.PaymentRequest]:
+    """Return the current state of each record that is a payment request, without its private fields."""
+    created = [it for it in records if isinstance(it, Decision) and it.transaction.kind is Kind.REQUEST]
+    messages = await describe_requests(store, created, "") if created else []
+    for message in messages:
+        for private in ("url", "return_url", "metadata", "idempotency_key"):
+            message.ClearField(private)
+    return {decision.transaction.key: message for decision, message in zip(created, messages, strict=True)}

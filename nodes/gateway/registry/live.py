@@ -1,0 +1,167 @@
+"""Commits changes to the registry of users and banks (`nodes.core.registry`), and applies them during a term.
+
+Users are read from the database on demand, so a large number of users costs neither memory nor start-up time.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from interbank.names import is_user_name
+from nodes.common.clock import clock
+from nodes.core.providers import STAFF, Provider
+from nodes.core.registry import (
+    Bank,
+    RegistryChange,
+    RegistryError,
+    StoredPassword,
+    User,
+    describe_change,
+    identity_at,
+    stamp,
+)
+from nodes.core.roles import Role
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.rpc.context import Caller
+from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
+from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_tables import RegistryReader
+
+NOT_APPLIED = "waiting for `cluster apply` to declare the users and banks"
+
+
+class LiveRegistry:
+    """The gateway's view of the registry. Call `load` first.
+
+    If ``start_id`` is given, the gateway serves no users until a `cluster apply` with that ID has completed.
+    """
+
+    def __init__(
+        self, audit: PaymentAuditLog, start_id: str = "", *, refuses_demo_passwords: bool = False
+    ) -> None:
+        self.refuses_demo_passwords = refuses_demo_passwords
+        """Whether a password that is the user's name followed by 123 is rejected, even if it matches the hash."""
+        self.banks: Mapping[str, Bank] = {}
+        self.providers: Mapping[str, Provider] = {}
+        self.second_approver = False
+        self.currency = ""
+        """The currency of all accounts. It is empty until the first `cluster apply` has completed."""
+        self.is_open = False
+        self.on_changed: list[Callable[[Sequence[User]], None]] = []
+        """Callbacks that receive the changed user records as soon as they are durable, before anything else runs.
+        """
+        self.audit = audit
+        self._start_id = start_id
+
+    async def load(self, reader: RegistryReader) -> None:
+        """Read the banks, OIDC providers and settings, and check whether the awaited apply has completed."""
+        if change := await reader.newest_banks():
+            self.banks, self.currency = {bank.name: bank for bank in change.banks or ()}, change.currency
+            self.providers = {provider.name: provider for provider in change.providers}
+            self.second_approver = change.second_approver
+            self.is_open = not self._start_id or bool(await reader.note(start_note(self._start_id)))
+            self.audit.mark_served()
+
+    async def explain_loss(self, state: GatewayState) -> str:
+        """Return an error message if the database is empty although the gateway has had users before.
+
+        In that case `cluster apply` is refused. Otherwise, return an empty string.
+        """
+        if self.currency or state.chain.head.last_sequence or not (marker := self.audit.find_served_marker()):
+            return ""
+        if await state.store.recoveries() or any(await state.store.registry.changes(limit=1)):
+            return ""
+        return (
+            "the gateway's database is empty, although it has served users before, and applying users.json would"
+            " bring back disabled users and old passwords: stop the cluster, and run `cluster recover gateway"
+            f" --reason WHY` or `cluster restore`; to start again with an empty database, delete {marker} on the"
+            " gateway's host"
+        )
+
+    def require_open(self) -> None:
+        """Raise `Unavailable` until the registry is open, which means that the awaited apply has completed."""
+        if not self.is_open:
+            raise Unavailable(f"the gateway is {NOT_APPLIED}", retry_after_s=RETRY_AFTER_S)
+
+    def require_provider(self, name: str) -> Provider:
+        """Return the OIDC provider of a bank or of `STAFF`. Raises `RegistryError` if there is none."""
+        if name not in self.providers:
+            key = "staff_oidc" if name == STAFF else f"banks.{name}.oidc"
+            raise RegistryError(
+                f"there is no login provider for {name}: the cluster's operator must add `{key}` to cluster.yaml"
+                " and run `cluster apply`"
+            )
+        return self.providers[name]
+
+    def admits(self, user: User) -> bool:
+        """Return whether a user is enabled and, if linked to an OIDC provider, that provider is still declared."""
+        if (identity := user.identity) is None:
+            return user.is_enabled
+        provider = self.providers.get(identity.provider)
+        is_suitable = (user.role == Role.CUSTOMER) != (identity.provider == STAFF)
+        is_declared = provider is not None and identity == identity_at(provider, identity.subject)
+        return user.is_enabled and is_suitable and is_declared
+
+    async def load_enabled(self, name: str, state: GatewayState) -> User | None:
+        """Return the named user if the registry `admits` them, and None otherwise.
+
+        Call this in an engine query. Raises `Unavailable` until the registry is open.
+        """
+        self.require_open()
+        user = (await state.store.registry.load_users([name])).get(name) if is_user_name(name) else None
+        return user if user and self.admits(user) else None
+
+    async def commit_users(
+        self,
+        state: GatewayState,
+        caller: Caller,
+        why: tuple[str, str],
+        changed: Sequence[tuple[User | None, User]],
+        password_hashes: Mapping[str, str],
+    ) -> list[User]:
+        """Store changes to users, and return the users' new records. Call this in an engine query.
+
+        ``changed`` contains the old and the new record of each user. ``why`` contains the actor and the reason.
+        """
+        now_us = clock.now_us()
+        users = [stamp(old, new, why[0], now_us) for old, new in changed]
+        # Logged first, so that no change is in force without a line in the audit log.
+        for (old, _), user in zip(changed, users, strict=True):
+            self.audit.record_user(caller, user, describe_change(old, user), why[1])
+        self.audit.flush()
+        passwords = {name: StoredPassword(each) for name, each in password_hashes.items()}
+        change = RegistryChange(0, *why, now_us)
+        await store_registry_change(state.store, state.chain, change, users, passwords)
+        for callback in self.on_changed:
+            callback(users)
+        return users
+
+    async def commit_banks(
+        self, state: GatewayState, caller: Caller, change: RegistryChange, descriptions: Mapping[str, str]
+    ) -> None:
+        """Store the admitted banks and the providers in ``change``. Call this in an engine query, then `load`."""
+        for name, description in descriptions.items():
+            self.audit.record(caller, "change_bank", bank=name, change=description, actor=change.actor)
+        if change.second_approver != self.second_approver:
+            setting = describe_second_approver(is_required=change.second_approver)
+            self.audit.record(caller, "change_second_approver", change=setting, actor=change.actor)
+        await store_registry_change(state.store, state.chain, replace(change, at_us=clock.now_us()))
+
+
+def describe_second_approver(*, is_required: bool) -> str:
+    """Return a human-readable description of a change to the second-approver setting."""
+    return "required" if is_required else "no longer required"
+
+
+def start_note(start_id: str) -> str:
+    """Return the name of the database note that records that the apply with this ID has completed."""
+    return f"start {start_id}"
+
+
+def secret_note(provider: Provider) -> str:
+    """Return the name of the database note that stores a provider's client secret.
+
+    The name includes the issuer, so that the secret can never be sent to a different issuer.
+    """
+    return f"client secret of {provider.name} at {provider.issuer}"

@@ -1,0 +1,90 @@
+"""The service with which banks register their addresses and ask for the decisions on in-doubt attempts.
+
+A bank can act only under the name in its certificate.
+"""
+
+from functools import partial
+
+from interbank.names import is_address
+from interbank.v1 import registry_pb2 as pb
+from interbank.v1 import registry_pb2_grpc
+from nodes.common.failpoints import failpoint
+from nodes.core.models import AttemptKey
+from nodes.core.validation import INQUIRY_MAX
+from nodes.gateway.banks.membership import Membership
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codecs.payments import keys_from_request
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry.bank_dialer import BankDialer
+from nodes.gateway.registry.live import LiveRegistry
+from nodes.rpc.context import Context, current_caller
+from nodes.rpc.errors import PermissionDenied, invalid_fields
+from nodes.telemetry.audit_log import AuditLog
+from nodes.wire.codec import decisions_to_proto
+
+
+class BankRegistrationService(registry_pb2_grpc.RegistryServiceServicer):
+    """Implements registry.proto."""
+
+    def __init__(self, engine: PaymentEngine, audit: AuditLog, banks: BankDialer, registry: LiveRegistry) -> None:
+        self._calling_bank = partial(calling_bank, registry, engine.banks)
+        self._engine = engine
+        self._audit = audit
+        self._banks = banks
+
+    async def RegisterBank(self, request: pb.RegisterBankRequest, context: Context) -> pb.RegisterBankResponse:
+        """Store the calling bank's address durably, and connect to it."""
+        bank = self._calling_bank()
+        if request.name != bank:
+            raise PermissionDenied(f"{bank} may register only as itself, not as {request.name[:40]!r}")
+        if not is_address(request.address):
+            raise invalid_fields(("address", "must be host:port with a port of 1 to 65535"))
+        caller = current_caller()
+
+        async def save_address(state: GatewayState) -> None:
+            if (await state.store.banks()).get(bank) != request.address:
+                await state.store.save_bank(bank, request.address)
+                self._audit.record(caller, "register", address=request.address)
+
+        await self._engine.query(save_address)
+        failpoint("gateway.register.before-connect")
+        self._banks.dial(self._calling_bank(), request.address)  # it may have been removed meanwhile
+        return pb.RegisterBankResponse(epoch=self._engine.epoch)
+
+    async def GetDecisions(self, request: pb.GetDecisionsRequest, context: Context) -> pb.GetDecisionsResponse:
+        """Return the decisions on the calling bank's in-doubt attempts, omitting those in flight."""
+        bank = self._calling_bank()
+        if len(request.transactions) > INQUIRY_MAX:
+            raise invalid_fields(("transactions", f"must contain at most {INQUIRY_MAX} transactions per call"))
+        attempts = keys_from_request(request.transactions)
+        await self._engine.query(lambda state: _require_participant(state, bank, attempts))
+        decisions = await self._engine.inquire(bank, attempts)
+        return pb.GetDecisionsResponse(decisions=decisions_to_proto(decisions))
+
+
+def calling_bank(registry: LiveRegistry, banks: Membership) -> str:
+    """Return the name of the calling bank.
+
+    Raises `PermissionDenied` if the bank is not admitted to the cluster, even if its certificate is still valid.
+    """
+    bank = current_caller().identity.name
+    registry.require_open()
+    if not banks.is_allowed(bank):
+        raise PermissionDenied(
+            f"{bank} is not among the banks of this cluster; to admit a new bank,"
+            " add it to cluster.yaml and run `cluster apply`"
+        )
+    return bank
+
+
+async def _require_participant(state: GatewayState, bank: str, attempts: list[AttemptKey]) -> None:
+    """Deny an inquiry about an attempt between other banks."""
+    decisions = await state.store.load_decisions([attempt.key for attempt in attempts])
+    for attempt in attempts:
+        decision, pending = decisions.get(attempt.key), state.coordinator.in_flight.get(attempt.key)
+        if decision is not None and decision.epoch == attempt.epoch:
+            is_participant = decision.transaction.may_involve(bank)
+        else:
+            is_participant = pending is None or attempt.epoch != pending.prepare.epoch or bank in pending.banks
+        if not is_participant:
+            raise PermissionDenied(f"{bank} is not a participant in one of these transactions")

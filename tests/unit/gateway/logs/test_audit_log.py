@@ -1,0 +1,59 @@
+"""The gateway's audit log: a line for each payment request, written before the payment can be decided."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.core.models import Transaction
+from nodes.gateway.logs.audit_log import PaymentAuditLog
+from tests.support.logs import DENIAL, read_lines
+from tests.unit.gateway.support import ALICE
+
+PAYMENT = Transaction(bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "a secret memo")
+
+
+@pytest.fixture
+async def audit(tmp_path, clock):
+    audit = PaymentAuditLog(tmp_path / "audit.log", clock=clock)
+    yield audit
+    audit.close()
+
+
+async def test_a_payment_has_a_line_with_the_caller_and_the_request(audit, tmp_path):
+    audit.record_payments(ALICE, [PAYMENT, replace(PAYMENT, amount_minor=7)])
+    audit.flush()
+    first, second = read_lines(tmp_path)
+    assert first == {
+        "at": "2027-01-15T08:00:00.000000Z",
+        "certificate": "payments.test/client/shell",
+        "thumbprint": "thumbprint",
+        "user": "alice",
+        "session": "session-1",
+        "action": "pay",
+        "payment_id": "00010203-0405-0607-0809-0a0b0c0d0e0f",
+        "payer": "alice@ICICI",
+        "payee": "bob@HDFC",
+        "amount_minor": 100,
+        "currency": "INR",
+    }
+    assert second == first | {"amount_minor": 7}
+
+
+async def test_the_lines_of_one_event_loop_iteration_are_written_together(audit, tmp_path, monkeypatch):
+    written = []
+    monkeypatch.setattr(audit._file, "write", written.append)
+    for _ in range(3):
+        audit.record_payments(ALICE, [PAYMENT])
+    assert not written
+    await asyncio.sleep(0)
+    assert len(written) == 1
+    assert written[0].count(b"\n") == 3
+
+
+async def test_every_payment_is_logged_however_many_denials_there_are(audit, tmp_path):
+    for _ in range(5000):
+        audit.deny(DENIAL)
+        audit.record_payments(ALICE, [PAYMENT])
+    audit.flush()
+    assert sum(line["action"] == "pay" for line in read_lines(tmp_path)) == 5000

@@ -1,0 +1,96 @@
+"""The banks' service: a bank acts only under its own name, and learns only of its own transactions."""
+
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from interbank.names import Identity, PeerKind
+from interbank.v1 import registry_pb2 as pb
+from nodes.core.coordinator import Request
+from nodes.core.models import UNKNOWN_USER, AttemptKey, Reason, Transaction
+from nodes.gateway.services.bank_registration import BankRegistrationService
+from nodes.rpc.context import Caller, set_caller
+from nodes.rpc.errors import InvalidArgument, PermissionDenied
+from nodes.wire.codec import key_to_proto
+
+PAYMENT = Transaction(bytes(16), "alice", "ICICI", "bob", "SBI", 1, "INR", "")
+
+
+@pytest.fixture
+def banks():
+    return Mock()
+
+
+@pytest.fixture
+def service(gateway, banks):
+    return BankRegistrationService(gateway.engine, gateway.audit, banks, Mock())
+
+
+def call_as(bank):
+    set_caller(Caller(Identity("payments.test", PeerKind.BANK, bank), f"thumbprint of {bank}", None))
+
+
+async def register(service, caller, name, address):
+    call_as(caller)
+    return await service.RegisterBank(pb.RegisterBankRequest(name=name, address=address), None)
+
+
+async def inquire(service, bank, epoch=2, payment_id=PAYMENT.payment_id):
+    call_as(bank)
+    request = pb.GetDecisionsRequest(transactions=[key_to_proto(AttemptKey(payment_id, "alice", epoch))])
+    return list((await service.GetDecisions(request, None)).decisions.commits)
+
+
+async def test_a_registration_is_stored_and_dialed(service, gateway, banks):
+    assert (await register(service, "HDFC", "HDFC", "localhost:1")).epoch == 2
+    assert await gateway.store.banks() == {"HDFC": "localhost:1"}
+    banks.dial.assert_called_once_with("HDFC", "localhost:1")
+
+
+@pytest.mark.parametrize(
+    ("caller", "name", "address", "error"),
+    [
+        ("HDFC", "SBI", "localhost:1", PermissionDenied),
+        ("AXIS", "AXIS", "localhost:1", PermissionDenied),
+        ("HDFC", "HDFC", "localhost", InvalidArgument),
+    ],
+)
+async def test_only_listed_banks_register_and_only_themselves(
+    service, gateway, banks, caller, name, address, error
+):
+    with pytest.raises(error):
+        await register(service, caller, name, address)
+    assert (await gateway.store.banks(), banks.dial.called) == ({}, False)
+
+
+async def test_an_unlisted_bank_and_an_invalid_key_are_rejected(service):
+    with pytest.raises(PermissionDenied):
+        await inquire(service, "AXIS")
+    with pytest.raises(InvalidArgument):
+        await inquire(service, "HDFC", payment_id=b"short")
+
+
+async def test_only_a_participant_may_inquire_about_a_payment_in_flight(service, gateway):
+    gateway.engine.begin([Request(PAYMENT, Mock())])
+    assert await inquire(service, "SBI") == []
+    with pytest.raises(PermissionDenied):
+        await inquire(service, "HDFC")
+    assert await inquire(service, "HDFC", epoch=1) == [False], "it may have prepared an earlier attempt"
+
+
+async def test_only_a_participant_may_inquire_about_a_decided_payment(service, gateway):
+    await gateway.record(PAYMENT)
+    assert await inquire(service, "SBI") == [True]
+    with pytest.raises(PermissionDenied):
+        await inquire(service, "HDFC")
+
+
+async def test_any_bank_may_inquire_about_a_recovered_decline_whose_payee_is_unknown(service, gateway):
+    await gateway.record(replace(PAYMENT, payee=UNKNOWN_USER, payee_bank="ICICI"), Reason.ABORTED_BY_BANK)
+    assert await inquire(service, "SBI") == [False]
+
+
+async def test_an_inquiry_during_a_suspended_commit_gets_the_decision_not_presumed_abort(service, gateway):
+    await gateway.suspend_commit_of(PAYMENT)
+    assert await gateway.after_commit(inquire(service, "SBI")) == [True]
