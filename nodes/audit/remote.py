@@ -32,7 +32,7 @@ from nodes.core.records import (
     Recovery,
     RegistryRecords,
 )
-from nodes.storage.interface import NotInChain
+from nodes.storage.errors import NotInChain
 
 Page = TypeVar("Page")
 

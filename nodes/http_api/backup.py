@@ -8,7 +8,7 @@ from fastapi.responses import StreamingResponse
 
 from nodes.http_server.problems import Problem
 from nodes.http_server.server import WebServer
-from nodes.storage.interface import DatabaseError
+from nodes.storage.errors import DatabaseError
 from nodes.storage.webhooks import DumpPage, WebhookStore
 
 router = APIRouter(include_in_schema=False)

@@ -14,7 +14,8 @@ from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.tasks import first_to_end
 from nodes.core.lease import LeaseTimer
 from nodes.http_api.webhook_sender import Sender
-from nodes.storage.interface import API, Database, DatabaseError, LeasedExecutor, LeaseLost
+from nodes.storage.errors import DatabaseError, LeaseLost
+from nodes.storage.interface import API, Database, LeasedExecutor
 from nodes.storage.webhooks import WebhookStore
 from nodes.telemetry.logs import EventLog
 

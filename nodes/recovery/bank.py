@@ -45,7 +45,8 @@ from nodes.core.registry import check_users, current_users
 from nodes.recovery.gateway import record_recovery
 from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage.copy import copy_bank, pages
-from nodes.storage.interface import BankStore, Database, DatabaseError, GatewayStore
+from nodes.storage.errors import DatabaseError
+from nodes.storage.interface import BankStore, Database, GatewayStore
 
 _DISCARD_OLD_COPY = (
     "move the bank's database away and retry, which rebuilds its ledger from the gateway's decisions alone"

@@ -63,8 +63,9 @@ from nodes.recovery.rules import (
 )
 from nodes.storage import Grouping
 from nodes.storage.copy import copy_gateway, pages
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import with_serial
-from nodes.storage.interface import Database, GatewayChanges, GatewayStore, RowChange
+from nodes.storage.interface import Database, GatewayStore
 from nodes.wire.validation import validate_ledger_records
 
 
@@ -130,7 +131,7 @@ async def recover_gateway(
 ) -> GatewayRecoveryResult:
     """Replace ``database`` with a database rebuilt from the commit logs and the databases of all ``banks``.
 
-    Raises `RecoveryError` if the database cannot be rebuilt, `nodes.storage.interface.DatabaseError` if a database
+    Raises `RecoveryError` if the database cannot be rebuilt, `nodes.storage.errors.DatabaseError` if a database
     cannot be used, and OSError if a file cannot be accessed.
     """
     with database.staging() as staged, ExitStack() as reading:

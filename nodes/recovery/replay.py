@@ -40,8 +40,9 @@ from nodes.storage.commit_log import (
     read_heads,
     read_log,
 )
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import CHAINED
-from nodes.storage.interface import GatewayChanges, GatewayStore
+from nodes.storage.interface import GatewayStore
 from nodes.storage.verify import Action
 
 

@@ -35,7 +35,8 @@ from nodes.rpc.clock_service import ClockService, GatewayClockClient
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import AddToServer, NodeServer
 from nodes.storage import database_at
-from nodes.storage.interface import Database, DatabaseError, Follower, LeaseLost, Store
+from nodes.storage.errors import DatabaseError, LeaseLost
+from nodes.storage.interface import Database, Follower, Store
 from nodes.telemetry.disk import DiskMonitor
 from nodes.telemetry.logs import EventLog
 from nodes.telemetry.monitoring import serve_monitoring

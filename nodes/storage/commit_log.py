@@ -41,8 +41,8 @@ from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
 from nodes.core.models import Decision
 from nodes.core.records import GATEWAY, LogPosition
+from nodes.storage.gateway_changes import RowChange
 from nodes.storage.gateway_tables import with_types
-from nodes.storage.interface import RowChange
 from nodes.telemetry import archives
 
 SEGMENT_BYTES = 16 * 1024 * 1024

@@ -33,7 +33,7 @@ from nodes.core.records import (
 )
 from nodes.core.settlement import Window
 from nodes.storage.copy import chain_pages
-from nodes.storage.interface import DatabaseError
+from nodes.storage.errors import DatabaseError
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from nodes.core.hash_chain import HashChain
 from nodes.core.registry import RegistryChange, StoredPassword, User, digest_users, user_rows
-from nodes.storage.interface import GatewayChanges, GatewayStore
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_tables import RegistryWrites
 
 

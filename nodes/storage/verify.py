@@ -12,7 +12,8 @@ from nodes.core.models import Decision, Kind
 from nodes.core.records import Recovery
 from nodes.core.registry import RegistryChange
 from nodes.core.settlement import Window
-from nodes.storage.interface import GatewayStore, Store, TamperDetected
+from nodes.storage.errors import TamperDetected
+from nodes.storage.interface import GatewayStore, Store
 
 _RECORDS_MAX = 20_000
 _ENTRIES_MAX = 2_000

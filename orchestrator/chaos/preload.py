@@ -37,7 +37,8 @@ from nodes.recovery.bank import OpeningAccounts, open_all_accounts
 from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage import database_at
 from nodes.storage.copy import pages
-from nodes.storage.interface import GatewayChanges, GatewayStore
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.interface import GatewayStore
 from orchestrator.chaos.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users

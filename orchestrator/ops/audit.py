@@ -24,7 +24,7 @@ from nodes.core.models import Outcome
 from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
 from nodes.storage import database_at
-from nodes.storage.interface import NotInChain
+from nodes.storage.errors import NotInChain
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.lock import cluster_read_lock
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
@@ -110,7 +110,7 @@ def read_stopped(
     """Yield the records from the databases of stopped nodes, without modifying the databases.
 
     If ``since`` is given, only the records after that checkpoint are read. Raises
-    `nodes.storage.interface.DatabaseError` if a database is missing, in use or unreadable.
+    `nodes.storage.errors.DatabaseError` if a database is missing, in use or unreadable.
     """
     with ExitStack() as stack:
         with _matching(since, banks) as after:

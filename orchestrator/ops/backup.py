@@ -69,7 +69,7 @@ def take_backup(config: ClusterConfig, target: Path, previous: Backup | None = N
     """Create a backup in the directory ``target`` atomically, and return the audit report of its contents.
 
     If ``previous`` is given, the new backup is an incremental backup based on it. Raises `CommandError`,
-    `nodes.storage.interface.DatabaseError`, or `interbank.ClientError` if a node is unavailable.
+    `nodes.storage.errors.DatabaseError`, or `interbank.ClientError` if a node is unavailable.
     """
     _require_unused(target)
     since = previous.read_checkpoint() if previous else None

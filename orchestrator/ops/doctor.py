@@ -18,7 +18,7 @@ from nodes.common.outgoing_proxy import Proxy
 from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.core.roles import Role
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
-from nodes.storage.interface import DatabaseError
+from nodes.storage.errors import DatabaseError
 from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig, load_config
 from orchestrator.config.lock import LockHeld, file_lock, is_held
 from orchestrator.config.passkey_hosts import check_passkey_hosts

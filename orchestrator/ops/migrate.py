@@ -25,8 +25,9 @@ from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node, read_node
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import RECENT_COMMIT, UNCHAINED
-from nodes.storage.interface import Database, GatewayChanges
+from nodes.storage.interface import Database
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.files import atomic_write

@@ -48,17 +48,11 @@ from nodes.recovery.rules import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from nodes.storage.copy import copy_node, read_node
+from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain, SchemaVersionError
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.increment import read_bank_increments, read_gateway_increments
-from nodes.storage.interface import (
-    Database,
-    DatabaseError,
-    DatabaseInUse,
-    GatewayChanges,
-    GatewayStore,
-    NotInChain,
-    SchemaVersionError,
-)
+from nodes.storage.interface import Database, GatewayStore
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
 from orchestrator.config.files import atomic_write

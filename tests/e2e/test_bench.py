@@ -11,7 +11,7 @@ from nodes.bank.batch import commit, load_state
 from nodes.core.hash_chain import HashChain
 from nodes.core.models import Decision, DecisionMessage, Outcome, Prepare, Reason, Transaction
 from nodes.storage import database_at
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from tests.support.processes import processes_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]

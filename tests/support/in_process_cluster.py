@@ -18,7 +18,7 @@ from nodes.core.models import Consent, Period, Transaction
 from nodes.core.records import ClientReceipt
 from nodes.gateway import batch as gateway_batch
 from nodes.storage import database_at
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.sqlite.database import copy_database
 
 BANKS = ("HDFC", "ICICI", "SBI")

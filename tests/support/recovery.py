@@ -18,7 +18,8 @@ from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
 from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
 from nodes.recovery.replay import Heads
 from nodes.storage import database_at
-from nodes.storage.interface import GatewayChanges, GatewayStore
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.interface import GatewayStore
 from tests.support.in_process_cluster import BANKS, complete
 from tests.support.registry import declare, seed_registry
 

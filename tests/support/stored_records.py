@@ -12,7 +12,7 @@ from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Entry, Hold, Ledger, LedgerChanges
 from nodes.core.models import Decision, Outcome, Reason, Transaction
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 
 ID = bytes(range(16))
 HOLD = Hold(ID, "alice", 3, "alice", "@ICICI/INR", 400, "INR", 7)

@@ -28,7 +28,7 @@ from nodes.gateway.registry.live import LiveRegistry
 from nodes.rpc.context import Principal
 from nodes.rpc.errors import RETRY_AFTER_S, ResourceExhausted, Unauthenticated, Unavailable
 from nodes.security.tokens import LIFETIME_S_MAX, TokenIssuer
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites, key_uses_note
 
 FAILURES_PER_SOURCE = 24

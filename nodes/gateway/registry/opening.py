@@ -27,7 +27,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.security.tokens import TokenIssuer
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites
 
 _IN_FLIGHT_MAX = 500

@@ -20,7 +20,8 @@ from typing import Self, cast
 from nodes.common.location import PostgresLocation
 from nodes.core.hash_chain import ChainHead
 from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
-from nodes.storage.interface import BankStore, Database, DatabaseError, DatabaseInUse, GatewayStore, Store
+from nodes.storage.errors import DatabaseError, DatabaseInUse
+from nodes.storage.interface import BankStore, Database, GatewayStore, Store
 from nodes.storage.kind_conditions import IS_NOT_OPEN
 from nodes.storage.postgres import schema
 from nodes.storage.postgres.connection import Connection

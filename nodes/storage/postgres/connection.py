@@ -18,7 +18,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from nodes.common.location import PostgresLocation
 from nodes.storage.columns import Row
-from nodes.storage.interface import DatabaseError, DatabaseUnavailable
+from nodes.storage.errors import DatabaseError, DatabaseUnavailable
 
 _DEFAULTS: dict[str, Any] = {
     "sslmode": "verify-full",  # libpq ignores it for a Unix socket

@@ -6,7 +6,8 @@ import time
 
 from nodes.common.location import PostgresLocation
 from nodes.storage.columns import Row
-from nodes.storage.interface import API, DatabaseError, Executor, LeasedExecutor, LeaseLost, Statement
+from nodes.storage.errors import DatabaseError, LeaseLost
+from nodes.storage.interface import API, Executor, LeasedExecutor, Statement
 from nodes.storage.postgres import schema
 from nodes.storage.postgres.connection import Connection
 

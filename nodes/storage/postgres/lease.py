@@ -13,7 +13,8 @@ import msgspec
 from nodes.core.lease import Lease, LeaseTimer, Offer
 from nodes.core.models import Decision
 from nodes.core.records import GATEWAY, LogPosition
-from nodes.storage.interface import DatabaseError, DatabaseInUse, Follower
+from nodes.storage.errors import DatabaseError, DatabaseInUse
+from nodes.storage.interface import Follower
 from nodes.storage.postgres.bank import PostgresBankStore
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.executor import LeasedPostgresExecutor

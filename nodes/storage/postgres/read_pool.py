@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
-from nodes.storage.interface import DatabaseError, DatabaseUnavailable, GatewayStore, ReadPool
+from nodes.storage.errors import DatabaseError, DatabaseUnavailable
+from nodes.storage.interface import GatewayStore, ReadPool
 from nodes.storage.postgres.connection import Connection
 
 CONNECTIONS_MAX = 4

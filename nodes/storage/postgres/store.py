@@ -24,7 +24,8 @@ from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_
 from nodes.core.lease import Offer
 from nodes.core.models import IdempotencyKey
 from nodes.storage.columns import CheckpointRow, Stored
-from nodes.storage.interface import DatabaseError, LeaseLost, Store
+from nodes.storage.errors import DatabaseError, LeaseLost
+from nodes.storage.interface import Store
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.schema import NO_STANDBY
 from nodes.storage.postgres.tables import CHAIN_ENTRY, PEER_CHECKPOINT, Table, Write

@@ -16,9 +16,9 @@ from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
 from nodes.core.records import RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, Stored
+from nodes.storage.gateway_changes import Session
 from nodes.storage.gateway_rows import DueRow
 from nodes.storage.gateway_tables import TABLES
-from nodes.storage.interface import Session
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.search.tree import EndedRequest, IndexRow
 from nodes.storage.turnover import TurnoverRow

@@ -10,7 +10,8 @@ from pathlib import Path
 import apsw
 
 from nodes.storage.columns import Row
-from nodes.storage.interface import DatabaseError, DatabaseUnavailable, Executor, Statement
+from nodes.storage.errors import DatabaseError, DatabaseUnavailable
+from nodes.storage.interface import Executor, Statement
 from nodes.storage.sqlite.database import create_private
 from nodes.storage.sqlite.schema import check_version, migrate
 

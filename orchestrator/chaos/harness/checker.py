@@ -118,7 +118,7 @@ def check_databases(
     Set ``is_complete`` if ``attempts`` contains every payment that was ever requested in this cluster. Each of the
     ``transaction_logs`` must list exactly the gateway's decisions. ``history`` contains the responses that the
     workers in `kinds` and `checkout` received, if those workers ran. Raises
-    `nodes.storage.interface.DatabaseError`.
+    `nodes.storage.errors.DatabaseError`.
     """
     acknowledged = {a.request.payment_id: a for a in attempts if a.outcome in OUTCOMES and not a.is_conflict}
     receipts = [make_receipt(a.payer, a.request, Outcome[a.outcome.upper()]) for a in acknowledged.values()]

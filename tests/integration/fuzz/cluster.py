@@ -107,7 +107,8 @@ from nodes.security.passwords import hash_password
 from nodes.security.provider_client import ProviderClient
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.storage.interface import Counters, GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.interface import Counters
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite.bank import SqliteBankStore

@@ -27,7 +27,7 @@ from interbank.v1 import payment_pb2_grpc
 from nodes.security.signing_keys import load_token_keys
 from nodes.security.tokens import TokenIssuer
 from nodes.storage import database_at
-from nodes.storage.interface import GatewayChanges, Session, SessionChanges
+from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from tests.support.credentials import CLUSTER
 from tests.support.registry import declare
 from tests.support.running_nodes import BANKS, RunningNodes

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Decision, IdempotencyKey
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 
 AccountRow = tuple[str, str, int, int]
 """(name, currency, posted, held). An `Account` is mutable, so it cannot be part of a state."""

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Decision, Outcome, Reason, Transaction
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.sqlite import migrate
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import apsw
 
 from interbank import OutboxError
-from nodes.storage.interface import DatabaseError
+from nodes.storage.errors import DatabaseError
 from nodes.storage.sqlite import database
 from tests.simulation.power_loss.filesystem import FileSystem, Operation
 from tests.simulation.power_loss.subjects import Subject

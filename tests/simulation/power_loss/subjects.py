@@ -17,7 +17,7 @@ from nodes.core.records import StoredPassword
 from nodes.core.registry import DeclaredUser, RegistryChange, new_user
 from nodes.core.roles import Role
 from nodes.gateway import batch as gateway_batch
-from nodes.storage.interface import GatewayChanges, Session, SessionChanges
+from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nodes.core.lease import Lease
 from nodes.core.models import Decision
-from nodes.storage.interface import LeaseLost
+from nodes.storage.errors import LeaseLost
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import GATEWAY
 from tests.simulation.simulator.oracle import read_decisions

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from nodes.core.lease import Lease
-from nodes.storage.interface import LeaseLost
+from nodes.storage.errors import LeaseLost
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.gateway import Call, Gateway
 from tests.simulation.simulator.network import BANKS, CALLERS, GATEWAY, Message

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nodes.core.lease import Lease, LeaseTimer
-from nodes.storage.interface import LeaseLost
+from nodes.storage.errors import LeaseLost
 from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.database import Connection, Server
 from tests.simulation.simulator.disk import Disk

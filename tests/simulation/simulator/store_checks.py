@@ -16,7 +16,8 @@ from nodes.core.models import Decision, Kind, Outcome, Reason
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway.banks.handshake import DivergenceCheck, check_gateway_checkpoint
 from nodes.gateway.batch import GatewayState
-from nodes.storage.interface import Counters, GatewayChanges, GatewayStore
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.interface import Counters, GatewayStore
 from nodes.storage.sqlite import history_index
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore

@@ -24,7 +24,7 @@ from nodes.gateway import batch as gateway_batch
 from nodes.gateway import engine
 from nodes.gateway.banks import handshake, stream
 from nodes.gateway.banks.pacing import Pacer
-from nodes.storage.interface import LeaseLost
+from nodes.storage.errors import LeaseLost
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite import history_index, migrate
 from nodes.storage.sqlite.bank import SqliteBankStore

@@ -9,7 +9,7 @@ from nodes.core.ledger import Hold
 from nodes.core.models import Outcome
 from nodes.core.records import RECORDS_PAGE, ClientReceipt
 from nodes.storage import database_at
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from tests.support.databases import alter, flip_bit, rehash_chain
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 

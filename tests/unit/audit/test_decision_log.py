@@ -10,7 +10,7 @@ from nodes.core.followups import capture_of, refund_of, void_of
 from nodes.core.models import Kind
 from nodes.core.totals import Flow
 from nodes.storage import database_at
-from nodes.storage.interface import TamperDetected
+from nodes.storage.errors import TamperDetected
 from tests.support.databases import alter
 from tests.support.every_kind import authorization, close, new_id, order, payment, write_history
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete

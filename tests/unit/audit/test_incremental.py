@@ -14,7 +14,7 @@ from nodes.core.followups import capture_of, refund_of
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import Decision, Outcome, Reason
 from nodes.core.records import BankRecords, Chain, ClientReceipt, GatewayRecords
-from nodes.storage.interface import NotInChain
+from nodes.storage.errors import NotInChain
 from nodes.storage.sqlite import reader
 from tests.simulation.simulator.mutation import applied
 from tests.support.checkout import write_checkout_history

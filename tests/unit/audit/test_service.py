@@ -23,7 +23,7 @@ from nodes.core.models import Contradiction
 from nodes.core.records import RECORDS_PAGE, RegisteredFile, StoredPassword
 from nodes.core.settlement import Window
 from nodes.rpc.errors import RpcError
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites
 from tests.support.databases import make_gateway_store
 

@@ -4,7 +4,7 @@ from interbank.names import Identity, PeerKind
 from nodes.core.hash_chain import HashChain
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Caller, Principal
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 
 OPERATOR = Caller(Identity("payments.test", PeerKind.OPERATOR), "thumbprint", None)
 ALICE = Caller(

@@ -28,7 +28,7 @@ from nodes.core.records import RECORDS_LOST
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.batch import begin_epoch
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.wire.codec import contradiction_to_proto, head_to_proto, key_to_proto, votes_to_proto
 from tests.support.timing import run_ready_tasks
 from tests.unit.gateway.support import make_engine, settle

@@ -10,7 +10,8 @@ from nodes.core.records import GATEWAY
 from nodes.gateway.batch import begin_epoch
 from nodes.rpc.errors import NotFound, Unavailable
 from nodes.storage import database_at
-from nodes.storage.interface import DatabaseError, GatewayChanges, LeaseLost
+from nodes.storage.errors import DatabaseError, LeaseLost
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.postgres import store as postgres_store
 from nodes.storage.postgres.read_pool import CONNECTIONS_MAX
 from tests.support.stored_records import decision

@@ -17,7 +17,7 @@ from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.recovery.bank import LostBank, recover_bank
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import database_at
-from nodes.storage.interface import DatabaseError
+from nodes.storage.errors import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.support import stored_records
 from tests.support.databases import alter, flip_bit, rehash_chain

@@ -25,8 +25,8 @@ from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.access import AccessChoice, ChoiceNeeded
 from nodes.recovery.rules import RecoveryError
 from nodes.storage import commit_log
+from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.gateway_tables import CHAINED, RECENT_COMMITS_KEPT, UNCHAINED
-from nodes.storage.interface import GatewayChanges, Session, SessionChanges
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.telemetry.archives import list_archives

@@ -15,7 +15,8 @@ from nodes.core.records import ClientReceipt, StoredPassword
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import begin_epoch
 from nodes.recovery.rules import RecoveryError
-from nodes.storage.interface import DatabaseError, GatewayChanges, Session, SessionChanges
+from nodes.storage.errors import DatabaseError
+from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.registry_tables import RegistryWrites
 from tests.support.databases import alter, rehash_chain
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete

@@ -5,7 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.ledger import Account
-from nodes.storage.interface import DatabaseError, TamperDetected
+from nodes.storage.errors import DatabaseError, TamperDetected
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite.bank import SqliteBankStore
 from tests.support.databases import alter, flip_bit, full_table_scans, make_bank_store, overwrite_page, run_inline

@@ -38,16 +38,9 @@ from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
 from nodes.storage import database_at, turnover
 from nodes.storage.copy import copy_bank, copy_gateway
-from nodes.storage.interface import (
-    Counters,
-    DatabaseError,
-    DatabaseInUse,
-    GatewayChanges,
-    NotInChain,
-    Session,
-    SessionChanges,
-    TamperDetected,
-)
+from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain, TamperDetected
+from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
+from nodes.storage.interface import Counters
 from nodes.storage.postgres import lease
 from nodes.storage.postgres import schema as postgres_schema
 from nodes.storage.registry_change import store_registry_change

@@ -10,7 +10,7 @@ import apsw
 import pytest
 
 from nodes.common.process import is_disk_failure
-from nodes.storage.interface import DatabaseError, DatabaseInUse
+from nodes.storage.errors import DatabaseError, DatabaseInUse
 from nodes.storage.sqlite import database
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.database import copy_database

@@ -4,7 +4,7 @@ import apsw
 import pytest
 
 from nodes.core.models import Contradiction, Outcome
-from nodes.storage.interface import TamperDetected
+from nodes.storage.errors import TamperDetected
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.support.databases import alter, flip_bit, full_table_scans, make_gateway_store, run_inline
 from tests.support.stored_records import RESOLVED, commit_gateway, decision

@@ -4,8 +4,8 @@ import apsw
 import pytest
 from msgspec import ValidationError
 
+from nodes.storage.gateway_changes import RowChange
 from nodes.storage.gateway_tables import TABLES, with_types
-from nodes.storage.interface import RowChange
 from nodes.storage.sqlite import migrate
 
 THE_CHAIN = {"decision", "chain_entry", "peer_checkpoint"}

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from nodes.core.models import Decision, Outcome, Reason, Transaction
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.history_index import HistoryIndex
 from nodes.storage.sqlite.integrity import check_derived_tables

@@ -14,14 +14,9 @@ from nodes.core.ledger import Account
 from nodes.core.models import Kind
 from nodes.core.records import GATEWAY
 from nodes.storage import database_at
-from nodes.storage.interface import (
-    API,
-    DatabaseError,
-    DatabaseUnavailable,
-    GatewayChanges,
-    SchemaVersionError,
-    TamperDetected,
-)
+from nodes.storage.errors import DatabaseError, DatabaseUnavailable, SchemaVersionError, TamperDetected
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.interface import API
 from nodes.storage.postgres import bank, reader, schema
 from nodes.storage.webhooks import WebhookStore
 from tests.support.credentials import Authority

@@ -12,15 +12,8 @@ from nodes.core.lease import Offer
 from nodes.core.ledger import Account, LedgerChanges
 from nodes.core.records import GATEWAY, StoredPassword
 from nodes.storage import database_at
-from nodes.storage.interface import (
-    DatabaseError,
-    DatabaseInUse,
-    DatabaseUnavailable,
-    GatewayChanges,
-    LeaseLost,
-    Session,
-    SessionChanges,
-)
+from nodes.storage.errors import DatabaseError, DatabaseInUse, DatabaseUnavailable, LeaseLost
+from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.postgres import lease, store
 from nodes.storage.registry_tables import RegistryWrites
 from tests.support.postgres import PASSWORD, Postgres

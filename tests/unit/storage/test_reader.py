@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from nodes.storage import database_at
-from nodes.storage.interface import DatabaseError, SchemaVersionError
+from nodes.storage.errors import DatabaseError, SchemaVersionError
 from tests.support.databases import alter, overwrite_page
 from tests.support.in_process_cluster import InProcessCluster
 

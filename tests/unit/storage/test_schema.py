@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.storage import database_at
-from nodes.storage.interface import DatabaseError, SchemaVersionError, TamperDetected
+from nodes.storage.errors import DatabaseError, SchemaVersionError, TamperDetected
 from nodes.storage.sqlite import gateway, history_index, schema, tables
 from tests.support.databases import alter
 from tests.support.stored_records import commit_gateway, decision

@@ -10,13 +10,7 @@ from msgspec.structs import replace
 
 from nodes.common.tasks import cancel_all
 from nodes.storage import database_at, webhooks
-from nodes.storage.interface import (
-    DatabaseError,
-    DatabaseInUse,
-    DatabaseUnavailable,
-    LeaseLost,
-    SchemaVersionError,
-)
+from nodes.storage.errors import DatabaseError, DatabaseInUse, DatabaseUnavailable, LeaseLost, SchemaVersionError
 from nodes.storage.webhooks import Attempt, Delivery, Endpoint, WebhookStore, copy_webhooks
 
 SHOP = Endpoint("we_1", "alice", "https://shop.example/", "whsec_a", "start", 1.25, "café", ("a.b", "c.d"))

@@ -20,7 +20,7 @@ from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated, Unava
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from nodes.storage.interface import GatewayChanges, SessionChanges
+from nodes.storage.gateway_changes import GatewayChanges, SessionChanges
 from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import Clock, run_ready_tasks
 from tests.unit.gateway.administered import KEY, SHELL, Administered, caller, entry, hash_cheaply

@@ -10,7 +10,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.models import AttemptKey, Decision, Outcome, Reason, Transaction
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
-from nodes.storage.interface import GatewayChanges
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.unit.gateway.support import store_decisions
 

@@ -16,7 +16,7 @@ from nodes.core.hash_chain import HashChain
 from nodes.core.ledger import LedgerChanges
 from nodes.core.records import StoredPassword
 from nodes.storage import database_at
-from nodes.storage.interface import GatewayChanges, RowChange
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite.bank import SqliteBankStore
 from orchestrator.cli.backup import backup as backup_command

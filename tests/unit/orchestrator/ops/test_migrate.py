@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace as replace_fields
 
 from nodes.storage import database_at
-from nodes.storage.interface import TamperDetected
+from nodes.storage.errors import TamperDetected
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import migrate as migrate_module

@@ -1,0 +1,62 @@
+"""The errors that a database of any kind can raise."""
+
+from collections.abc import Sequence
+
+from nodes.common.errors import ConfigError, TransientError
+from nodes.core.hash_chain import ChainHead
+
+
+class DatabaseError(ConfigError):
+    """A database cannot be used. The message identifies the database, the cause and the remedy."""
+
+    is_refusal = False
+    """Whether a running server rejected a statement. If so, reconnecting is unlikely to help."""
+
+
+class DatabaseInUse(DatabaseError, TransientError):
+    """Another process has the database open, possibly only briefly."""
+
+
+class SchemaVersionError(DatabaseError):
+    """The database was written by a version of this program whose schema cannot be migrated to this one's."""
+
+
+class CorruptDatabase(DatabaseError):
+    """The file exists, but its contents cannot be trusted."""
+
+    hint = ", or move it away and let `cluster recover` rebuild it from the other nodes' records"
+
+
+class TamperDetected(CorruptDatabase):
+    """Something other than the node has modified the database."""
+
+    def __init__(self, database: object, errors: Sequence[str]) -> None:
+        more = (
+            (f" (and {len(errors) - 1} more; `cluster audit --files` lists them all)") if len(errors) > 1 else ""
+        )
+        super().__init__(
+            f"{database} was changed by something other than its node, so the node refuses to use it:"
+            f" {errors[0]}{more}; restore the newest intact copy"
+        )
+
+
+class NotInChain(DatabaseError):
+    """The caller asked for the records after a chain entry that is not in the node's hash chain."""
+
+    def __init__(self, node: str, after: ChainHead) -> None:
+        super().__init__(
+            f"the hash chain of {node} does not contain entry {after.number:,}, which was verified earlier"
+        )
+
+
+class DatabaseUnavailable(DatabaseError, TransientError):
+    """A database server cannot be reached, or does not accept writes at present."""
+
+
+class LeaseLost(DatabaseUnavailable):
+    """The store may no longer hold the lease.
+
+    Either another replica has taken the lease, or the connection has failed or received a warning. It is unknown
+    whether the last write took effect. The epoch is over, so the node must send nothing more and discard all of
+    its state.
+    """
