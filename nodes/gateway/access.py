@@ -1,14 +1,21 @@
 """Applies the registry of users and banks to the sessions, limits, bank connections and accounts of one term."""
 
 import asyncio
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 
 from interbank.v1 import operator_pb2 as pb
+from nodes.common.clock import clock
 from nodes.common.outgoing_proxy import Proxy
 from nodes.core.registry import User
+from nodes.gateway.auth.api_keys import ApiKeyVerifier
+from nodes.gateway.auth.authenticator import Authenticator
+from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.oidc import OidcLogins
-from nodes.gateway.auth.passkeys import PasskeySettings
-from nodes.gateway.auth.sessions import SessionManager
+from nodes.gateway.auth.passkeys import PasskeySettings, PasskeyVerifier
+from nodes.gateway.auth.passwords import PasswordVerifier
+from nodes.gateway.auth.sessions import SessionStore
+from nodes.gateway.auth.step_up import StepUp
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.bank_dialer import BankDialer
@@ -22,7 +29,7 @@ class Access:
     """The components that determine which users and banks the gateway serves.
 
     Call `put_into_force` at start-up and after each `cluster apply`. Keep ``opener`` running, and call `close` at
-    the end of the term.
+    the end of the term. ``clock`` returns Unix time, and ``monotonic`` returns seconds on a monotonic clock.
     """
 
     def __init__(  # noqa: PLR0913
@@ -35,12 +42,25 @@ class Access:
         passkeys: PasskeySettings,
         *,
         proxy: Proxy | None = None,
+        clock: Callable[[], float] = clock.now_s,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.registry = registry
         self.currency = currency
         # Authenticating a read can write, which must neither wait in the reader's queue nor be refused.
-        self.sessions = SessionManager(registry, issuer, engine.query_at_once, passkeys)
-        self.oidc = OidcLogins(registry, engine.query, proxy)
+        query = engine.query_at_once
+        self.sessions = SessionStore(
+            registry, issuer, query, clock, monotonic, requires_staff_passkeys=passkeys.is_required_for_staff
+        )
+        self.api_keys = ApiKeyVerifier(registry, issuer, query, clock, monotonic)
+        self.authenticator = Authenticator(self.sessions, self.api_keys, issuer, clock, monotonic)
+        limiter = LoginLimiter(monotonic)
+        self.passwords = PasswordVerifier(registry, self.sessions, query, limiter)
+        self.passkeys = PasskeyVerifier(passkeys, limiter, monotonic)
+        self.step_up = StepUp(
+            registry, self.sessions, self.authenticator, self.passwords, self.passkeys, tokens=issuer, clock=clock
+        )
+        self.oidc = OidcLogins(registry, engine.query, proxy, monotonic=monotonic)
         self.opener = AccountOpener(engine, registry, issuer)
         self.in_force = asyncio.Event()
         self._coordinator = engine.coordinator
@@ -48,13 +68,13 @@ class Access:
         self._banks = banks
         self._loss = ""
         self._limits = ConfiguredLimits(engine.coordinator.limiter, currency)
-        self.sessions.on_user = self._limits.use_user
+        self.sessions.on_user = self.api_keys.on_user = self._limits.use_user
         self._has_enrolled = False
         registry.on_changed.append(self._note_enrolled)
 
     def close(self) -> None:
         """Stop the threads that logins use."""
-        self.sessions.close()
+        self.passwords.close()
         self.oidc.close()
 
     def _note_enrolled(self, users: Sequence[User]) -> None:
@@ -73,7 +93,9 @@ class Access:
             self._limits.use_banks(self.registry.banks)
             await self.opener.count(state)
             await self._banks.admit(state.store, self.registry.banks)
+            await self.passwords.load(state.store)
             await self.sessions.load(state.store)
+            self.api_keys.recheck()
             self.in_force.set()
         else:  # Unavailable rather than unknown, so that an operator's command is retried.
             self._membership.admit(self.registry.banks.keys())

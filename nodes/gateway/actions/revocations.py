@@ -2,7 +2,7 @@
 
 Mandates and payment requests stay valid after the credentials that created them are revoked. To be sure that none
 is missed, revoke the user's credentials first. Each handler checks its caller's session again just before it
-queues an approval or a payment request (`SessionManager.require_current`). After the credentials are revoked, only
+queues an approval or a payment request (`Authenticator.require_current`). After the credentials are revoked, only
 transactions that are already in flight can therefore create a mandate or a request, and `Revoker` waits for them.
 
 `Revoker` reads only one page in each query of the engine, so payments continue while it works.
@@ -22,8 +22,8 @@ from nodes.core.payment_requests import cancellation_of
 from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.queries.mandates import describe_mandates
 from nodes.gateway.queries.views import describe_payments
-from nodes.gateway.services.checkout import describe_mandates
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
 
 PAGE_SIZE = 200

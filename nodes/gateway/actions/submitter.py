@@ -1,4 +1,4 @@
-"""Submits transactions on behalf of the current caller. Plain payments use a faster path in `payments`."""
+"""Submits transactions on behalf of the current caller. Plain payments use a faster path in their service."""
 
 from collections.abc import Mapping
 from functools import partial
@@ -8,13 +8,15 @@ from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Answer, Decided, Superseded
 from nodes.core.models import BY_OPERATOR, Consent, Transaction
 from nodes.core.validation import ValidationError, annotate
-from nodes.gateway.auth.sessions import SessionManager
+from nodes.gateway.auth.step_up import StepUp
 from nodes.gateway.codecs.payments import rejection_error
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.queries.lookup import find_earlier
 from nodes.rpc.context import Caller, current_caller
-from nodes.rpc.errors import invalid_fields
+from nodes.rpc.errors import (
+    invalid_fields,
+)
 from nodes.security.tokens import TokenIssuer
 
 
@@ -39,12 +41,12 @@ class Submitter:
     """Submits validated requests to the engine on behalf of the current caller."""
 
     def __init__(
-        self, engine: PaymentEngine, audit: PaymentAuditLog, issuer: TokenIssuer, sessions: SessionManager
+        self, engine: PaymentEngine, audit: PaymentAuditLog, issuer: TokenIssuer, step_up: StepUp
     ) -> None:
         self._engine = engine
         self._audit = audit
         self._issuer = issuer
-        self._sessions = sessions
+        self._step_up = step_up
 
     async def submit(self, transaction: Transaction, accepted_at_us: int = 0) -> Decided:
         """Submit ``transaction``, and return its durable outcome. Raises `RpcError` if it was not started.
@@ -90,4 +92,4 @@ class Submitter:
         if not transaction.banks:
             return ""
         earlier = await self._engine.query(partial(find_earlier, key=transaction.key))
-        return "" if earlier else self._sessions.confirm_transaction(caller, transaction)
+        return "" if earlier else self._step_up.confirm_transaction(caller, transaction)

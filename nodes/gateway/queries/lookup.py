@@ -33,10 +33,18 @@ from interbank.names import (
 from nodes.core.coordinator import IdempotencyConflict, PendingAttempt, RecordConflict
 from nodes.core.kinds import APPROVALS, LISTED
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Transaction
+from nodes.core.settlement import Window
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.codecs.payments import public_kind, rejection_error
-from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, RpcError, Unavailable, invalid_fields
+from nodes.rpc.errors import (
+    RETRY_AFTER_S,
+    NotFound,
+    PermissionDenied,
+    RpcError,
+    Unavailable,
+    invalid_fields,
+)
 from nodes.storage.interface import GatewayStore
 
 _CANDIDATES_MAX = 5
@@ -292,3 +300,11 @@ def _missing(state: GatewayState, selector: Selector, user: str) -> RpcError:
     if selector.text.startswith(TRANSACTION_ID_PREFIX) and not state.coordinator.may_lack_records:
         return invalid_fields((selector.field, TRANSACTION_ID_RULE))
     return not_found(state, selector.field, message)
+
+
+async def find_window(state: GatewayState, number: int) -> Window:
+    """Return the window with this number, or the open window if the number is 0. Raises `NotFound`."""
+    window = state.windows.closed.get(number) or state.windows.current(state.coordinator.totals)
+    if number not in (0, window.number):
+        raise NotFound(f"there is no window {number}; the open window is {window.number}")
+    return window

@@ -24,11 +24,11 @@ from nodes.core.registry import NO_LIMITS, User
 from nodes.core.roles import Role
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.codecs import admin as codec
+from nodes.gateway.codecs.operator import parse_change, validate_justification, validate_settlement
 from nodes.gateway.codecs.payments import keys_from_request
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.accounts import parse_change
-from nodes.gateway.services.operator import find_prepared, validate_justification
-from nodes.gateway.services.settlement import find_window, validate_settlement
+from nodes.gateway.queries.attempts import find_prepared
+from nodes.gateway.queries.lookup import find_window
 from nodes.rpc.errors import FailedPrecondition, NotFound
 from nodes.wire.codec import hold_from_proto
 

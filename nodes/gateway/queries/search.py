@@ -15,9 +15,8 @@ from interbank.v1 import operator_pb2 as pb
 from nodes.core.models import BY_OPERATOR, Decision, Outcome
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.queries.lookup import parse_id
+from nodes.gateway.queries.lookup import find_window, parse_id
 from nodes.gateway.queries.views import describe_payments, describe_request_states
-from nodes.gateway.services.settlement import find_window
 from nodes.rpc.errors import invalid_fields
 from nodes.storage.origins import load_origins
 from nodes.storage.search import terms

@@ -4,17 +4,16 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from interbank.money import EXPONENTS
 from interbank.names import USER_NAME_RULE, fold_bank, fold_user, is_user_name, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1 import account_pb2_grpc, payment_pb2
 from nodes.core.coordinator import BankUnknown, Decided
 from nodes.core.followups import void_of
-from nodes.core.kinds import FROM_BANK, FUNDING, RESERVATIONS, STATUS_CHANGES
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Transaction
-from nodes.core.validation import ValidationError, validate_followup
+from nodes.core.kinds import RESERVATIONS
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind
 from nodes.gateway.actions.submitter import Submitter, actor_of
-from nodes.gateway.codecs.payments import payment_id_from_request, payment_to_proto, rejection_error
+from nodes.gateway.codecs.operator import parse_change, parse_order
+from nodes.gateway.codecs.payments import payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.balances import list_banks_of
 from nodes.gateway.queries.lookup import find_original, parse_id
@@ -45,7 +44,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         self, request: pb.VoidAuthorizationRequest, context: Context
     ) -> pb.VoidAuthorizationResponse:
         """Void an authorization of any user, without involving its payee."""
-        key = _parse_order(request, None), BY_OPERATOR
+        key = parse_order(request, None), BY_OPERATOR
         selector = parse_id("original_id", request.original_id).paid_by("original_payer", request.original_payer)
         found = await self._engine.query(lambda state: find_original(state, Kind.VOID, key, selector))
         if found.other_initiator in (BY_OPERATOR, BY_GATEWAY):
@@ -95,42 +94,3 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
                 page.next_page_token = balances[-1].account
                 break
         return page
-
-
-def parse_change(request: pb.ChangeAccountRequest) -> Transaction:
-    """Validate a request to change an account, and return its transaction. Raises `InvalidArgument`.
-
-    The gateway must reject a malformed transaction here, because a bank that received one would close its stream.
-    """
-    if int(request.kind) not in FUNDING | STATUS_CHANGES:
-        *others, last = (kind.name for kind in sorted(FUNDING | STATUS_CHANGES))
-        raise invalid_fields(("kind", f"must be {', '.join(others)} or {last}"))
-    kind, account = Kind(request.kind), split_account(request.account)
-    payment_id = _parse_order(request, request.amount_minor if kind in FUNDING else None)
-    if account is None:
-        raise invalid_fields(("account", "must be an account in the form user@BANK, such as bob@HDFC"))
-    if kind in STATUS_CHANGES and request.amount_minor:
-        raise invalid_fields(("amount_minor", "must be 0 when freezing, unfreezing or closing an account"))
-    if request.currency not in EXPONENTS:
-        raise invalid_fields(("currency", "must be a current ISO 4217 code, such as INR"))
-    bank = THE_BANK, account[1]
-    accounts = (*bank, *account) if kind in FROM_BANK else (*account, *bank)
-    amount = request.amount_minor, request.currency
-    return Transaction(
-        payment_id, *accounts, *amount, request.memo, kind, other_initiator=BY_OPERATOR, actor=request.actor
-    )
-
-
-def _parse_order(
-    request: pb.ChangeAccountRequest | pb.VoidAuthorizationRequest, amount_minor: int | None
-) -> bytes:
-    """Validate the request's actor, its reason and any amount, and return its payment ID."""
-    if not is_user_name(request.actor):
-        raise invalid_fields(("actor", f"must be {USER_NAME_RULE}"))
-    if not request.memo.strip():
-        raise invalid_fields(("memo", "must state the reason for this change"))
-    try:
-        validate_followup(amount_minor, request.memo)
-    except ValidationError as error:
-        raise invalid_fields(*error.violations) from error
-    return payment_id_from_request(request.payment_id)

@@ -10,7 +10,6 @@ from nodes.gateway.access import Access
 from nodes.gateway.auth.session_scope import parse_session_scope
 from nodes.gateway.codecs.admin import check_field
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.login import login_to_proto
 from nodes.rpc.context import Context, current_caller, peer_host
 
 _CODE_MAX = 12_000
@@ -42,4 +41,4 @@ class OidcService(oidc_pb2_grpc.OidcServiceServicer):
         user = await self._access.oidc.complete(request, host, scope)
         result = await self._access.sessions.log_in_verified(user, caller, scope)
         self._audit.record(caller, "login", user=result.user, session=result.token_id, provider=request.provider)
-        return pb.CompleteLoginResponse(login=login_to_proto(result))
+        return pb.CompleteLoginResponse(login=result.to_proto())

@@ -11,13 +11,11 @@ from interbank.v1 import operator_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.coordinator import PendingAttempt
 from nodes.core.heuristic import (
-    JUSTIFICATION_MAX,
     AttemptState,
     InDoubtStatus,
     Resolution,
     ResolutionError,
     heuristic_decision,
-    is_valid_justification,
 )
 from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.ledger import Hold, counterparty_bank
@@ -27,9 +25,11 @@ from nodes.gateway.actions.submitter import actor_of
 from nodes.gateway.banks.connection import fan_out
 from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import GatewayState
+from nodes.gateway.codecs.operator import validate_justification
 from nodes.gateway.codecs.payments import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.queries.attempts import OPERATOR_RETRY_AFTER_S, find_prepared, read_bank_record
 from nodes.gateway.queries.lookup import Selector, parse_id
 from nodes.gateway.queries.search import search_payments
 from nodes.gateway.queries.views import describe_payment, describe_request_states, find_merchant_names
@@ -39,7 +39,6 @@ from nodes.rpc.interceptors.base import current_call
 from nodes.telemetry.logs import describe
 from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, reference_to_proto
 
-_RETRY_AFTER_S = 1.0
 _IN_DOUBT_LISTED = 200
 _CUSTOMER_FIELDS = FieldMask(
     paths=[
@@ -76,7 +75,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             if (
                 self._engine.coordinator.may_lack_records
             ):  # A customer might conclude that it is safe to pay again.
-                raise Unavailable("the gateway's records may be incomplete", retry_after_s=_RETRY_AFTER_S)
+                raise Unavailable("the gateway's records may be incomplete", retry_after_s=OPERATOR_RETRY_AFTER_S)
             raise NotFound(f"{viewer} has no payment {request.payment_id}")
         participants = {bank for trace in traces.values() for bank in _participants(trace)}
         responses, errors = await fan_out(
@@ -124,7 +123,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         try:
             snapshot = await self._engine.snapshots.take(retain_state=request.retain_state)
         except SnapshotUnavailable as error:
-            raise Unavailable(f"cannot take a snapshot: {error}", retry_after_s=_RETRY_AFTER_S) from error
+            raise Unavailable(f"cannot take a snapshot: {error}", retry_after_s=OPERATOR_RETRY_AFTER_S) from error
         return pb.CreateSnapshotResponse(
             snapshot_number=snapshot.number,
             epoch=self._engine.coordinator.epoch,
@@ -211,7 +210,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         try:
             response = await self._engine.banks.connections[request.bank].send_inquiry()
         except ConnectionError as error:
-            raise Unavailable(str(error), retry_after_s=_RETRY_AFTER_S) from error
+            raise Unavailable(str(error), retry_after_s=OPERATOR_RETRY_AFTER_S) from error
         return pb.RetryInDoubtResponse(requested=response.requested, decided=response.decided)
 
     async def ResolveInDoubt(
@@ -265,34 +264,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         """Return each participant's record of an attempt that ``bank`` has prepared."""
         prepared = await find_prepared(self._engine, bank, key)
         others = filter(None, map(counterparty_bank, (prepared.debit_account, prepared.credit_account)))
-        return {bank: prepared} | {other: await _bank_record(self._engine, other, key) for other in others}
-
-
-async def find_prepared(engine: PaymentEngine, bank: str, key: AttemptKey) -> bank_pb2.BankTransaction:
-    """Return a bank's record of an attempt that is in doubt at that bank. Raises `NotFound` or `Unavailable`."""
-    if bank not in engine.banks.connections:
-        raise NotFound(f"there is no bank {bank[:40]!r}")
-    prepared = await _bank_record(engine, bank, key)
-    if prepared is None or prepared.state != bank_pb2.TRANSACTION_STATE_PREPARED:
-        raise NotFound(f"this transaction is not in doubt at {bank}")
-    return prepared
-
-
-async def _bank_record(engine: PaymentEngine, bank: str, key: AttemptKey) -> bank_pb2.BankTransaction | None:
-    try:
-        if bank not in engine.banks.connections:
-            raise ConnectionError(f"{bank} has never registered")
-        response = await engine.banks.connections[bank].get_transactions(key.payment_id)
-    except ConnectionError as error:
-        message = f"the records of every bank in this payment are required, but {error}"
-        raise Unavailable(message, retry_after_s=_RETRY_AFTER_S) from error
-    return next((record for record in response.transactions if key_from_proto(record.key) == key), None)
-
-
-def validate_justification(reason: str) -> None:
-    """Raise `InvalidArgument` unless ``reason`` is a valid reason for an action on an in-doubt attempt."""
-    if not is_valid_justification(reason):
-        raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
+        return {bank: prepared} | {other: await read_bank_record(self._engine, other, key) for other in others}
 
 
 def _terms(bank: str, hold: Hold) -> tuple[object, ...]:

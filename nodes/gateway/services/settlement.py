@@ -8,8 +8,6 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from interbank.money import AMOUNT_MAX
-from interbank.names import is_user_name
-from interbank.sanitize import validate_memo
 from interbank.v1 import settlement_pb2 as pb
 from interbank.v1 import settlement_pb2_grpc
 from nodes.common.clock import clock
@@ -17,10 +15,12 @@ from nodes.core.records import GATEWAY
 from nodes.core.settlement import Debt, Window
 from nodes.gateway.actions.submitter import Submitter, actor_of
 from nodes.gateway.batch import GatewayState, close_window, store_window
+from nodes.gateway.codecs.operator import validate_number_and_actor, validate_settlement
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.queries.lookup import find_window
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError, Unavailable, invalid_fields
+from nodes.rpc.errors import FailedPrecondition, RpcError, Unavailable
 
 _PAGE_DEFAULT, _PAGE_MAX = 20, 1000
 
@@ -52,7 +52,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         """Close a settlement window if it is still open."""
         caller = current_caller()
         request.actor = actor_of(caller, request.actor)
-        _validate_number_and_actor(request)
+        validate_number_and_actor(request)
 
         async def close(state: GatewayState) -> tuple[Window, bool]:
             if (window := await find_window(state, request.number)).closed_at_us:
@@ -109,32 +109,6 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         except RpcError as error:
             return error.message.partition(";")[0]  # The rest is advice for a payer.
         return decided.decision.reason.name.lower().replace("_", " ")
-
-
-def validate_settlement(request: pb.SettleWindowRequest) -> None:
-    """Raise `InvalidArgument` unless the number, the actor and the reference are well formed."""
-    _validate_number_and_actor(request)
-    try:
-        validate_memo(request.reference)
-    except ValueError as error:
-        raise invalid_fields(("reference", str(error))) from error
-    if not request.reference.strip():
-        raise invalid_fields(("reference", "must identify the transfers that the banks have made"))
-
-
-def _validate_number_and_actor(request: pb.CloseWindowRequest | pb.SettleWindowRequest) -> None:
-    if not request.number:
-        raise invalid_fields(("number", "must be the number of a window"))
-    if not is_user_name(request.actor):
-        raise invalid_fields(("actor", "must be a user name"))
-
-
-async def find_window(state: GatewayState, number: int) -> Window:
-    """Return the window with this number, or the open window if the number is 0. Raises `NotFound`."""
-    window = state.windows.closed.get(number) or state.windows.current(state.coordinator.totals)
-    if number not in (0, window.number):
-        raise NotFound(f"there is no window {number}; the open window is {window.number}")
-    return window
 
 
 async def _remaining_debts(state: GatewayState, window: Window) -> list[Debt]:

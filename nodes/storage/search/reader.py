@@ -8,11 +8,10 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequen
 from contextlib import aclosing
 from functools import cache, partial
 from itertools import chain
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from nodes.core.models import Decision, Kind
-from nodes.storage.interface import GatewayStore
-from nodes.storage.origins import load_origins
+from nodes.storage.origins import DecisionSource, load_origins
 from nodes.storage.search import tree
 from nodes.storage.search.terms import SHAPE_BYTES, TIME_MAX_US, TIME_MIN_US, Lookup, Query, list_postings
 from nodes.storage.search.tree import IndexState, SearchTables
@@ -35,7 +34,19 @@ class Found(NamedTuple):
     rest: range
 
 
-async def search(store: GatewayStore, query: Query, sequences: range, limit: int) -> Found:
+class SearchableStore(DecisionSource, Protocol):
+    """The part of `nodes.storage.interface.GatewayStore` that a search reads."""
+
+    search_tables: SearchTables
+
+    async def history(self, user: str, before: int, limit: int) -> list[Decision]:
+        """Return a page of the user's decisions, newest first."""
+
+    async def history_after(self, user: str, after: int, limit: int) -> list[Decision]:
+        """Return a page of the user's decisions, oldest first."""
+
+
+async def search(store: SearchableStore, query: Query, sequences: range, limit: int) -> Found:
     """Return up to ``limit`` decisions that match ``query``, from the range ``sequences`` with a step of 1 or -1.
 
     The cost of one call is bounded, so it may return fewer decisions even if more match. The search is complete
@@ -68,7 +79,7 @@ async def search(store: GatewayStore, query: Query, sequences: range, limit: int
 
 
 async def search_requests(
-    store: GatewayStore, merchant: str, ended_by: Kind | None, sequences: range, limit: int
+    store: SearchableStore, merchant: str, ended_by: Kind | None, sequences: range, limit: int
 ) -> Found:
     """Like `search`, but return a merchant's payment requests that have a given status, newest first.
 
@@ -98,7 +109,7 @@ def _select(query: Query, list_positions: _ListPositions) -> set[int]:
     return first.intersection(*others)
 
 
-async def _scan(store: GatewayStore, query: Query, sequences: range, size: int) -> Found:
+async def _scan(store: SearchableStore, query: Query, sequences: range, size: int) -> Found:
     """Examine the next ``size`` decisions of the log or of the user's history, without the index."""
     if query.user:
         read_history = store.history_after if sequences.step > 0 else store.history

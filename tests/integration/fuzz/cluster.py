@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
+from copy import copy
 from datetime import UTC, datetime
 from functools import cache, partial
 from itertools import count
@@ -66,7 +67,7 @@ from nodes.core.registry import Bank, DeclaredUser, Merchant, RegistryChange
 from nodes.core.roles import Role, Scope
 from nodes.gateway.access import Access
 from nodes.gateway.actions.submitter import Submitter
-from nodes.gateway.auth import sessions
+from nodes.gateway.auth import passwords
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.auth.second_approver import ApprovalGate
@@ -393,7 +394,7 @@ class FuzzCluster:
         }
         # Password hashing and deliberate delays would take up all the time.
         self._patches = ExitStack()
-        checking = patch.multiple(sessions, hash_password=lambda *_: PASSWORD_HASH, verify_password=_is_password)
+        checking = patch.multiple(passwords, hash_password=lambda *_: PASSWORD_HASH, verify_password=_is_password)
         self._patches.enter_context(checking)
         self._patches.enter_context(patch.object(deadlines, "startup_grace_s", 0))
         self._patches.enter_context(patch.object(ProviderClient, "_request", logins.respond))
@@ -403,13 +404,12 @@ class FuzzCluster:
         complete(seed_registry(self.store, USERS, ADMITTED.values(), state.chain, providers=(logins.PROVIDER,)))
         dialer: Any = SimpleNamespace(admit=self._admit)
         settings = PasskeySettings(CLUSTER, "id", (passkeys.ORIGIN,))
-        self._access = Access(self.gateway, LiveRegistry(_NullAuditLog()), dialer, issuer, "INR", settings)
-        self.sessions = self._access.sessions
+        self.access = Access(self.gateway, LiveRegistry(_NullAuditLog()), dialer, issuer, "INR", settings)
         # The tokens of the calls have no sessions (`_gateway_services`).
-        self.sessions.require_current = lambda _caller: None  # type: ignore[method-assign, assignment]
-        self.sessions.is_login_fresh = lambda *_: True  # type: ignore[method-assign, assignment]
-        self.sessions._limiter = LoginLimiter(count().__next__)
-        self.sessions.passkeys._limiter = LoginLimiter(count(step=60).__next__)
+        self.access.authenticator.require_current = lambda _caller: None  # type: ignore[method-assign, assignment]
+        self.access.step_up.is_login_fresh = lambda *_: True  # type: ignore[method-assign, assignment]
+        self.access.passwords._limiter = LoginLimiter(count().__next__)
+        self.access.passkeys._limiter = LoginLimiter(count(step=60).__next__)
         alice = complete(self.store.registry.load_users(["alice"]))["alice"]
         change, users = (
             RegistryChange(0, "alice", "why", 1),
@@ -417,9 +417,9 @@ class FuzzCluster:
         )
         complete(store_registry_change(self.store, state.chain, change, users))
         complete(self.store.commit(GatewayChanges(registry=RegistryWrites(opened=[("carol", "HDFC")]))))
-        complete(self._access.put_into_force(state))
+        complete(self.access.put_into_force(state))
         for user in ("alice", OPERATOR_USER):  # as a login would
-            complete(self.sessions.follow_user(user, state))
+            complete(self.access.sessions.follow_user(user, state))
         self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
             self.gateway.banks.add(bank)  # type: ignore[arg-type]
@@ -453,7 +453,7 @@ class FuzzCluster:
         for task in self.engine_tasks:
             task.cancel()
         await asyncio.gather(*self.engine_tasks, return_exceptions=True)
-        self.sessions.close()
+        self.access.passwords.close()
         self._patches.close()
 
     # -- calls ------------------------------------------------------------------
@@ -536,7 +536,7 @@ class FuzzCluster:
     def _authenticate(self, token: str, thumbprint: str) -> Principal:
         claims = self._issuer.verify(token, thumbprint, time.time())
         if claims.token_id not in self._tokens:
-            return self.sessions.authenticate(token, thumbprint)
+            return self.access.authenticator.authenticate(token, thumbprint)
         principal = Principal(claims.user, claims.role, claims.token_id, self._issuer.bank_token(claims))
         return principal._replace(token_id=API_KEY.id, scopes=API_KEY.scopes) if self.uses_api_key else principal
 
@@ -545,7 +545,7 @@ class FuzzCluster:
 
     async def issue_token(self, user: str, thumbprint: str) -> str:
         """Create a session of ``user`` for that certificate, and return its token."""
-        return (await self.sessions.log_in(user, "alice123", Caller(SHELL, thumbprint, None))).token
+        return (await self.access.passwords.log_in(user, "alice123", Caller(SHELL, thumbprint, None))).token
 
     @property
     def token_keys(self) -> list[str]:
@@ -558,56 +558,49 @@ class FuzzCluster:
         services: Any = ServiceRegistry()
         audit_log: Any = _NullAuditLog()
         # The token of the calls has no session, since a fuzzed logout would end it.
-        manager: Any = SimpleNamespace(
-            authenticate=self._authenticate,
-            log_in=self.sessions.log_in,
-            log_out=self.sessions.log_out,
-            list_sessions=self.sessions.list_sessions,
-            provider_of=self.sessions.provider_of,
-            merchant_name_of=self.sessions.merchant_name_of,
-            authenticate_afresh=self.sessions.authenticate_afresh,
-        )
-        submitter = Submitter(self.gateway, audit_log, self._issuer, self.sessions)
-        payments = PaymentService(manager, self.gateway, audit_log, submitter)
+        access: Any = copy(self.access)
+        access.authenticator = SimpleNamespace(authenticate=self._authenticate, watch_endings=lambda _: None)
+        submitter = Submitter(self.gateway, audit_log, self._issuer, self.access.step_up)
+        payments = PaymentService(access, self.gateway, audit_log, submitter)
         payment_pb2_grpc.add_PaymentServiceServicer_to_server(payments, services)
-        checkout = CheckoutService(self.gateway, audit_log, submitter, self._access, time_zone=UTC, base_url="")
+        checkout = CheckoutService(self.gateway, audit_log, submitter, self.access, time_zone=UTC, base_url="")
         checkout_pb2_grpc.add_CheckoutServiceServicer_to_server(checkout, services)
         accounts = AccountService(self.gateway, submitter)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
         admin_pb2_grpc.add_AdminServiceServicer_to_server(
-            AdminService(self.gateway, audit_log, self._access, submitter), services
+            AdminService(self.gateway, audit_log, self.access, submitter), services
         )
-        api_keys = ApiKeyService(self.gateway, self._access)
+        api_keys = ApiKeyService(self.gateway, self.access)
         api_key_pb2_grpc.add_ApiKeyServiceServicer_to_server(api_keys, services)
         api_key_pb2_grpc.add_ApiKeyAdminServiceServicer_to_server(api_keys, services)
-        registry = self._access.registry
+        registry = self.access.registry
         file_pb2_grpc.add_FileServiceServicer_to_server(
             FileService(self.gateway, audit_log, registry, "INR", UTC), services
         )
         feed_pb2_grpc.add_FeedServiceServicer_to_server(
-            FeedService(manager, self.gateway, audit_log, UTC, registry), services
+            FeedService(access.authenticator, self.gateway, audit_log, UTC, registry), services
         )
-        webhooks = WebhookService(registry, manager, self.gateway, audit_log, dict)
+        webhooks = WebhookService(access, self.gateway, audit_log, dict)
         webhook_pb2_grpc.add_WebhookServiceServicer_to_server(webhooks, services)
         banks = BankRegistrationService(self.gateway, audit_log, SimpleNamespace(dial=lambda *_: None), registry)
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(banks, services)
         customer_pb2_grpc.add_CustomerServiceServicer_to_server(
-            CustomerService(self.gateway, self._access), services
+            CustomerService(self.gateway, self.access), services
         )
-        oidc_pb2_grpc.add_OidcServiceServicer_to_server(OidcService(audit_log, self._access), services)
+        oidc_pb2_grpc.add_OidcServiceServicer_to_server(OidcService(audit_log, self.access), services)
         passkey_pb2_grpc.add_PasskeyServiceServicer_to_server(
-            PasskeyService(self.gateway, audit_log, self._access), services
+            PasskeyService(self.gateway, audit_log, self.access), services
         )
         operator = OperatorService(self.gateway, audit_log)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
-        self.proposals = ProposalService(self.gateway, audit_log, self._access)
+        self.proposals = ProposalService(self.gateway, audit_log, self.access)
         proposal_pb2_grpc.add_ProposalServiceServicer_to_server(self.proposals, services)
         audit = GatewayAuditService(self.gateway.read, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
         status = GatewayStatusReporter(
-            self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG), self._access.describe
+            self.gateway, BalanceMonitor(self.gateway.snapshots, _LOG), self.access.describe
         )
         _add_node_services(services, status.describe)
         return services

@@ -2,8 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
-from functools import partial
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import AsyncMock, Mock
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -14,9 +13,7 @@ from nodes.core.registry import Bank, DeclaredUser
 from nodes.core.roles import Role
 from nodes.gateway.access import Access
 from nodes.gateway.actions.submitter import Submitter
-from nodes.gateway.auth.oidc import OidcLogins
 from nodes.gateway.auth.passkeys import PasskeySettings
-from nodes.gateway.auth.sessions import SessionManager
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.admin import AdminService
@@ -58,24 +55,21 @@ class Administered:
         self.passkeys = PasskeySettings("payments.local", "the cluster's id", ORIGINS)
         self._started = []
 
-    async def start(self, start_id: str = "", monotonic: Clock | None = None) -> SessionManager:
+    async def start(self, start_id: str = "", monotonic: Clock | None = None) -> Access:
         """Start again. The sessions of earlier starts stay usable."""
         if self._started:
             await settle(self.engine)
         self.state = await begin_epoch(self.store, timeout_ms=600_000)
         self.engine, self.registry = await make_engine(self.state), LiveRegistry(self.audit, start_id)
         banks = Mock(admit=AsyncMock(side_effect=lambda _, banks: self.engine.banks.admit(banks.keys())))
-        manager = partial(SessionManager, clock=self.clock, monotonic=monotonic or self.clock)
-        logins = partial(OidcLogins, monotonic=self.clock)
-        with patch.multiple("nodes.gateway.access", SessionManager=manager, OidcLogins=logins):
-            issuer = TokenIssuer(TokenKeys(KEY), "payments.local")
-            self.access = Access(self.engine, self.registry, banks, issuer, "INR", self.passkeys)
-        self.sessions = self.access.sessions
-        self.submitter = Submitter(self.engine, self.audit, issuer, self.sessions)
+        issuer = TokenIssuer(TokenKeys(KEY), "payments.local")
+        clocks = {"clock": self.clock, "monotonic": monotonic or self.clock}
+        self.access = Access(self.engine, self.registry, banks, issuer, "INR", self.passkeys, **clocks)
+        self.submitter = Submitter(self.engine, self.audit, issuer, self.access.step_up)
         self.admin = AdminService(self.engine, self.audit, self.access, self.submitter)
         self._started.append((self.access, asyncio.create_task(self.engine.run())))
         await self.engine.query(self.access.put_into_force)
-        return self.sessions
+        return self.access
 
     async def close(self) -> None:
         for access, running in self._started:
@@ -105,4 +99,4 @@ class Administered:
         return {each.name: each for each in (await self.call("ListUsers", pb.ListUsersRequest(**fields))).users}
 
     async def log_in(self, name: str, password: str = "", new_password: str = "") -> str:
-        return (await self.sessions.log_in(name, password or f"{name}123", caller(), new_password)).token
+        return (await self.access.passwords.log_in(name, password or f"{name}123", caller(), new_password)).token

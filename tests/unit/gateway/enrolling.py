@@ -72,7 +72,7 @@ class Enrolling:
         return await self.complete(self.provider.log_in(name, await self.begin(name), subject, **changes))
 
     def authenticate(self, token: str) -> Principal:
-        return self.administered.sessions.authenticate(token, CONSOLE.binding)
+        return self.administered.access.authenticator.authenticate(token, CONSOLE.binding)
 
     async def create_key(self, token: str) -> str:
         """Create an API key with a session, which needs a fresh login, and return its secret."""
@@ -80,5 +80,5 @@ class Enrolling:
         service = ApiKeyService(self.administered.engine, self.administered.access)
         request = api_key_pb2.CreateApiKeyRequest(name="till", scopes=["SCOPE_READ"])
         secret = (await service.CreateApiKey(request, CONTEXT)).secret
-        await self.administered.sessions.api_keys.admit(secret, "")
+        await self.administered.access.api_keys.admit(secret, "")
         return secret

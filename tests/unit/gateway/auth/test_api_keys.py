@@ -47,8 +47,8 @@ class Keys:
         await self.call("RevokeApiKey", pb.RevokeApiKeyRequest(id=created.api_key.id), user)
 
     async def use(self, secret, host=HOST):
-        await self.gateway.sessions.api_keys.admit(secret, host)
-        return self.gateway.sessions.authenticate(secret, "any certificate")
+        await self.gateway.access.api_keys.admit(secret, host)
+        return self.gateway.access.authenticator.authenticate(secret, "any certificate")
 
     async def assert_refused_for_good(self, secret, reason):
         for _ in range(2):
@@ -95,7 +95,7 @@ async def test_a_key_and_its_streams_end_at_its_expiry(keys):
     created = await keys.create(expires_in={"seconds": 600})
     await keys.use(created.secret)
     keys.gateway.clock.now_s = created.api_key.expires_at.ToMicroseconds() / 1e6 - 5
-    assert keys.gateway.sessions.remaining_s(created.api_key.id) == pytest.approx(5)
+    assert keys.gateway.access.authenticator.remaining_s(created.api_key.id) == pytest.approx(5)
     keys.gateway.clock.now_s += 6
     await keys.assert_refused_for_good(created.secret, "has expired")
 

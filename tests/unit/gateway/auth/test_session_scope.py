@@ -11,7 +11,7 @@ from interbank import v1
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.roles import Role
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
-from nodes.gateway.services.login import LoginMethods
+from nodes.gateway.services.payments import PaymentService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import InvalidArgument, PermissionDenied, RpcError, Unauthenticated
 from nodes.rpc.interceptors.access_control import AccessControlInterceptor, load_access_rules
@@ -25,8 +25,8 @@ OWN_SESSION = {"ListSessions", "Logout"}
 
 
 async def call(enrolling, method, token="", **fields):
-    gateway, service = enrolling.administered, LoginMethods()
-    service._sessions, service._engine, service._audit = gateway.sessions, gateway.engine, gateway.audit
+    gateway = enrolling.administered
+    service = PaymentService(gateway.access, gateway.engine, gateway.audit, gateway.submitter)
     set_caller(CONSOLE._replace(principal=enrolling.authenticate(token) if token else None))
     return await getattr(service, method)(getattr(pb, f"{method}Request")(**fields), CONTEXT)
 

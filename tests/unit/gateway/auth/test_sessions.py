@@ -13,9 +13,9 @@ import pytest
 
 from nodes.core.registry import DeclaredUser
 from nodes.core.roles import Role
-from nodes.gateway.auth import sessions as module
+from nodes.gateway.access import Access
+from nodes.gateway.auth import passwords, sessions
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
-from nodes.gateway.auth.sessions import SessionManager
 from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated, Unavailable
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
@@ -39,33 +39,33 @@ async def gateway(administered: Administered) -> Administered:
 
 
 @pytest.fixture
-def sessions(gateway: Administered) -> SessionManager:
-    return gateway.sessions
+def access(gateway: Administered) -> Access:
+    return gateway.access
 
 
-async def test_all_spellings_of_a_user_share_one_login_limit(sessions: SessionManager) -> None:
-    assert (await sessions.log_in("ALICE", "alice123", caller())).user == "alice"
+async def test_all_spellings_of_a_user_share_one_login_limit(access: Access) -> None:
+    assert (await access.passwords.log_in("ALICE", "alice123", caller())).user == "alice"
     with suppress(ResourceExhausted):
         for _ in range(1000):
             with suppress(Unauthenticated):
-                await sessions.log_in("Alice", "wrong", caller())
+                await access.passwords.log_in("Alice", "wrong", caller())
     with pytest.raises(ResourceExhausted):
-        await sessions.log_in("aLICE", "alice123", caller())
+        await access.passwords.log_in("aLICE", "alice123", caller())
 
 
-async def test_a_logout_whose_caller_has_left_is_not_final_until_it_is_durable(gateway, sessions) -> None:
-    token = (await sessions.log_in("alice", "alice123", caller())).token
+async def test_a_logout_whose_caller_has_left_is_not_final_until_it_is_durable(gateway, access) -> None:
+    token = (await access.passwords.log_in("alice", "alice123", caller())).token
     gateway.store.may_commit.clear()
-    logout = asyncio.create_task(sessions.log_out(sessions.authenticate(token, SHELL)))
+    logout = asyncio.create_task(access.sessions.log_out(access.authenticator.authenticate(token, SHELL)))
     await run_ready_tasks()
     logout.cancel()
     await run_ready_tasks()
     with pytest.raises(Unavailable):
-        sessions.require_durable_endings()
+        access.sessions.require_durable_endings()
     gateway.store.may_commit.set()
     await settle(gateway.engine)
     await run_ready_tasks()
-    sessions.require_durable_endings()
+    access.sessions.require_durable_endings()
 
 
 class SlowHashing:
@@ -92,22 +92,22 @@ class SlowHashing:
 @pytest.fixture
 async def hashing(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SlowHashing]:
     hashing = SlowHashing()
-    monkeypatch.setattr(module, "verify_password", hashing)
+    monkeypatch.setattr(passwords, "verify_password", hashing)
     yield hashing
     hashing.go.set()
 
 
 async def login_error(
-    sessions: SessionManager, user: str, password: str, thumbprint: str = SHELL, new: str = ""
+    access: Access, user: str, password: str, thumbprint: str = SHELL, new: str = ""
 ) -> RpcError:
     with pytest.raises(RpcError) as caught:
-        await sessions.log_in(user, password, caller(thumbprint), new)
+        await access.passwords.log_in(user, password, caller(thumbprint), new)
     return caught.value
 
 
-def token_error(sessions: SessionManager, token: str, thumbprint: str = SHELL) -> str:
+def token_error(access: Access, token: str, thumbprint: str = SHELL) -> str:
     with pytest.raises(RpcError) as caught:
-        sessions.authenticate(token, thumbprint)
+        access.authenticator.authenticate(token, thumbprint)
     assert caught.value.code == grpc.StatusCode.UNAUTHENTICATED
     return caught.value.message
 
@@ -115,22 +115,22 @@ def token_error(sessions: SessionManager, token: str, thumbprint: str = SHELL) -
 # -- logging in ---------------------------------------------------------------
 
 
-async def test_the_correct_password_gives_a_valid_token(gateway: Administered, sessions: SessionManager) -> None:
-    result = await sessions.log_in("eve", "eve123", caller())
+async def test_the_correct_password_gives_a_valid_token(gateway: Administered, access: Access) -> None:
+    result = await access.passwords.log_in("eve", "eve123", caller())
     assert (result.user, result.role) == ("eve", 3)
     assert result.expires_at == gateway.clock.now_s + 3600
-    principal = sessions.authenticate(result.token, SHELL)
+    principal = access.authenticator.authenticate(result.token, SHELL)
     assert (principal.user, principal.role) == ("eve", 3)
 
 
-async def test_the_repr_of_a_login_result_hides_its_token(sessions: SessionManager) -> None:
-    result = await sessions.log_in("alice", "alice123", caller())
+async def test_the_repr_of_a_login_result_hides_its_token(access: Access) -> None:
+    result = await access.passwords.log_in("alice", "alice123", caller())
     assert result.token not in repr(result)
 
 
-async def test_a_wrong_password_and_an_unknown_user_get_the_same_error(sessions: SessionManager) -> None:
-    wrong = await login_error(sessions, "alice", "eve123")
-    unknown = await login_error(sessions, "mallory", "eve123")
+async def test_a_wrong_password_and_an_unknown_user_get_the_same_error(access: Access) -> None:
+    wrong = await login_error(access, "alice", "eve123")
+    unknown = await login_error(access, "mallory", "eve123")
     assert wrong.code == unknown.code == grpc.StatusCode.UNAUTHENTICATED
     assert wrong.message == unknown.message == "user or password is wrong"
 
@@ -150,15 +150,17 @@ async def test_an_unknown_user_costs_as_much_as_a_real_one_and_always_the_same(
     """So response times reveal neither the users with a costlier hash nor the others."""
     verified: list[str] = []
     # Not even a matching password lets an unknown user in.
-    monkeypatch.setattr(module, "verify_password", lambda _, password_hash: verified.append(password_hash) or True)
+    monkeypatch.setattr(
+        passwords, "verify_password", lambda _, password_hash: verified.append(password_hash) or True
+    )
     users = [*USERS, replace(ALICE, name="rich", password_hash=COSTLY)]
     await gateway.apply(users)
     costs = []
     for _ in range(2):  # a restart changes nothing
-        sessions = await gateway.start()
+        access = await gateway.start()
         for number in range(300):
             gateway.clock.now_s += 60
-            await login_error(sessions, f"stranger{number}", "guess")
+            await login_error(access, f"stranger{number}", "guess")
         costs.append([cost_of(password_hash) for password_hash in verified])
         verified.clear()
     assert costs[0] == costs[1]
@@ -167,47 +169,47 @@ async def test_an_unknown_user_costs_as_much_as_a_real_one_and_always_the_same(
 
 
 async def test_nobody_can_log_in_if_there_are_no_users(administered: Administered) -> None:
-    sessions = await administered.start()
+    access = await administered.start()
     await administered.apply([])
-    error = await login_error(sessions, "alice", "alice123")
+    error = await login_error(access, "alice", "alice123")
     assert error.code == grpc.StatusCode.UNAUTHENTICATED
 
 
 @pytest.mark.parametrize(
     "user", ["", "\u212aim", "alice ", "alice@HDFC", "a\0", "' OR 1=1 --", "x" * 65, "x" * 2**20, "аlice"]
 )
-async def test_an_invalid_user_name_is_rejected_and_the_field_named(sessions: SessionManager, user: str) -> None:
-    error = await login_error(sessions, user, "alice123")
+async def test_an_invalid_user_name_is_rejected_and_the_field_named(access: Access, user: str) -> None:
+    error = await login_error(access, user, "alice123")
     assert error.code == grpc.StatusCode.INVALID_ARGUMENT
     assert [field for field, _ in error.violations] == ["user"]
 
 
 @pytest.mark.parametrize("password", ["", "alice123\0", "x" * 129, "x" * 2**20])
-async def test_an_invalid_password_is_rejected_and_not_repeated(sessions: SessionManager, password: str) -> None:
-    error = await login_error(sessions, "alice", password)
+async def test_an_invalid_password_is_rejected_and_not_repeated(access: Access, password: str) -> None:
+    error = await login_error(access, "alice", password)
     assert error.code == grpc.StatusCode.INVALID_ARGUMENT
     assert error.message == "password: must be 1 to 128 characters, none of them NUL"
     assert [field for field, _ in error.violations] == ["password"]
 
 
-async def test_a_password_of_128_characters_is_checked(sessions: SessionManager) -> None:
-    assert (await login_error(sessions, "alice", "é" * 128)).code == grpc.StatusCode.UNAUTHENTICATED
+async def test_a_password_of_128_characters_is_checked(access: Access) -> None:
+    assert (await login_error(access, "alice", "é" * 128)).code == grpc.StatusCode.UNAUTHENTICATED
 
 
 # -- rate and concurrency limits ----------------------------------------------------
 
 
-async def test_concurrent_correct_passwords_do_not_count_as_wrong(sessions: SessionManager) -> None:
+async def test_concurrent_correct_passwords_do_not_count_as_wrong(access: Access) -> None:
     count = PER_USER_AND_SOURCE.burst * 3
-    result = await asyncio.gather(*(sessions.log_in("alice", "alice123", caller()) for _ in range(count)))
+    result = await asyncio.gather(*(access.passwords.log_in("alice", "alice123", caller()) for _ in range(count)))
     assert len({each.token for each in result}) == count
 
 
 async def test_excess_logins_are_rejected_and_the_rest_verified_one_at_a_time(
-    sessions: SessionManager, hashing: SlowHashing
+    access: Access, hashing: SlowHashing
 ) -> None:
     tasks = [
-        asyncio.create_task(sessions.log_in(f"user-{number % 7}", "wrong", caller(f"thumbprint-{number}")))
+        asyncio.create_task(access.passwords.log_in(f"user-{number % 7}", "wrong", caller(f"thumbprint-{number}")))
         for number in range(1000)
     ]
     assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
@@ -220,116 +222,116 @@ async def test_excess_logins_are_rejected_and_the_rest_verified_one_at_a_time(
     assert hashing.running_max == 1
 
 
-async def test_a_rate_limited_login_is_rejected_without_queuing(
-    sessions: SessionManager, hashing: SlowHashing
-) -> None:
+async def test_a_rate_limited_login_is_rejected_without_queuing(access: Access, hashing: SlowHashing) -> None:
     hashing.go.set()
     for _ in range(PER_USER_AND_SOURCE.burst):
-        await login_error(sessions, "alice", "guess")
+        await login_error(access, "alice", "guess")
     hashing.go.clear()
-    other = asyncio.create_task(sessions.log_in("eve", "right", caller(OTHER)))
+    other = asyncio.create_task(access.passwords.log_in("eve", "right", caller(OTHER)))
     await asyncio.sleep(0)
-    error = await asyncio.wait_for(login_error(sessions, "alice", "guess"), 60)
+    error = await asyncio.wait_for(login_error(access, "alice", "guess"), 60)
     assert error.code is grpc.StatusCode.RESOURCE_EXHAUSTED
     hashing.go.set()
     await other
 
 
-async def test_a_login_rejected_for_load_does_not_count_as_wrong(
-    sessions: SessionManager, hashing: SlowHashing
-) -> None:
+async def test_a_login_rejected_for_load_does_not_count_as_wrong(access: Access, hashing: SlowHashing) -> None:
     tasks = [
-        asyncio.create_task(sessions.log_in(f"user-{n}", "wrong", caller(f"thumbprint-{n}"))) for n in range(64)
+        asyncio.create_task(access.passwords.log_in(f"user-{n}", "wrong", caller(f"thumbprint-{n}")))
+        for n in range(64)
     ]
     assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
     busy = "this node has too many logins in flight; retry later"
     for _ in range(PER_USER_AND_SOURCE.burst * 2):
-        assert (await login_error(sessions, "alice", "right")).message == busy
+        assert (await login_error(access, "alice", "right")).message == busy
     hashing.go.set()
     await asyncio.gather(*tasks, return_exceptions=True)
-    assert (await sessions.log_in("alice", "right", caller())).user == "alice"
+    assert (await access.passwords.log_in("alice", "right", caller())).user == "alice"
 
 
-async def test_a_canceled_login_frees_its_slot(sessions: SessionManager, hashing: SlowHashing) -> None:
+async def test_a_canceled_login_frees_its_slot(access: Access, hashing: SlowHashing) -> None:
     tasks = [
-        asyncio.create_task(sessions.log_in(f"user-{n}", "wrong", caller(f"thumbprint-{n}"))) for n in range(64)
+        asyncio.create_task(access.passwords.log_in(f"user-{n}", "wrong", caller(f"thumbprint-{n}")))
+        for n in range(64)
     ]
     assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
     hashing.go.set()
-    assert (await sessions.log_in("alice", "right", caller())).user == "alice"
+    assert (await access.passwords.log_in("alice", "right", caller())).user == "alice"
 
 
 # -- the end of a session (A17, A21) --------------------------------------------
 
 
 async def test_a_logout_ends_only_its_own_token_and_survives_a_restart(
-    gateway: Administered, sessions: SessionManager
+    gateway: Administered, access: Access
 ) -> None:
-    token = (await sessions.log_in("alice", "alice123", caller())).token
-    other = (await sessions.log_in("alice", "alice123", caller())).token
-    await sessions.log_out(sessions.authenticate(token, SHELL))
-    for later in (sessions, await gateway.start()):
+    token = (await access.passwords.log_in("alice", "alice123", caller())).token
+    other = (await access.passwords.log_in("alice", "alice123", caller())).token
+    await access.sessions.log_out(access.authenticator.authenticate(token, SHELL))
+    for later in (access, await gateway.start()):
         assert token_error(later, token) == ENDED
-        assert later.authenticate(other, SHELL).user == "alice"
+        assert later.authenticator.authenticate(other, SHELL).user == "alice"
 
 
 async def test_a_session_ends_at_once_and_its_logout_returns_when_that_is_durable(
-    gateway: Administered, sessions: SessionManager
+    gateway: Administered, access: Access
 ) -> None:
-    token = (await sessions.log_in("alice", "alice123", caller())).token
+    token = (await access.passwords.log_in("alice", "alice123", caller())).token
     gateway.store.may_commit.clear()
-    logout = asyncio.create_task(sessions.log_out(sessions.authenticate(token, SHELL)))
+    logout = asyncio.create_task(access.sessions.log_out(access.authenticator.authenticate(token, SHELL)))
     await run_ready_tasks()
-    assert (token_error(sessions, token), logout.done()) == (ENDED, False)
+    assert (token_error(access, token), logout.done()) == (ENDED, False)
     gateway.store.may_commit.set()
     await logout
     assert await gateway.store.sessions() == []
 
 
 async def test_a_session_is_neither_returned_nor_listed_before_it_is_durable(
-    gateway: Administered, sessions: SessionManager
+    gateway: Administered, access: Access
 ) -> None:
     gateway.store.may_commit.clear()
-    login = asyncio.create_task(sessions.log_in("alice", "alice123", caller()))
+    login = asyncio.create_task(access.passwords.log_in("alice", "alice123", caller()))
     await gateway.store.is_suspended.wait()
     await run_ready_tasks()
-    assert (login.done(), sessions.list_sessions("alice")) == (False, [])
+    assert (login.done(), access.sessions.list_sessions("alice")) == (False, [])
     gateway.store.may_commit.set()
-    assert sessions.authenticate((await login).token, SHELL).user == "alice"
+    assert access.authenticator.authenticate((await login).token, SHELL).user == "alice"
 
 
 @pytest.mark.parametrize("cause", ["logout everywhere", "new password", "user removed"])
 async def test_a_session_that_ends_while_its_commit_is_suspended_never_becomes_valid(
-    gateway: Administered, sessions: SessionManager, cause: str
+    gateway: Administered, access: Access, cause: str
 ) -> None:
-    principal = sessions.authenticate((await sessions.log_in("alice", "alice123", caller())).token, SHELL)
+    principal = access.authenticator.authenticate(
+        (await access.passwords.log_in("alice", "alice123", caller())).token, SHELL
+    )
     gateway.store.may_commit.clear()
-    tasks: list[asyncio.Task[Any]] = [asyncio.create_task(sessions.log_in("alice", "alice123", caller()))]
+    tasks: list[asyncio.Task[Any]] = [asyncio.create_task(access.passwords.log_in("alice", "alice123", caller()))]
     await gateway.store.is_suspended.wait()
     if cause == "logout everywhere":
-        tasks.append(asyncio.create_task(sessions.log_out(principal, everywhere=True)))
+        tasks.append(asyncio.create_task(access.sessions.log_out(principal, everywhere=True)))
     elif cause == "new password":
-        tasks.append(asyncio.create_task(sessions.log_in("alice", "alice123", caller(), NEW)))
+        tasks.append(asyncio.create_task(access.passwords.log_in("alice", "alice123", caller(), NEW)))
     else:
         tasks.append(asyncio.create_task(gateway.apply([EVE])))
     await run_ready_tasks()
     gateway.store.may_commit.set()
     login, *_ = await asyncio.gather(*tasks)
     await gateway.apply(USERS)
-    for later in (sessions, await gateway.start()):
+    for later in (access, await gateway.start()):
         assert token_error(later, login.token) == ENDED
 
 
 async def test_the_old_password_lets_nobody_in_while_its_change_is_being_committed(
-    gateway: Administered, sessions: SessionManager
+    gateway: Administered, access: Access
 ) -> None:
     gateway.store.may_commit.clear()
-    change = asyncio.create_task(sessions.log_in("alice", "alice123", caller(), NEW))
+    change = asyncio.create_task(access.passwords.log_in("alice", "alice123", caller(), NEW))
     await gateway.store.is_suspended.wait()
-    login = asyncio.create_task(login_error(sessions, "alice", "alice123"))
+    login = asyncio.create_task(login_error(access, "alice", "alice123"))
     await run_ready_tasks()
     gateway.store.may_commit.set()
     assert (await login).code is grpc.StatusCode.UNAUTHENTICATED
@@ -337,47 +339,45 @@ async def test_the_old_password_lets_nobody_in_while_its_change_is_being_committ
 
 
 async def test_logging_out_everywhere_ends_all_sessions_of_that_user_only(
-    gateway: Administered, sessions: SessionManager
+    gateway: Administered, access: Access
 ) -> None:
-    tokens = [(await sessions.log_in("alice", "alice123", caller())).token for _ in range(3)]
-    eve = (await sessions.log_in("eve", "eve123", caller())).token
-    await sessions.log_out(sessions.authenticate(tokens[1], SHELL), everywhere=True)
-    for later in (sessions, await gateway.start()):
+    tokens = [(await access.passwords.log_in("alice", "alice123", caller())).token for _ in range(3)]
+    eve = (await access.passwords.log_in("eve", "eve123", caller())).token
+    await access.sessions.log_out(access.authenticator.authenticate(tokens[1], SHELL), everywhere=True)
+    for later in (access, await gateway.start()):
         assert [token_error(later, token) for token in tokens] == [ENDED] * 3
-        assert later.authenticate(eve, SHELL).user == "eve"
+        assert later.authenticator.authenticate(eve, SHELL).user == "eve"
 
 
-async def test_users_see_their_valid_sessions_newest_first(
-    gateway: Administered, sessions: SessionManager
-) -> None:
+async def test_users_see_their_valid_sessions_newest_first(gateway: Administered, access: Access) -> None:
     began = gateway.clock.now_s
     for _ in range(3):
-        await sessions.log_in("alice", "alice123", caller())
+        await access.passwords.log_in("alice", "alice123", caller())
         gateway.clock.now_s += 1500
-    for later in (sessions, await gateway.start()):
-        assert [(session.certificate, session.created_at) for session in later.list_sessions("alice")] == [
+    for later in (access, await gateway.start()):
+        assert [
+            (session.certificate, session.created_at) for session in later.sessions.list_sessions("alice")
+        ] == [
             ("client/shell", began + 3000),
             ("client/shell", began + 1500),
         ]
-    assert sessions.list_sessions("mallory") == []
+    assert access.sessions.list_sessions("mallory") == []
 
 
 async def test_a_session_beyond_the_limit_ends_the_oldest(
-    gateway: Administered, sessions: SessionManager, monkeypatch: pytest.MonkeyPatch
+    gateway: Administered, access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "SESSIONS_PER_USER_MAX", 3)
-    tokens = [(await sessions.log_in("alice", "alice123", caller())).token for _ in range(5)]
-    assert [token_error(sessions, token) for token in tokens[:2]] == [ENDED] * 2
-    assert [sessions.authenticate(token, SHELL).user for token in tokens[2:]] == ["alice"] * 3
+    monkeypatch.setattr(sessions, "SESSIONS_PER_USER_MAX", 3)
+    tokens = [(await access.passwords.log_in("alice", "alice123", caller())).token for _ in range(5)]
+    assert [token_error(access, token) for token in tokens[:2]] == [ENDED] * 2
+    assert [access.authenticator.authenticate(token, SHELL).user for token in tokens[2:]] == ["alice"] * 3
 
 
-async def test_expired_sessions_are_deleted_at_the_users_next_login(
-    gateway: Administered, sessions: SessionManager
-) -> None:
+async def test_expired_sessions_are_deleted_at_the_users_next_login(gateway: Administered, access: Access) -> None:
     for _ in range(3):
-        await sessions.log_in("alice", "alice123", caller())
+        await access.passwords.log_in("alice", "alice123", caller())
     gateway.clock.now_s += 3600
-    await sessions.log_in("alice", "alice123", caller())
+    await access.passwords.log_in("alice", "alice123", caller())
     assert len(await gateway.store.sessions()) == 1
 
 
@@ -385,36 +385,38 @@ async def test_expired_sessions_are_deleted_at_the_users_next_login(
 async def test_no_session_lasts_longer_because_a_clock_is_set_back(gateway: Administered, restart: bool) -> None:
     """A token issued while the clock was hours ahead must not become valid when that time arrives."""
     steady = Clock()
-    sessions = await gateway.start(monotonic=steady)
-    token = (await sessions.log_in("alice", "alice123", caller())).token
+    access = await gateway.start(monotonic=steady)
+    token = (await access.passwords.log_in("alice", "alice123", caller())).token
     gateway.clock.now_s -= 6 * 3600
     if restart:
-        sessions = await gateway.start(monotonic=steady)
-    assert token_error(sessions, token) == "the token is not valid: log in again"
+        access = await gateway.start(monotonic=steady)
+    assert token_error(access, token) == "the token is not valid: log in again"
     steady.now_s += 6 * 3600
     gateway.clock.now_s += 6 * 3600
-    assert token_error(sessions, token) == ENDED
+    assert token_error(access, token) == ENDED
 
 
 async def test_an_unconfirmed_clock_admits_new_logins_and_ends_no_earlier_session(gateway: Administered) -> None:
-    earlier = (await (await gateway.start()).log_in("alice", "alice123", caller())).token
+    earlier = (await (await gateway.start()).passwords.log_in("alice", "alice123", caller())).token
     gateway.clock.now_s += 40 * 86_400
     with unconfirmed_clock():
-        sessions = await gateway.start()
-        new = (await sessions.log_in("alice", "alice123", caller())).token
-        assert sessions.authenticate(new, caller().binding).user == "alice"
+        access = await gateway.start()
+        new = (await access.passwords.log_in("alice", "alice123", caller())).token
+        assert access.authenticator.authenticate(new, caller().binding).user == "alice"
         with pytest.raises(Unavailable, match="until the banks have confirmed that its clock is correct"):
-            sessions.authenticate(earlier, caller().binding)
+            access.authenticator.authenticate(earlier, caller().binding)
     gateway.clock.now_s -= 40 * 86_400
-    assert sessions.authenticate(earlier, caller().binding).user == "alice"
+    assert access.authenticator.authenticate(earlier, caller().binding).user == "alice"
 
 
-async def test_a_stolen_key_and_a_known_session_id_do_not_take_over_the_session(sessions: SessionManager) -> None:
+async def test_a_stolen_key_and_a_known_session_id_do_not_take_over_the_session(access: Access) -> None:
     """Session ids are written to the audit log."""
-    principal = sessions.authenticate((await sessions.log_in("alice", "alice123", caller())).token, SHELL)
+    principal = access.authenticator.authenticate(
+        (await access.passwords.log_in("alice", "alice123", caller())).token, SHELL
+    )
     forger, now = TokenIssuer(TokenKeys(KEY), "payments.local"), Clock.now_s
     forged, _ = forger.issue("alice", principal.role, token_id=principal.token_id, thumbprint=OTHER, now=now)
-    assert token_error(sessions, forged, OTHER) == ENDED
+    assert token_error(access, forged, OTHER) == ENDED
 
 
 # -- passwords that users choose ---------------------------------------------------
@@ -423,69 +425,69 @@ NEW = "violet ladder tuesday"
 
 
 async def test_a_new_password_ends_all_sessions_but_the_one_that_chose_it(
-    gateway: Administered, sessions: SessionManager
+    gateway: Administered, access: Access
 ) -> None:
-    old = (await sessions.log_in("alice", "alice123", caller())).token
-    eve = (await sessions.log_in("eve", "eve123", caller())).token
-    new = (await sessions.log_in("alice", "alice123", caller(), NEW)).token
-    for later in (sessions, await gateway.start()):
+    old = (await access.passwords.log_in("alice", "alice123", caller())).token
+    eve = (await access.passwords.log_in("eve", "eve123", caller())).token
+    new = (await access.passwords.log_in("alice", "alice123", caller(), NEW)).token
+    for later in (access, await gateway.start()):
         assert token_error(later, old) == ENDED
-        assert later.authenticate(new, SHELL).user == "alice"
-        assert later.authenticate(eve, SHELL).user == "eve"
+        assert later.authenticator.authenticate(new, SHELL).user == "alice"
+        assert later.authenticator.authenticate(eve, SHELL).user == "eve"
         assert (await login_error(later, "alice", "alice123")).code is grpc.StatusCode.UNAUTHENTICATED
-        assert (await later.log_in("alice", NEW, caller())).user == "alice"
+        assert (await later.passwords.log_in("alice", NEW, caller())).user == "alice"
 
 
-async def test_a_new_password_needs_the_current_one(sessions: SessionManager) -> None:
-    error = await login_error(sessions, "alice", "guess", new=NEW)
+async def test_a_new_password_needs_the_current_one(access: Access) -> None:
+    error = await login_error(access, "alice", "guess", new=NEW)
     assert (error.code, error.message) == (grpc.StatusCode.UNAUTHENTICATED, "user or password is wrong")
-    assert (await sessions.log_in("alice", "alice123", caller())).user == "alice"
+    assert (await access.passwords.log_in("alice", "alice123", caller())).user == "alice"
 
 
 @pytest.mark.parametrize("weak", ["short", "alice2026!", "ICICI-1234", "password1", "x" * 129])
-async def test_a_guessable_new_password_is_rejected_and_changes_nothing(
-    sessions: SessionManager, weak: str
-) -> None:
-    token = (await sessions.log_in("alice", "alice123", caller())).token
-    error = await login_error(sessions, "alice", "alice123", new=weak)
+async def test_a_guessable_new_password_is_rejected_and_changes_nothing(access: Access, weak: str) -> None:
+    token = (await access.passwords.log_in("alice", "alice123", caller())).token
+    error = await login_error(access, "alice", "alice123", new=weak)
     assert error.code is grpc.StatusCode.INVALID_ARGUMENT
     assert [field for field, _ in error.violations] == ["new_password"]
     assert weak not in error.message
-    assert sessions.authenticate(token, SHELL).user == "alice"
+    assert access.authenticator.authenticate(token, SHELL).user == "alice"
 
 
-async def test_an_invalid_new_password_is_reported_whatever_the_current_one_is(sessions: SessionManager) -> None:
+async def test_an_invalid_new_password_is_reported_whatever_the_current_one_is(access: Access) -> None:
     """Otherwise a right guess would be confirmed unseen: the audit log has only logins and denials."""
     for user, password in (("alice", "alice123"), ("alice", "guess"), ("mallory", "guess")):
-        error = await login_error(sessions, user, password, new="ICICI-1234")
+        error = await login_error(access, user, password, new="ICICI-1234")
         assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_a_password_set_later_by_the_operator_replaces_the_users_own_permanently(
-    gateway: Administered, sessions: SessionManager
+    gateway: Administered, access: Access
 ) -> None:
-    await sessions.log_in("alice", "alice123", caller(), "first of two choices")
-    token = (await sessions.log_in("alice", "first of two choices", caller(), NEW)).token
+    await access.passwords.log_in("alice", "alice123", caller(), "first of two choices")
+    token = (await access.passwords.log_in("alice", "first of two choices", caller(), NEW)).token
     await gateway.apply([replace(ALICE, accounts={"HDFC": 1}), EVE])
-    assert sessions.authenticate(token, SHELL).user == "alice", "a new account does not change the user"
+    assert access.authenticator.authenticate(token, SHELL).user == "alice", (
+        "a new account does not change the user"
+    )
     await gateway.apply([replace(ALICE, password_hash=hash_cheaply("reset by hand")), EVE])
-    assert token_error(sessions, token) == ENDED
-    assert (await sessions.log_in("alice", "reset by hand", caller())).user == "alice"
+    assert token_error(access, token) == ENDED
+    assert (await access.passwords.log_in("alice", "reset by hand", caller())).user == "alice"
     await gateway.apply(USERS)
-    for later in (sessions, await gateway.start()):
+    for later in (access, await gateway.start()):
         assert (await login_error(later, "alice", NEW)).code is grpc.StatusCode.UNAUTHENTICATED
-        assert (await later.log_in("alice", "alice123", caller())).user == "alice"
+        assert (await later.passwords.log_in("alice", "alice123", caller())).user == "alice"
 
 
 @pytest.mark.parametrize("changed", [[], [replace(ALICE, is_disabled=True)]])
 async def test_a_user_who_was_removed_or_disabled_returns_with_the_password_they_chose(
-    gateway: Administered, sessions: SessionManager, changed: list[DeclaredUser]
+    gateway: Administered, access: Access, changed: list[DeclaredUser]
 ) -> None:
-    await sessions.log_in("alice", "alice123", caller(), NEW)
+    await access.passwords.log_in("alice", "alice123", caller(), NEW)
     await gateway.apply([EVE, *changed])
     await gateway.apply(USERS)
-    assert (await login_error(sessions, "alice", "alice123")).code is grpc.StatusCode.UNAUTHENTICATED
-    assert (await sessions.log_in("alice", NEW, caller())).user == "alice"
+    assert (await login_error(access, "alice", "alice123")).code is grpc.StatusCode.UNAUTHENTICATED
+    assert (await access.passwords.log_in("alice", NEW, caller())).user == "alice"
 
 
 async def test_a_users_own_password_is_hashed_at_the_cost_set_in_the_users_file(gateway: Administered) -> None:
@@ -515,41 +517,41 @@ async def test_a_users_own_password_is_hashed_at_the_cost_set_in_the_users_file(
     ids=["removed", "another role", "another password", "hashed again", "disabled", "disabled and enabled"],
 )
 async def test_a_changed_user_has_no_session_any_more(
-    gateway: Administered, sessions: SessionManager, changed: list[DeclaredUser], restart: bool
+    gateway: Administered, access: Access, changed: list[DeclaredUser], restart: bool
 ) -> None:
-    alice = (await sessions.log_in("alice", "alice123", caller())).token
-    eve = (await sessions.log_in("eve", "eve123", caller())).token
+    alice = (await access.passwords.log_in("alice", "alice123", caller())).token
+    eve = (await access.passwords.log_in("eve", "eve123", caller())).token
     if restart:
-        sessions = await gateway.start("up")
+        access = await gateway.start("up")
     await gateway.apply([EVE, *changed], start_id="up")
-    assert token_error(sessions, alice) == ENDED
-    assert sessions.authenticate(eve, SHELL).user == "eve"
+    assert token_error(access, alice) == ENDED
+    assert access.authenticator.authenticate(eve, SHELL).user == "eve"
 
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("changed", [[], [replace(ALICE, is_disabled=True)]])
 async def test_reverting_a_change_does_not_revive_the_sessions_it_ended(
-    gateway: Administered, sessions: SessionManager, changed: list[DeclaredUser], restart: bool
+    gateway: Administered, access: Access, changed: list[DeclaredUser], restart: bool
 ) -> None:
     """Disabling a user for a moment is meant to end the session of a thief."""
-    stolen = (await sessions.log_in("alice", "alice123", caller())).token
+    stolen = (await access.passwords.log_in("alice", "alice123", caller())).token
     gateway.clock.now_s += 0.001
     if restart:
-        sessions = await gateway.start("up")
+        access = await gateway.start("up")
     await gateway.apply(changed, start_id="up")
     gateway.clock.now_s += 0.001
     await gateway.apply(USERS)
     gateway.clock.now_s += 0.001
-    new = (await sessions.log_in("alice", "alice123", caller())).token
-    for now_or_later in (sessions, await gateway.start()):
+    new = (await access.passwords.log_in("alice", "alice123", caller())).token
+    for now_or_later in (access, await gateway.start()):
         assert token_error(now_or_later, stolen) == ENDED
-        assert now_or_later.authenticate(new, SHELL).user == "alice"
+        assert now_or_later.authenticator.authenticate(new, SHELL).user == "alice"
 
 
-async def test_a_disabled_user_gets_the_same_error_as_an_unknown_one(gateway, sessions: SessionManager) -> None:
+async def test_a_disabled_user_gets_the_same_error_as_an_unknown_one(gateway, access: Access) -> None:
     await gateway.change("alice", is_disabled=True)
     with pytest.raises(RpcError, match="user or password is wrong"):
-        await sessions.log_in("alice", "alice123", caller())
+        await access.passwords.log_in("alice", "alice123", caller())
 
 
 @pytest.mark.parametrize("is_reverted", [False, True])
@@ -562,7 +564,7 @@ async def test_a_user_who_is_disabled_while_a_password_is_hashed_gets_no_session
     gateway: Administered, function: str, result: object, new: str, is_reverted: bool
 ) -> None:
     slow = SlowHashing()
-    with patch.object(module, function, lambda *args: [slow(*args), result][1]):
+    with patch.object(passwords, function, lambda *args: [slow(*args), result][1]):
         login = asyncio.create_task(gateway.log_in("alice", new_password=new))
         assert await asyncio.to_thread(slow.entered.acquire, timeout=10)
         await gateway.change("alice", is_disabled=True)

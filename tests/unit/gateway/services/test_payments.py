@@ -200,8 +200,8 @@ class Streams:
 
     def __init__(self):
         self.in_flight = []
-        self.sessions, self.audit = Mock(), Mock()
-        self.service = PaymentService(self.sessions, self, self.audit, None)
+        self.access, self.audit = Mock(), Mock()
+        self.service = PaymentService(self.access, self, self.audit, None)
 
     def begin(self, requests):
         self.in_flight += requests
@@ -360,7 +360,7 @@ async def test_payments_that_wait_for_the_window_do_not_start_after_their_sessio
     await run_ready_tasks()
     call.send_many(1)
     await run_ready_tasks()
-    streams.sessions.authenticate.side_effect = Unauthenticated("the session has ended")
+    streams.access.authenticator.authenticate.side_effect = Unauthenticated("the session has ended")
     await streams.commit_all()
     with pytest.raises(Unauthenticated):
         await call.finish()

@@ -88,7 +88,7 @@ class Desk:
         self.dave, self.olga = await self.log_in("dave"), await self.log_in("olga")
 
     async def log_in(self, name, password=""):
-        token = (await self.gateway.sessions.log_in(name, password or f"{name}123", CONSOLE)).token
+        token = (await self.gateway.access.passwords.log_in(name, password or f"{name}123", CONSOLE)).token
         return Switch(self.enrolling).as_token(token)
 
     async def require(self, **setting):
@@ -344,7 +344,7 @@ async def test_a_form_sent_twice_makes_one_proposal_which_outlasts_its_session(d
     first, second = [await reset(password_hash=KNOWN_HASH) for _ in range(2)]
     assert first == second
     assert not any(secret in str(first) for secret in ("argon2", "dave123"))
-    await desk.gateway.sessions.log_out(desk.dave.principal)
+    await desk.gateway.access.sessions.log_out(desk.dave.principal)
     assert (await desk.accept(first)).state == pb.PROPOSAL_STATE_DONE
     assert await desk.log_in("bob", "known")
 

@@ -135,7 +135,7 @@ async def recovered(administered):
     gateway.engine.divergence.may_lack_records = lambda _: False  # No bank connects that could confirm it.
     parts = gateway.engine, gateway.audit, gateway.submitter
     services = [
-        (PaymentService(gateway.sessions, *parts), payment_pb2),
+        (PaymentService(gateway.access, *parts), payment_pb2),
         (CheckoutService(*parts, gateway.access, time_zone=UTC, base_url=""), checkout_pb2),
         (AccountService(gateway.engine, gateway.submitter), account_pb2),
         (FileService(gateway.engine, gateway.audit, gateway.registry, "EUR", UTC), file_pb2),
@@ -148,7 +148,9 @@ async def recovered(administered):
             token = await gateway.log_in(user)
             gateway.clock.now_s += 600  # too late for a new mandate
             set_caller(
-                caller()._replace(principal=gateway.sessions.authenticate(token, caller().binding), token=token)
+                caller()._replace(
+                    principal=gateway.access.authenticator.authenticate(token, caller().binding), token=token
+                )
             )
         service, messages = next(pair for pair in services if hasattr(pair[0], method))
         return await getattr(service, method)(request or getattr(messages, f"{method}Request")(**fields), CONTEXT)

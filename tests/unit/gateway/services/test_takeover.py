@@ -10,7 +10,7 @@ from interbank.v1 import admin_pb2, bank_pb2, checkout_pb2, payment_pb2
 from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.roles import Role
 from nodes.gateway.actions import revocations
-from nodes.gateway.auth.sessions import RECENT_LOGIN_S
+from nodes.gateway.auth.step_up import RECENT_LOGIN_S
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.services.checkout import CheckoutService
 from nodes.gateway.services.payments import PaymentService
@@ -46,10 +46,12 @@ class Switch:
         engine.coordinator.opening.clear()
         parts = engine, gateway.audit, gateway.submitter
         self.checkout = CheckoutService(*parts, gateway.access, time_zone=UTC, base_url="")
-        self.payments = PaymentService(gateway.sessions, *parts)
+        self.payments = PaymentService(gateway.access, *parts)
 
     def as_token(self, token, client=CONSOLE):
-        return client._replace(principal=self.gateway.sessions.authenticate(token, client.binding), token=token)
+        return client._replace(
+            principal=self.gateway.access.authenticator.authenticate(token, client.binding), token=token
+        )
 
     async def log_in(self, user, client=SHELL, link=""):
         set_caller(client)
