@@ -44,7 +44,6 @@ _PAYERS = 4
 _PAYEES = 1000
 _OPENING_BALANCE = "1,000,000,000,000.00"
 _MIN_WARM_UP_S = 0.5
-_IN_DOUBT_TIMEOUT_S = 30.0
 _FSYNC_SAMPLES = 50
 _MB = 2**20
 _ROLES = ("gateway", "bank", "generator")
@@ -247,7 +246,7 @@ def measure(
     ]
 
     progress("auditing")
-    findings = checker.check_in_doubt(cluster, _IN_DOUBT_TIMEOUT_S)
+    findings = checker.check_in_doubt(cluster)
     findings += [] if samples.outcomes[COMMITTED] else ["no payment committed"]
     findings += checker.check_recorded(
         samples.outcomes.pop(COMMITTED, 0), checker.count_committed(cluster) - recorded

@@ -17,6 +17,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import NamedTuple
 
 from interbank import (
+    Balance,
     Client,
     ClientError,
     PaymentOrder,
@@ -28,22 +29,21 @@ from interbank import (
 from interbank.connector import CLEARING, SUSPENSE
 from interbank.money import format_money
 from interbank.names import transaction_id_from_key
-from interbank.v1.bank_pb2 import ReconcileResponse
-from interbank.v1.operator_pb2 import OwnLedgerStatus
+from interbank.v1.operator_pb2 import GetStatusResponse, OwnLedgerStatus
 from nodes.core.roles import Role
 from nodes.core.settlement import check_positions, sum_paid_in
 from orchestrator.chaos.harness.checker import snapshot_positions
-from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.users import read_example_balances, read_users
 from orchestrator.ops.admin_client import connect_bank
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.control import stream_command
+from orchestrator.supervisor.control import describe_unready, stream_command
+from orchestrator.waiting import TIMEOUT_S
 
 _AMOUNT_MINOR = 10_000
-_STEP_TIMEOUT_S = 15.0
 
 
 class DemoConfig(NamedTuple):
@@ -97,8 +97,8 @@ class Demo:
         payer, payer_bank, *_ = self._accounts
         is_replicated = len(self._cluster.config.gateway.replicas) > 1
         with self._cluster.connect(retry=is_replicated) as client:
-            self._log_in(client)
-            before = client.balances(payer_bank).balances[0]
+            self._cluster.retry(lambda: self._log_in(client))
+            before = self._cluster.retry(lambda: self._read_balance(client))
             available, amount = self._format(before.available_minor), self._format(_AMOUNT_MINOR)
             self._step(f"{payer} has {available} at {payer_bank}")
             if before.available_minor < _AMOUNT_MINOR:
@@ -184,8 +184,11 @@ class Demo:
         self._reconcile()
         self._check_positions()
 
+    def _status(self, node: str) -> GetStatusResponse:
+        return self._cluster.retry(lambda: self._cluster.leader_status(node))
+
     def _ledger_status(self) -> OwnLedgerStatus:
-        return self._cluster.leader_status(self._accounts.payer_bank).bank.own_ledger
+        return self._status(self._accounts.payer_bank).bank.own_ledger
 
     def _is_outbox_empty(self) -> bool:
         if (status := self._ledger_status()).stopped:
@@ -193,15 +196,10 @@ class Demo:
         return not status.outbox
 
     def _reconcile(self) -> None:
-        def reconcile() -> ReconcileResponse | None:
-            with suppress(Unavailable):  # The connector finds out that a connection is lost by using it.
-                return bank.reconcile()
-            return None
-
         name = self._accounts.payer_bank
         with connect_bank(self._cluster.config, name) as bank:
-            report = poll(reconcile, _STEP_TIMEOUT_S)
-        if report is None or report.difference_count or report.findings or report.stopped:
+            report = self._cluster.retry(bank.reconcile)  # The connector notices a lost connection by using it.
+        if report.difference_count or report.findings or report.stopped:
             raise CommandError(
                 f"the ledger of {name} does not reconcile: run `cluster reconcile {name}` for details"
             )
@@ -215,12 +213,7 @@ class Demo:
                 raise answer
             return answer
 
-        def has_new_leader() -> bool:
-            with suppress(ClientError):
-                return self._cluster.leader_status(GATEWAY).gateway.epoch > epoch
-            return False
-
-        leader, epoch = self._cluster.leader(GATEWAY), self._cluster.leader_status(GATEWAY).gateway.epoch
+        leader, epoch = self._cluster.leader(GATEWAY), self._status(GATEWAY).gateway.epoch
         self._step(f"{leader} is the leader, in epoch {epoch}")
         with self._undecided_payment(pay) as response:
             self._cluster.control("kill", leader)
@@ -228,13 +221,13 @@ class Demo:
                 raise CommandError(f"the payment was decided before {leader} could be killed: run the demo again")
             self._step(f"{leader} is killed with -9: the money is on hold, and no decision has been made")
             self._step(f"{self._accounts.payee_bank} resumes")
-        self._await(has_new_leader, f"the lease of {leader} has expired")
-        status = self._cluster.leader_status(GATEWAY)
+        self._await(lambda: self._status(GATEWAY).gateway.epoch > epoch, f"the lease of {leader} has expired")
+        status = self._status(GATEWAY)
         self._step(f"{self._cluster.leader(GATEWAY)} has taken over, in epoch {status.gateway.epoch}")
         if (result := response.result()).outcome != COMMITTED:
             raise CommandError(f"the payment was {result.outcome}: {result.reason}")
         self._step("the client has retried the payment with the same ID: committed")
-        if not pay(self._request).replayed:
+        if not self._cluster.retry(lambda: pay(self._request)).replayed:
             raise CommandError("another retry of the payment was not recognized as a duplicate")
         self._step("another retry returns the recorded outcome")
         return result.outcome
@@ -245,34 +238,54 @@ class Demo:
         payer, payer_bank, _, payee_bank = self._accounts
         key, paused_process = self._request.payment_id, self._cluster.leader(payee_bank)
         transaction_id = transaction_id_from_key(key, payer)
-        with connect_bank(self._cluster.config, payer_bank) as bank, self._paused(paused_process):
+
+        def has_voted() -> bool:
+            is_decided = response.done()
+            if self._cluster.retry(lambda: bank.is_prepared(key)):
+                return True
+            if is_decided:
+                raise CommandError(
+                    f"the payment was declined ({response.result().reason}) before the demo saw the vote of"
+                    f" {payer_bank}; if this machine is overloaded, raise gateway.payment_timeout in cluster.yaml"
+                )
+            return False
+
+        with connect_bank(self._cluster.config, payer_bank) as bank, ExitStack() as pause:
+            self._cluster.retry(bank.status)  # Connect now, so that the handshake uses none of the payment's time.
+            pause.enter_context(self._paused(paused_process))
             self._step(f"{paused_process} is paused, so it cannot vote yet")
             pool = ThreadPoolExecutor(1)
-            response = pool.submit(pay, self._request)
+            response = pool.submit(self._cluster.retry, lambda: pay(self._request))
             pool.shutdown(wait=False)
             amount = self._format(_AMOUNT_MINOR)
             self._step(f"{payer} pays {self._request.payee_account} {amount} from {payer_bank}: {transaction_id}")
-            self._await(lambda: bank.is_prepared(key), f"{payer_bank} voted yes")
+            self._await(has_voted, f"{payer_bank} voted yes")
             yield response
 
     @contextmanager
     def _paused(self, process: str) -> Iterator[None]:
         """Pause a process. It resumes when the connection closes, even if this process is killed."""
-        pause = {"do": "pause", "node": process, "for_s": _STEP_TIMEOUT_S}
+        pause = {"do": "pause", "node": process, "for_s": TIMEOUT_S}
         with closing(stream_command(self._cluster.folder.control_socket, pause)) as paused:
             next(paused, None)
             yield
 
+    def _read_balance(self, client: Client) -> Balance:
+        if balances := client.balances(self._accounts.payer_bank).balances:
+            return balances[0]
+        raise Unavailable(f"{self._accounts.payer_bank} does not report the balance of {self._accounts.payer}")
+
     def _has_posted(self, client: Client, posted_minor: int) -> bool:
-        try:
-            balances = client.balances(self._accounts.payer_bank).balances
-        except ClientError:
-            return False
-        return [(balance.posted_minor, balance.held_minor) for balance in balances] == [(posted_minor, 0)]
+        with suppress(ClientError):
+            balance = self._read_balance(client)
+            return (balance.posted_minor, balance.held_minor) == (posted_minor, 0)
+        return False
 
     def _await(self, condition: Callable[[], bool], description: str) -> None:
-        if not poll(condition, _STEP_TIMEOUT_S):
-            raise CommandError(f"this step did not happen within {_STEP_TIMEOUT_S:g} s: {description}")
+        if not self._cluster.poll(condition):
+            unready = describe_unready(list(self._cluster.nodes().values()))
+            hint = f"these nodes are not serving: {unready}" if unready else "see `cluster logs`"
+            raise CommandError(f'the cluster makes no progress towards the step "{description}"; {hint}')
         self._step(description)
 
     def _step(self, description: str) -> None:

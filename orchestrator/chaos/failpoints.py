@@ -20,14 +20,14 @@ from typing import NamedTuple
 from uuid import uuid4
 
 from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
-from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.cluster_yaml import ClusterConfig, require_test_profile
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, fetch_supervisor
+from orchestrator.waiting import Deadline, poll
 
 SHELL = "shell"
-_RECOVERY_TIMEOUT_S = 10.0
 _RAISE_EXIT_TIMEOUT_S = 3.0
 """A process that has not exited this long after ``raise`` has handled the exception."""
 
@@ -325,7 +325,10 @@ def inject_crash(cluster: ClusterHandle, crash: Crash, timeout_s: float) -> Cras
     is_node = process in cluster.config.addresses
     starts = _count_starts(cluster, process) if is_node else 0
     with armed(cluster, crash, timeout_s) as fired_at_s:
-        crashed_at_s = poll(fired_at_s, timeout_s)
+        disarmed_s = time.monotonic() + timeout_s
+        crashed_at_s = poll(
+            fired_at_s, lambda at_s: at_s or time.monotonic() >= disarmed_s, deadline=Deadline(timeout_s)
+        )
     if crashed_at_s is None:
         message = (
             f"{process} did not reach {point.name} within {timeout_s:g} s; this failpoint is reached when"
@@ -337,17 +340,16 @@ def inject_crash(cluster: ClusterHandle, crash: Crash, timeout_s: float) -> Cras
         hint = "; run `cluster up` to start the supervisor and its nodes again" if process == "supervisor" else ""
         return CrashResult(True, True, reached + hint)
 
-    timeout_s = max(_RECOVERY_TIMEOUT_S, timeout_s)
-    exit_timeout_s = _RAISE_EXIT_TIMEOUT_S if crash.action == "raise" else timeout_s
+    deadline = Deadline(_RAISE_EXIT_TIMEOUT_S if crash.action == "raise" else None)
     if crash.action == "sleep":
         time.sleep(crash.sleep_s)
-    elif not poll(lambda: _count_starts(cluster, process) > starts, exit_timeout_s):
+    elif not poll(lambda: _count_starts(cluster, process) > starts, deadline=deadline):
         if crash.action == "raise":
             return CrashResult(True, True, f"{reached} made one call fail, and the process is still running")
-        return CrashResult(True, False, f"{reached}; it was not restarted within {timeout_s:g} s")
-    if not all_ready(nodes := poll(lambda: _processes(cluster, process), timeout_s, until=all_ready)):
+        return CrashResult(True, False, f"{reached}; it was not restarted")
+    if not all_ready(nodes := cluster.poll(lambda: _processes(cluster, process), all_ready)):
         reason = next(node["reason"] for node in nodes if not node["is_ready"])
-        return CrashResult(True, False, f"{reached}; it did not resume serving within {timeout_s:g} s: {reason}")
+        return CrashResult(True, False, f"{reached}; it did not resume serving: {reason}")
     after_s = time.time() - crashed_at_s
     return CrashResult(True, True, f"{reached}; it serves again after {after_s:.2f} s", after_s)
 

@@ -32,7 +32,7 @@ from typing import Self
 import psutil
 
 from nodes.common.platform import IS_LINUX, limit_file_size
-from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import POSTGRES, WEB
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
@@ -44,6 +44,7 @@ from orchestrator.supervisor.control import (
     fetch_supervisor,
     stream_command,
 )
+from orchestrator.waiting import poll
 
 NODE_KINDS = ("kill", "restart", "pause", "disk-full")
 LINK_KINDS = ("cut", "partition", "delay", "drop", "reset")
@@ -61,8 +62,6 @@ _DURATIONS_S = {
 _LINK_PARAMETERS = {"delay": {"delay_s": 0.2, "jitter_s": 0.1}, "drop": {"loss": 0.3}}
 _FULL_DISK_BYTES = 4096
 """Writes beyond this file size fail, which simulates a full disk without root."""
-_RECOVERY_TIMEOUT_S = 20.0
-_EXIT_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +232,7 @@ class Nemesis:
         for thread in self._threads:
             thread.join()
         with suppress(SupervisorTimeout):
-            poll(lambda: all_ready(list(self._cluster.nodes().values())), _RECOVERY_TIMEOUT_S)
+            self._cluster.poll(lambda: all_ready(list(self._cluster.nodes().values())))
 
     def _execute(self, event: FaultEvent) -> None:
         try:
@@ -304,7 +303,7 @@ class Nemesis:
         supervisor = psutil.Process(fetch_supervisor(self._cluster.folder.control_socket)["pid"])
         processes = [supervisor, *supervisor.children()]
         supervisor.kill()
-        poll(lambda: all(map(_has_exited, processes)), _EXIT_TIMEOUT_S)
+        poll(lambda: all(map(_has_exited, processes)))
 
 
 def _has_exited(process: psutil.Process) -> bool:

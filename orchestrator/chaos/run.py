@@ -25,7 +25,7 @@ from random import Random
 from interbank import PaymentOrder
 from orchestrator.chaos.harness import checker, checkout, kinds
 from orchestrator.chaos.harness.checker import Verdict
-from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, poll
+from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec
 from orchestrator.chaos.harness.outbox_client import OutboxClients
 from orchestrator.chaos.harness.report import percentile, render_junit, render_page
 from orchestrator.chaos.harness.workload import (
@@ -52,6 +52,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout
+from orchestrator.waiting import poll
 
 BANKS = ("HDFC", "ICICI", "SBI")
 TRANSFER_USERS = tuple(f"transfer-{number}" for number in range(4))
@@ -64,9 +65,6 @@ _OPENING_MINOR = 1_000_000_000
 _HOT_OPENING_MINOR = 10_000
 """So little that payments often lack funds, which gives concurrent workers a chance to spend it twice."""
 
-_COMMIT_TIMEOUT_S = 30.0
-_DRAIN_TIMEOUT_S = 60.0
-_IN_DOUBT_TIMEOUT_S = 10.0
 _MAX_EVENTS = 1_000_000
 _MIN_INTERVAL_S = 0.5
 _MAX_INTERVALS = 300
@@ -303,16 +301,16 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
         errors = []
         try:
             cluster.restore_service()
-            history.wait_for_commits(banks, history.now_s(), _COMMIT_TIMEOUT_S)
+            history.wait_for_commits(banks, history.now_s())
         except (CommandError, SupervisorNotRunning, SupervisorTimeout) as error:
             errors.append(f"after all faults had ended: {error}")
-        errors += [*workload.stop(_DRAIN_TIMEOUT_S), *outboxes.stop()]
+        errors += [*workload.stop(), *outboxes.stop()]
         verdicts = [] if user else [checker.check_balances(cluster, history)]
-        errors += checker.check_in_doubt(cluster, _IN_DOUBT_TIMEOUT_S)
+        errors += checker.check_in_doubt(cluster)
         replicas = cluster.config.members_of(GATEWAY) if schedule.is_replicated else []
         logs = [cluster.folder.transaction_log(replica.name) for replica in replicas]
         # A follower writes its file a moment after the leader.
-        poll(lambda: len({path.exists() and path.stat().st_size for path in logs}) < 2, _IN_DOUBT_TIMEOUT_S)
+        poll(lambda: len({path.exists() and path.stat().st_size for path in logs}) < 2)
 
     log("the cluster has stopped; checking the databases")
     folder, attempts = cluster.folder, [*history.attempts, *outboxes.attempts()]

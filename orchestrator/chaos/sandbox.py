@@ -33,7 +33,6 @@ _MARKER = ".disposable-sandbox"
 """A directory is deleted only if this marker file contains the directory's own path, which protects copies."""
 _MERCHANT = "shop"
 _SCOPES = "read", "requests", "refunds", "charge", "webhooks"
-_PATIENCE_S = 120
 _POLL_INTERVAL_S = 0.25
 
 _Result = TypeVar("_Result")
@@ -78,16 +77,15 @@ def remove_sandbox(folder: ClusterFolder) -> None:
 
 def _act_as(user: str, folder: ClusterFolder, act: Callable[["Client"], _Result]) -> _Result:
     """Log in as a demo user and act. Repeat both while the gateway restarts, or the machine is too busy for it."""
-    from tenacity import Retrying
-
-    from interbank.retry import policy
     from orchestrator.chaos.harness.cluster import ClusterHandle
 
+    cluster = ClusterHandle(folder, f"{user}123")
+
     def attempt() -> _Result:
-        with ClusterHandle(folder, f"{user}123").connect(user, retry=True) as client:
+        with cluster.connect(user, retry=True) as client:
             return act(client)
 
-    return Retrying(**policy(_PATIENCE_S))(attempt)
+    return cluster.retry(attempt)
 
 
 def _require_sandbox(folder: ClusterFolder) -> None:
@@ -142,9 +140,7 @@ def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> dict[str, object]:
 
     cluster = ClusterHandle(folder, lifeline_fd=lifeline_fd)
     cluster.up()  # this does not wait for the API and the console
-    require_nodes(
-        folder.control_socket, lambda nodes: all(node["is_ready"] for node in nodes), timeout_s=_PATIENCE_S
-    )
+    require_nodes(folder.control_socket, lambda nodes: all(node["is_ready"] for node in nodes))
     password = f"{_MERCHANT}123"
     key = _act_as(_MERCHANT, folder, lambda shop: shop.create_api_key("sandbox", _SCOPES, password=password))
     config = cluster.config

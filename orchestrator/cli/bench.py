@@ -23,12 +23,12 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import Progress, render_table
 from orchestrator.output.errors import FAILED, OK, CommandError
+from orchestrator.waiting import TIMEOUT_S
 
 _LOADS_HERE = ("one", "unary", "callers", "batch")
 """The loads that need only a user with two accounts."""
 _LOADS_ON_POSTGRES = (*_LOADS_HERE, "hot-accounts")
 _LOADS = (*_LOADS_ON_POSTGRES, "many-banks", "many-accounts", "history")
-_UP_TIMEOUT_S = 30.0
 
 
 @click.command(context_settings={"show_default": True})
@@ -232,7 +232,8 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     If you have changed the payer's demo password, set CLUSTER_PASSWORD to the new password, or to an API key with
     the scopes `read` and `pay`.
 
-    The demo takes a few seconds. The exit code is 1 if any step fails.
+    The demo takes a few seconds, and waits longer on a slow machine. The exit code is 1 if any step fails or stops
+    making progress.
 
     \b
     Examples:
@@ -251,7 +252,7 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     accounts = choose_accounts(cluster.config)
     require_databases(cluster.config)
     refuse_demo_passwords(cluster.config)
-    nodes, _ = bring_up(cluster.config, _UP_TIMEOUT_S)
+    nodes, _ = bring_up(cluster.config, TIMEOUT_S)
     if not all_ready(nodes):
         code = exit_code(nodes)
         print_status(nodes, output, code)

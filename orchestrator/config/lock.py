@@ -14,6 +14,7 @@ from pathlib import Path
 
 from nodes.common.platform import process_start
 from orchestrator.output.errors import CommandError, errors_with_path
+from orchestrator.waiting import Deadline
 
 POLL_INTERVAL_S = 0.02
 
@@ -44,14 +45,14 @@ def file_lock(path: Path, *, timeout_s: float = 0.0) -> Iterator[None]:
 
     Raises `LockHeld` if another process still holds the lock after ``timeout_s`` seconds.
     """
-    deadline_s = time.monotonic() + timeout_s
+    deadline = Deadline(timeout_s)
     while (fd := _acquire(path)) is None:
-        if time.monotonic() >= deadline_s:
+        if deadline.has_expired():
             raise LockHeld(
                 f"{path} is held by process {owner_pid(path) or 'unknown'}, which is using this cluster:"
                 " wait for that process to finish, or stop it"
             )
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(deadline.pause_s)
     try:
         with errors_with_path(path):
             os.ftruncate(fd, 0)

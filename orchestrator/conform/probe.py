@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, Account, Posting, Refusal, Transfer
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.outbox import PAGE
+from orchestrator import waiting
 from orchestrator.conform.settings import HINTS
 from orchestrator.conform.target import LOG_NAME, Target
 
 APPLIED = None
 """The value of ``refusal`` for a transfer that was applied."""
 _CASE_TIMEOUT_S = 300.0
-_RETURN_TIMEOUT_S = 60.0
 _ATTEMPTS = 20
 _PAUSE_S = 0.02
 _SHOWN_MAX = 6
@@ -85,7 +85,7 @@ class Probe:
         self.may_be_down = False
         """Whether to retry every failed call until the ledger is available again, as needed after a restart."""
         self._connectors = {name: cycle(target.connectors) for name in ("transfer", "accounts", "transfers")}
-        self._lock, self._deadline_s = threading.Lock(), time.monotonic() + _CASE_TIMEOUT_S
+        self._lock, self._deadline = threading.Lock(), waiting.Deadline(_CASE_TIMEOUT_S)
 
     # -- preparing --------------------------------------------------------------
 
@@ -297,14 +297,16 @@ class Probe:
         return self.end_of_list()
 
     def _call(self, name: str, sent: Callable[[], list[str]], *arguments: object, may_fail: bool = False) -> Any:
-        attempts, patience_s = 0, time.monotonic() + _RETURN_TIMEOUT_S + self.target.pause_s
-        while time.monotonic() < self._deadline_s:
+        attempts, outage = 0, waiting.Deadline(waiting.TIMEOUT_S + self.target.pause_s)
+        while True:
             with self._lock:
+                if self._deadline.has_expired():
+                    break
                 connector = next(self._connectors[name])
             try:
                 return getattr(connector, name)(*arguments)
             except Exception as error:
-                attempts, is_awaited = attempts + 1, self.may_be_down and time.monotonic() < patience_s
+                attempts, is_awaited = attempts + 1, self.may_be_down and not outage.has_expired()
                 if isinstance(error.__cause__, TimeoutError) and not is_awaited:
                     raise TimedOut("the call did not return", sent(), [str(error)]) from error
                 if not (is_awaited or (may_fail and attempts < _ATTEMPTS)):

@@ -26,9 +26,9 @@ from orchestrator.conform.settings import Accounts, Settings
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.connector import create_test_certificates
 from orchestrator.supervisor.process import module_command
+from orchestrator.waiting import CHECK_INTERVAL_S, TIMEOUT_S, communicate, poll
 
 LOG_NAME = "conform.log"
-_TIMEOUT_S = 60.0
 
 
 class Endpoint(NamedTuple):
@@ -132,13 +132,14 @@ def _run(line: str, folder: Path, log: IO[bytes], **variables: object) -> bool:
         stderr=log, start_new_session=True,
     ) as process:  # fmt: skip
         try:
-            return process.wait(_TIMEOUT_S) == 0
+            communicate(process)
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             raise CommandError(
-                f"a command did not exit within {_TIMEOUT_S:g} s: see {LOG_NAME}; if the command starts a server,"
+                f"a command did not exit within {TIMEOUT_S:g} s: see {LOG_NAME}; if the command starts a server,"
                 " run the server in the background with `&`"
             ) from None
+    return process.returncode == 0
 
 
 class _Worker:
@@ -165,8 +166,9 @@ class _Worker:
         assert process.stdout
         process.stdin.write(f"{json.dumps(self._order)}\n")
         process.stdin.flush()
-        is_answered = select.select([process.stdout], [], [], _TIMEOUT_S)[0]
-        line = process.stdout.readline() if is_answered else f"not loaded within {_TIMEOUT_S:g} s"
+        pipes = [process.stdout]
+        is_answered = poll(lambda: select.select(pipes, [], [], CHECK_INTERVAL_S)[0])
+        line = process.stdout.readline() if is_answered else f"not loaded within {TIMEOUT_S:g} s"
         if line != "\n":
             cause = line.strip() or "its process has exited"
             raise CommandError(f"cannot load the connector {self._order['connector']}: {cause}; see {LOG_NAME}")

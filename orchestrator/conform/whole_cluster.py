@@ -14,17 +14,17 @@ from interbank.connector import CLEARING, OWN_ACCOUNTS, Account, Posting
 from interbank.http_connector import HttpConnector
 from interbank.v1.bank_pb2 import ReconcileResponse
 from interbank.v1.operator_pb2 import BankStatus
-from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster, poll
+from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
 from orchestrator.conform.concurrent import repeating
 from orchestrator.conform.probe import Failure, Probe, case
 from orchestrator.ops.admin_client import connect_bank
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.waiting import TIMEOUT_S, Deadline, poll
 
 _OWN, _OTHER = "OWN", "OTHER"
 _FUNDS_MINOR = 10**8
 _COMMITS = 20
 """Before each kill, and after the last."""
-_TIMEOUT_S = 60.0
 _SENT = [
     "payments, refunds, authorizations, captures and voids, with kills of the node, the gateway and the ledger"
 ]
@@ -109,11 +109,7 @@ def _pay_and_reconcile(probe: Probe, running: TempCluster) -> None:
     probe.may_be_down = True
     probe.check_balances(_SENT)
     with connect_bank(running.config, _OWN) as bank:
-        found = poll(
-            partial(_reconcile, bank.reconcile),
-            _TIMEOUT_S,
-            lambda found: found is not None,
-        )
+        found = poll(partial(_reconcile, bank.reconcile), lambda found: found is not None)
     if found != []:
         raise Failure("the reconciliation failed", _SENT, found or ["the node cannot read the ledger"])
     probe.errors.clear()
@@ -128,8 +124,8 @@ def _reconcile(call: Callable[[], ReconcileResponse]) -> list[str] | None:
 
 
 def _await(running: TempCluster, condition: Callable[[BankStatus], bool], problem: str) -> None:
-    deadline_s, last_error = time.monotonic() + _TIMEOUT_S, ""
-    while time.monotonic() < deadline_s:
+    deadline, last_error = running.deadline(), ""
+    while not deadline.has_expired():
         with suppress(ClientError):
             bank = running.leader_status(_OWN).bank
             if bank.own_ledger.stopped:
@@ -137,7 +133,7 @@ def _await(running: TempCluster, condition: Callable[[BankStatus], bool], proble
             if condition(bank):
                 return
             last_error = bank.own_ledger.error
-        time.sleep(0.1)
+        time.sleep(deadline.pause_s)
     raise Failure(
         problem,
         _SENT,
@@ -168,9 +164,9 @@ class _Load:
         authorize = partial(self._first.authorize, self._payer, payee, currency=self._currency)
         for end, minor in ((partial(self._second.capture, amount_minor=30), 30), (self._second.void, 0)):
             if key := self._decide(authorize, amount_minor=50):
-                deadline_s = time.monotonic() + _TIMEOUT_S
+                deadline = Deadline()
                 while not (self._decide(partial(end, key)) or self.is_abandoned):
-                    if time.monotonic() > deadline_s:
+                    if deadline.has_expired():
                         raise Failure("an authorization cannot be captured or voided", _SENT)
                 self._book(CLEARING, minor)
 
@@ -182,7 +178,8 @@ class _Load:
 
     def _decide(self, call: Callable[..., PaymentResult | TransactionResult], **arguments: int) -> str:
         """Repeat a call until it has an outcome. Return its id if it has committed."""
-        key, deadline_s = new_payment_id(), time.monotonic() + 2 * _TIMEOUT_S
+        # The deadline is longer than the one in `_await`, whose failure includes the ledger's error.
+        key, deadline = new_payment_id(), Deadline(2 * TIMEOUT_S)
         while not self.is_abandoned:
             try:
                 if call(**arguments, idempotency_key=key, timeout=3).outcome == "committed":
@@ -190,7 +187,7 @@ class _Load:
                 time.sleep(0.05)
                 break
             except ClientError as error:
-                if time.monotonic() > deadline_s:
+                if deadline.has_expired():
                     raise Failure("a transaction did not reach an outcome", _SENT, [str(error)]) from error
-                time.sleep(0.05)
+                time.sleep(deadline.pause_s)
         return ""

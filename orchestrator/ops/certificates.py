@@ -50,8 +50,7 @@ from orchestrator.pki.rotation import (
 from orchestrator.pki.signing_requests import public_key_of, read_request
 from orchestrator.pki.x509 import KeyPair, diagnose_validity, get_extension, serial_of, valid_from
 from orchestrator.proxy.addresses import GATEWAY
-
-_POLL_INTERVAL_S = 0.1
+from orchestrator.waiting import Deadline
 
 
 class Process(NamedTuple):
@@ -340,15 +339,15 @@ def _wait_for_streams(config: ClusterConfig, member: Member, timeout_s: float) -
     """Wait until a gateway has moved its streams to the banks to its new certificate."""
     if member.node != GATEWAY:
         return
-    deadline_s = time.monotonic() + timeout_s
+    deadline = Deadline(timeout_s)
     try:
         with connect_member(config, member) as gateway:
             while gateway.status().certificate.has_stale_streams:
-                if time.monotonic() >= deadline_s:
+                if deadline.has_expired():
                     raise CallFailed(
                         f"it is still connected to a bank with the old certificate after {timeout_s:g} s"
                     )
-                time.sleep(_POLL_INTERVAL_S)
+                time.sleep(deadline.pause_s)
     except ClientError as error:
         raise CallFailed(str(error)) from None
 

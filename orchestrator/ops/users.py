@@ -23,11 +23,11 @@ from orchestrator.config.users_json import parse_users, read_users_file
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import is_responding
+from orchestrator.waiting import Deadline
 
 _LOCK_TIMEOUT_S = 60.0
 _RETRY_FOR_S = 15.0
 """Longer than a takeover or a restart of the gateway."""
-_POLL_INTERVAL_S = 0.02
 
 _Response = TypeVar("_Response")
 Request = admin_pb2.AddUserRequest | admin_pb2.ChangeUserRequest
@@ -84,10 +84,10 @@ def send_change(config: ClusterConfig, request: Request) -> list[str]:
             user, notes = changed.user, [describe_revoked(mandate) for mandate in changed.revoked_mandates]
         if user.needs_password and not user.is_disabled:
             notes.append(f"{user.name} cannot log in until you run `cluster user passwd {user.name}`")
-        deadline_s = time.monotonic() + deadlines.call_s
+        deadline = Deadline(deadlines.call_s)
         with suppress(Unavailable, OutcomeUnknown):
-            while _pending(user, banks) and time.monotonic() < deadline_s:
-                time.sleep(_POLL_INTERVAL_S)
+            while _pending(user, banks) and not deadline.has_expired():
+                time.sleep(deadline.pause_s)
                 [user] = gateway.list_users(prefix=user.name, page_size=1).users
     return notes + [
         f"{user.name}@{bank} is not open yet: {bank} will open the account when the bank is available; see"

@@ -8,7 +8,7 @@ requests. This module uses plain sockets, so that `cluster status` does not have
 import json
 import socket
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from interbank.names import match_name
 from nodes.common.platform import peer_credentials, short_socket_path
 from orchestrator.config.paths import CONSOLE, WEB
 from orchestrator.output.errors import CommandError
+from orchestrator.waiting import CHECK_INTERVAL_S, TIMEOUT_S, Deadline
 
 Message = dict[str, Any]
 Node = Mapping[str, Any]
@@ -32,6 +33,7 @@ PROGRAM_CHANGED = (
 RESPONSE_TIMEOUT_S = 5.0
 """How long a command waits for a response, or for the next heartbeat of a stream."""
 _TAKEOVER_S = 10.0
+_READ_BYTES = 65536
 
 
 class SupervisorNotRunning(Exception):
@@ -47,15 +49,15 @@ def stream_command(
 ) -> Generator[Message, None, None]:
     """Send a request to the socket at ``path``, and yield the responses until the daemon closes the connection.
 
-    ``timeout_s`` limits the wait for each response. Raises `SupervisorNotRunning`, `SupervisorTimeout`, and
-    `CommandError` if the daemon rejects the request.
+    ``timeout_s`` is the timeout of a `Deadline` for each response. Raises `SupervisorNotRunning`,
+    `SupervisorTimeout`, and `CommandError` if the daemon rejects the request.
     """
-    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as responses:
+    with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(timeout_s)
         _connect(connection, path)
         try:
             connection.sendall(json.dumps(request).encode() + b"\n")
-            while (line := responses.readline()).endswith(b"\n"):
+            for line in _read_lines(connection, timeout_s):
                 response: Message = json.loads(line)
                 if "error" in response:
                     raise CommandError(response["error"])
@@ -115,28 +117,35 @@ def wait_for_nodes(
 ) -> Nodes:
     """Wait until ``condition`` is true or the timeout expires, and return the status of the nodes.
 
-    ``watch`` is called with each change in the meantime. If ``extends`` is True, the timeout starts again for as
-    long as any starting node makes progress. Raises `SupervisorNotRunning` if the daemon exits first.
+    ``watch`` is called with each change in the meantime. If ``extends`` is True, the timeout is a `Deadline`,
+    which starts again for as long as any starting node makes progress. Raises `SupervisorNotRunning` if the daemon
+    exits first.
     """
-    deadline_s = time.monotonic() + timeout_s
+    deadline, fixed_end_s = Deadline(timeout_s), time.monotonic() + timeout_s
     silence_s = max(RESPONSE_TIMEOUT_S, timeout_s if extends else 0)  # the daemon is as slow as its nodes
     for response in stream_command(path, {"do": "watch"}, timeout_s=silence_s):
         nodes: Nodes = response["nodes"]
         if extends and any(node.get("is_progressing") for node in nodes):
-            deadline_s = time.monotonic() + timeout_s
-        if condition(nodes) or time.monotonic() >= deadline_s:
+            deadline = Deadline(timeout_s)
+        if condition(nodes) or (deadline.has_expired() if extends else time.monotonic() >= fixed_end_s):
             return nodes
         watch(nodes)
     raise SupervisorNotRunning("the supervisor has exited; see `cluster events`")
 
 
-def require_nodes(path: Path, condition: Callable[[Nodes], bool], *, timeout_s: float) -> Nodes:
+def require_nodes(
+    path: Path, condition: Callable[[Nodes], bool], *, timeout_s: float = TIMEOUT_S, extends: bool = True
+) -> Nodes:
     """Wait like `wait_for_nodes`, but on a timeout raise a `CommandError` that lists the unready nodes."""
-    nodes = wait_for_nodes(path, condition, timeout_s=timeout_s)
+    nodes = wait_for_nodes(path, condition, timeout_s=timeout_s, extends=extends)
     if not condition(nodes):
-        late = ", ".join(f"{node['name']} ({node['reason']})" for node in nodes if not node["is_ready"])
-        raise CommandError(f"these nodes are still not serving after {timeout_s:g} s: {late}")
+        raise CommandError(f"these nodes are still not serving after {timeout_s:g} s: {describe_unready(nodes)}")
     return nodes
+
+
+def describe_unready(nodes: Nodes) -> str:
+    """Return the names of the nodes that are not ready, each with its reason."""
+    return ", ".join(f"{node['name']} ({node['reason']})" for node in nodes if not node["is_ready"])
 
 
 def find_process(path: Path, name: str) -> str:
@@ -154,7 +163,9 @@ def find_process(path: Path, name: str) -> str:
         return [each["name"] for each in leaders] if replicas else [match_name(name, (n["name"] for n in nodes))]
 
     # During a takeover, the last health checks may show no leader, or two.
-    found = candidates(wait_for_nodes(path, lambda nodes: len(candidates(nodes)) == 1, timeout_s=_TAKEOVER_S))
+    found = candidates(
+        wait_for_nodes(path, lambda nodes: len(candidates(nodes)) == 1, timeout_s=_TAKEOVER_S, extends=True)
+    )
     if len(found) != 1:
         raise CommandError(f"{name} has no leader at present: specify one of its replicas, such as {name}-1")
     return found[0]
@@ -179,6 +190,25 @@ def has_program_changed(path: Path) -> bool:
         return bool(fetch_supervisor(path)["program"] != program_fingerprint())
     except SupervisorNotRunning:
         return False
+
+
+def _read_lines(connection: socket.socket, timeout_s: float | None) -> Iterator[bytes]:
+    """Yield each complete line. Raises TimeoutError if the daemon is silent, other than for lack of CPU time."""
+    connection.settimeout(timeout_s and min(timeout_s, CHECK_INTERVAL_S))
+    pid, _ = peer_credentials(connection)
+    unfinished, deadline = b"", Deadline(timeout_s, pid=pid)
+    while True:
+        try:
+            data = connection.recv(_READ_BYTES)
+        except TimeoutError:
+            if deadline.has_expired():
+                raise
+            continue
+        if not data:
+            return
+        *lines, unfinished = (unfinished + data).split(b"\n")
+        yield from lines
+        deadline = Deadline(timeout_s, pid=pid)
 
 
 def _connect(connection: socket.socket, path: Path) -> None:

@@ -4,19 +4,19 @@ import shutil
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from operator import not_
 from pathlib import Path
 
 import psutil
 
 from nodes.common.failpoints import failpoint
-from orchestrator.config.lock import POLL_INTERVAL_S, is_held, owner_pid
+from orchestrator.config.lock import is_held, owner_pid
 from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, SupervisorTimeout, stream_command
+from orchestrator.waiting import Deadline, poll
 
 _RESPONSE_TIMEOUT_S = 3.0
-_STOP_TIMEOUT_S = 60.0
-_EXIT_TIMEOUT_S = 5.0
 
 
 def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lambda _: None) -> bool:
@@ -27,21 +27,18 @@ def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lamb
     """
     lock = folder.supervisor_lock
     was_up = False
-    deadline_s = time.monotonic() + _RESPONSE_TIMEOUT_S
+    deadline = Deadline(_RESPONSE_TIMEOUT_S)
     while not _request_stop(folder, watch):
         if not is_held(lock):
             return was_up
         # The daemon is starting or exiting, or its socket was deleted.
         was_up = True
-        if time.monotonic() >= deadline_s:
+        if deadline.has_expired():
             _kill_owner(lock)
             break
-        time.sleep(POLL_INTERVAL_S)
-    deadline_s = time.monotonic() + _EXIT_TIMEOUT_S
-    while is_held(lock):
-        if time.monotonic() >= deadline_s:
-            raise CommandError(f"the supervisor (process {owner_pid(lock)}) does not exit; see `cluster events`")
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(deadline.pause_s)
+    if poll(lambda: is_held(lock), not_):
+        raise CommandError(f"the supervisor (process {owner_pid(lock)}) does not exit; see `cluster events`")
     return True
 
 
@@ -71,11 +68,11 @@ def wipe_cluster(folder: ClusterFolder, commit_logs: Iterable[Path] = ()) -> Non
 
 def _request_stop(folder: ClusterFolder, watch: Callable[[Nodes], None]) -> bool:
     """Have the daemon stop all nodes, and return whether its socket accepted the request."""
-    deadline_s = time.monotonic() + _STOP_TIMEOUT_S
+    deadline = Deadline()
     try:
         for response in stream_command(folder.control_socket, {"do": "stop"}, timeout_s=_RESPONSE_TIMEOUT_S):
             watch(response["nodes"])
-            if time.monotonic() >= deadline_s:
+            if deadline.has_expired():
                 _kill_owner(folder.supervisor_lock)
                 break
     except SupervisorNotRunning:

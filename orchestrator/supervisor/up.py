@@ -387,7 +387,10 @@ def restart_nodes(
     # After a restart of the gateway, the banks are ready only once they have reconnected.
     was_ready = {each for each, node in before.items() if node["is_ready"]}
     require_nodes(
-        socket, lambda nodes: all_ready([n for n in nodes if n["name"] in was_ready]), timeout_s=timeout_s
+        socket,
+        lambda nodes: all_ready([n for n in nodes if n["name"] in was_ready]),
+        timeout_s=timeout_s,
+        extends=extends,
     )
 
 

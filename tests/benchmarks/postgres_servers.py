@@ -7,7 +7,6 @@ import signal
 import ssl
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,9 +17,9 @@ import asyncpg
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.postmaster import find_programs
+from orchestrator.waiting import Deadline
 
 _USER = "postgres"
-_START_TIMEOUT_S = 60
 
 SETTINGS = {
     "fsync": "on",
@@ -54,14 +53,14 @@ class Server:
         """Open a connection over TLS, with certificates on both sides. Waits for a server that is starting."""
         tls = ssl.create_default_context(cafile=self.certificates.ca_certificate)
         tls.load_cert_chain(self.certificates.certificate("shell"), self.certificates.key("shell"))
-        deadline_s = time.monotonic() + _START_TIMEOUT_S
+        deadline = Deadline()
         while True:
             try:
                 return await asyncpg.connect(host="localhost", port=self.port, user=_USER, database=_USER, ssl=tls)
             except (OSError, asyncpg.PostgresError):
-                if time.monotonic() > deadline_s:
+                if deadline.has_expired():
                     raise
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(deadline.pause_s)
 
 
 def read_version() -> str:

@@ -6,13 +6,13 @@ read-only, so the temporary folders, in which any user could write, are covered 
 """
 
 import subprocess
-import time
 from pathlib import Path
 from typing import Any
 
 import psutil
 import yaml
 
+from orchestrator.waiting import poll
 from tests.containers.image import BUILDAH, CONTAINER
 
 TIMEOUT_S = 180.0
@@ -63,12 +63,12 @@ class Project:
 
     def wait_until_healthy(self, name: str) -> None:
         """Repeat the health check until it passes. Raises AssertionError if the service exits or time runs out."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while (probe := self.check_health(name)).returncode:
-            if self._running[name].poll() is not None or time.monotonic() > deadline:
-                output = (self._folder / f"{name}.out").read_text()
-                raise AssertionError(f"{name} is not healthy:\n{probe.stderr}\n{output}")
-            time.sleep(2)
+        service = self._running[name]
+        probe = poll(
+            lambda: self.check_health(name), lambda done: not done.returncode or service.poll() is not None
+        )
+        output = self._folder / f"{name}.out"
+        assert not probe.returncode, f"{name} is not healthy:\n{probe.stderr}\n{output.read_text()}"
 
     def _connect(self, name: str, address: str) -> None:
         _ip(f"netns add {name}", f"link add name {name} up master bridge0 type veth peer name eth0 netns {name}")

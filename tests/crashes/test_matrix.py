@@ -87,9 +87,10 @@ def test_a_case_fails_if_its_failpoint_is_not_reached_or_its_node_keeps_running(
     cluster = SimpleNamespace(
         folder=ClusterFolder(tmp_path), config=CONFIG, nodes=lambda: {"gateway": {"starts": next(counts)}}
     )
-    cluster.connect = cluster.control = cluster.restore_service = do_nothing
+    cluster.connect = cluster.control = cluster.restore_service = cluster.deadline = do_nothing
+    cluster.poll = lambda probe: probe()
     monkeypatch.setattr("orchestrator.chaos.failpoints.fired_at_s", lambda _: fired_at_s)
-    monkeypatch.setattr(matrix, "poll", lambda probe, _timeout_s: probe())
+    monkeypatch.setattr(matrix, "poll", cluster.poll)
     monkeypatch.setattr(matrix, "_EXIT_GRACE_S", 0)
     monkeypatch.setattr(matrix.Workload, "start", do_nothing)
     monkeypatch.setattr(matrix.History, "wait_for_commits", do_nothing)

@@ -7,11 +7,11 @@ import pytest
 
 from interbank import Client, Unauthenticated, Unavailable, new_payment_id
 from interbank.v1.account_pb2 import ChangeAccountRequest
-from orchestrator.chaos.harness.cluster import poll
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.files import atomic_write
 from orchestrator.ops.admin_client import connect_gateway
-from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from orchestrator.waiting import poll
+from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -130,6 +130,6 @@ def test_a_user_who_was_disabled_while_the_cluster_was_down_cannot_log_in_during
     cluster.run("down")
     assert "takes effect at `cluster up`" in cluster.run("user", "disable", "bob").stderr
     with cluster.begin("up") as up:
-        assert poll(first_answer, DEADLINE_S) == "refused"
+        assert poll(first_answer) == "refused"
     assert up.returncode == 0
     assert can_log_in(cluster, "alice")

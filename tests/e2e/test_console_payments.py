@@ -13,9 +13,10 @@ from interbank import PaymentOrder
 from interbank.models import new_payment_id
 from interbank.names import transaction_id_from_key
 from orchestrator.chaos.failpoints import Crash, armed, get_failpoint
-from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank
+from orchestrator.waiting import poll
 from tests.support.browser import assert_accessible
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
@@ -222,9 +223,9 @@ def test_no_payment_is_shown_while_the_gateway_is_down_and_its_crash_is_drawn_af
             idempotency_key=payment_id,
             timeout=DEADLINE_S,
         )
-        assert poll(lambda: bank.is_prepared(payment_id), DEADLINE_S)
+        assert poll(lambda: bank.is_prepared(payment_id))
         cluster.handle.control("kill", "gateway")
-        assert poll(lambda: cluster.nodes()["gateway"]["starts"] > 1, DEADLINE_S)
+        assert poll(lambda: cluster.nodes()["gateway"]["starts"] > 1)
         cluster.handle.control("pause", "gateway", hold=True)  # before it listens
         cluster.handle.control("resume", "SBI")
         page.reload()
@@ -233,5 +234,5 @@ def test_no_payment_is_shown_while_the_gateway_is_down_and_its_crash_is_drawn_af
         expect(page.get_by_role("link", name="Try again")).to_be_visible()
         cluster.handle.control("resume", "gateway")
         paying.result()
-    wait_until(lambda: page.reload().ok, "the console has reconnected", DEADLINE_S)
+    wait_until(lambda: page.reload().ok, "the console has reconnected")
     expect(steps(page)).to_contain_text(["gateway: crashed", "gateway: paused", "decision: commit"])

@@ -74,7 +74,7 @@ class Deployed(RunningCluster):
             self.children[name] = subprocess.Popen(
                 shlex.split(command), env=environment(), stdout=subprocess.DEVNULL
             )
-        wait_until(lambda: all(self.serials()[name] for name in names), f"{names} listen", DEADLINE_S)
+        wait_until(lambda: all(self.serials()[name] for name in names), f"{names} listen")
 
     def stop(self, *names):
         for name in names:
@@ -93,7 +93,7 @@ class Deployed(RunningCluster):
         return {uri.rpartition("/")[2] for uri in self.status(name).certificate.revoked}
 
     def assert_pays(self):
-        wait_until(lambda: self.status("HDFC").is_ready and self.status("ICICI").is_ready, "the banks", DEADLINE_S)
+        wait_until(lambda: self.status("HDFC").is_ready and self.status("ICICI").is_ready, "the banks")
         assert "Paid" in self.shell("alice", "pay bob@HDFC 1 from ICICI")
 
 

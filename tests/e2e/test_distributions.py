@@ -200,4 +200,4 @@ def test_the_library_alone_pays_with_its_oldest_dependencies_and_its_cluster_end
 
     done = run(*command, cwd=shop, env=env | {"PATH": f"{ROOT}:{os.environ['PATH']}"})
     assert (done.returncode, done.stdout) == (-signal.SIGKILL, "...."), done.stdout + done.stderr
-    wait_until(lambda: not processes_of(tmp_path), "the cluster has ended", 30)
+    wait_until(lambda: not processes_of(tmp_path), "the cluster has ended")

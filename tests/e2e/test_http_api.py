@@ -20,8 +20,8 @@ from pycamt.parser import Camt053Parser
 import interbank
 from interbank.names import payment_id_from_key
 from interbank.tls import TlsFiles
-from orchestrator.chaos.harness.cluster import poll
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.waiting import poll
 from tests.support.credentials import Authority
 from tests.support.payment_files import csv_file, pain001_file
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
@@ -437,7 +437,7 @@ def test_lists_page_by_cursor_and_agree_with_statements_and_balances(alice):
     def posted():
         return alice.get("/v1/balances?bank=ICICI").json()["data"][0]["posted_minor"]
 
-    assert poll(lambda: posted() == statement["closing_minor"], DEADLINE_S)
+    assert poll(lambda: posted() == statement["closing_minor"])
     csv = alice.get("/v1/statements.csv?bank=ICICI")
     assert csv.headers["content-type"].startswith("text/csv")
     assert re.search(rf"{ids[2]},bob@HDFC,-1\.00,[\d.]+,INR,'=1\+1", csv.text)
@@ -502,7 +502,7 @@ def test_only_a_valid_certificate_of_a_client_is_accepted(cluster, connect):
     with lost.stream("GET", "/v1/events/stream?cursor=now") as stream:
         cluster.run("certs", "revoke", "lost")
         assert json.loads([*server_sent_events(stream)][-1]["data"])["code"] == "certificate_rejected"
-    assert poll(lambda: lost.get("/v1/balances").status_code != 200, DEADLINE_S)
+    assert poll(lambda: lost.get("/v1/balances").status_code != 200)
     assert problem(lost.get("/v1/balances")) == (403, "certificate_rejected", "same_key")
 
 
@@ -514,7 +514,7 @@ def test_limits_apply_to_each_caller_and_a_closed_stream_frees_its_place(connect
         limited = till.get("/v1/balances")
         assert (problem(limited), limited.headers["Retry-After"]) == ((429, "rate_limited", "same_key"), "1")
         assert bob.get("/v1/balances").status_code == 200
-    assert poll(lambda: till.get("/v1/balances").status_code == 200, DEADLINE_S)
+    assert poll(lambda: till.get("/v1/balances").status_code == 200)
 
 
 def with_member(member):
@@ -769,7 +769,7 @@ def test_a_file_is_paid_once_in_whatever_encoding_it_is_stated_or_saved(cluster,
     assert problem(post(text.encode(), "excel"))[:2] == (422, "idempotency_conflict")
     for again, charset in (text.encode(), ""), (text.encode("utf-16"), ""), (content, "charset=windows-1251"):
         assert problem(post(again, "excel-2", charset))[:2] == (422, "duplicate_file")
-    assert poll(lambda: balance(bob, "ICICI") == before + 125, DEADLINE_S)
+    assert poll(lambda: balance(bob, "ICICI") == before + 125)
 
 
 def test_a_file_is_not_read_before_its_sender_is_authenticated(cluster):
@@ -884,7 +884,7 @@ def test_without_the_gateway_the_outcome_is_unknown_and_the_same_key_pays_later(
     assert problem(pay(alice, "outage")) == (503, "unavailable", "same_key")
     assert problem(alice.get("/v1/events/stream"))[0] == 503
     cluster.run("restart", "gateway")
-    assert poll(lambda: pay(alice, "outage").status_code == 201, DEADLINE_S)
+    assert poll(lambda: pay(alice, "outage").status_code == 201)
 
 
 def test_payments_reach_the_gateway_in_batches_and_the_api_logs_them(cluster, connect):
@@ -893,12 +893,10 @@ def test_payments_reach_the_gateway_in_batches_and_the_api_logs_them(cluster, co
     def pay():
         response = alice.post("/v1/payments", json=PAYMENT, headers={"Idempotency-Key": str(uuid4())})
         payment_id = response.raise_for_status().json()["id"]
-        assert poll(lambda: payment_id in (logs / "api.log").read_text(), DEADLINE_S)
+        assert poll(lambda: payment_id in (logs / "api.log").read_text())
         assert payment_id in (logs / "audit.log").read_text()
         return payment_id
 
-    assert poll(lambda: pay() not in (logs / "gateway.log").read_text(), DEADLINE_S)
-    assert poll(
-        lambda: re.search("ReplicaService/Forward.*stream_request", (logs / "gateway.log").read_text()), DEADLINE_S
-    )
+    assert poll(lambda: pay() not in (logs / "gateway.log").read_text())
+    assert poll(lambda: re.search("ReplicaService/Forward.*stream_request", (logs / "gateway.log").read_text()))
     assert alice.headers["Authorization"].split()[1] not in (logs / "api.log").read_text()

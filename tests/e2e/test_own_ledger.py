@@ -96,7 +96,7 @@ def moving(cluster, payer, payee, amount_minor, reserved_minor=0):
     expected.update({payer: -amount_minor - reserved_minor, payee: amount_minor})
     expected.update({SUSPENSE: reserved_minor * is_from, CLEARING: amount_minor * (is_from - is_to)})
     with suppress(AssertionError):
-        wait_until(lambda: money(cluster) == expected, "the decisions", within_s=15)
+        wait_until(lambda: money(cluster) == expected, "the decisions")
     assert money(cluster) == expected
 
 

@@ -116,7 +116,7 @@ def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster)
     with suppress(ProcessLookupError, TypeError):  # The supervisor may have replaced it.
         os.kill(cluster.nodes()["ICICI"]["pid"], signal.SIGCONT)
     with node(cluster) as bank:
-        wait_until(lambda: not bank.list_in_doubt(), "the end of the hold", within_s=60)
+        wait_until(lambda: not bank.list_in_doubt(), "the end of the hold")
     assert_stopped(cluster)
     assert changes(cluster)["@suspense"] == 2_000
     assert "own ledger stopped" in cluster.run("status", expect=None).stdout
@@ -175,7 +175,6 @@ def test_a_node_stays_stopped_through_a_failover_and_its_successor_is_corrected(
         wait_until(
             lambda: (new := leader(cluster))["pid"] != pid and new["counters"] and new["is_ready"],
             "a failover",
-            60,
         )
         assert leader(cluster)["counters"]["own_ledger"]["stopped"]
         assert correct(cluster)["corrected_minor"] == {"@clearing": 3_000, "alice": -3_000}

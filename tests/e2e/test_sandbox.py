@@ -47,7 +47,7 @@ def test_a_sandbox_grants_mandates_reports_declines_and_vanishes_with_its_owner(
 
         owner.kill()
         folder = Path(sandbox["cluster_file"]).parent
-        wait_until(lambda: not folder.exists() and not processes_of(folder), "the sandbox is gone", 60)
+        wait_until(lambda: not folder.exists() and not processes_of(folder), "the sandbox is gone")
 
 
 @pytest.mark.parametrize("command", ["down", "approve http://localhost/pay/x"])

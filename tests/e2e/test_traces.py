@@ -46,7 +46,7 @@ class Receiver(ThreadingHTTPServer):
         def found():
             return [each for each in self.spans if each[2].trace_id.hex() == trace_id]
 
-        wait_until(lambda: len(found()) >= count, f"{count} spans", within_s=30)
+        wait_until(lambda: len(found()) >= count, f"{count} spans")
         return sorted(found(), key=lambda each: each[:2])
 
     def requests_of(self, payment_id):

@@ -35,7 +35,7 @@ def cluster(tmp_path_factory):
         with socket.create_server(("127.0.0.1", int(cluster.ports["5443"]))):
             cluster.first_up = cluster.run("up", "--wait=50s", expect=None)
             cluster.first_payment = cluster.shell("alice", "pay bob@HDFC 1 from ICICI")
-        wait_until(lambda: cluster.nodes()["api"]["is_ready"], "the API has its port", 60)
+        wait_until(lambda: cluster.nodes()["api"]["is_ready"], "the API has its port")
         yield cluster
 
 
@@ -86,10 +86,10 @@ def test_a_failed_reload_is_a_warning(cluster):
     content = path.read_bytes()
     path.write_text("damaged")
     try:
-        wait_until(lambda: "api.crt" in str(cluster.nodes()["api"]["warnings"]), "the API warns", 30)
+        wait_until(lambda: "api.crt" in str(cluster.nodes()["api"]["warnings"]), "the API warns")
     finally:
         path.write_bytes(content)
-    wait_until(lambda: not cluster.nodes()["api"]["warnings"], "the warning is gone", 30)
+    wait_until(lambda: not cluster.nodes()["api"]["warnings"], "the warning is gone")
 
 
 def test_a_revoked_api_cannot_forward_until_it_has_a_new_certificate(cluster):

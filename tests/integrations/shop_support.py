@@ -56,7 +56,7 @@ def wait_until_listening(port: int, process, log: Path) -> None:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    wait_until(is_listening, "the shop listens", DEADLINE_S)
+    wait_until(is_listening, "the shop listens")
 
 
 class Response(NamedTuple):
@@ -297,7 +297,7 @@ class ShopCluster(RunningCluster):
             nodes = self.nodes()
             return nodes[node]["pid"] != killed_pid and all(status["is_ready"] for status in nodes.values())
 
-        wait_until(is_restored, f"the cluster serves again after {node} was killed", DEADLINE_S)
+        wait_until(is_restored, f"the cluster serves again after {node} was killed")
 
     def ledger(self) -> dict[str, Totals]:
         """Return the totals of the merchant's transactions, by the ``transaction_id`` of their payment request.

@@ -1,23 +1,18 @@
 """Changes to the files of a whole cluster, for the long proofs and the benchmarks."""
 
 import subprocess
-from contextlib import closing
 from pathlib import Path
 
-from nodes.telemetry.archives import Archiver, list_archives
-from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.cluster_yaml import role_name
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.process import module_command
-
-_COMPRESSION_TIMEOUT_S = 120.0
+from tests.support.archives import archive_now
 
 
 def compressed_size(log: Path) -> int:
     """Archive the rest of a stopped node's log, as the node would once it is full. Return the archives' bytes."""
-    with closing(Archiver(log)) as archiver:
-        archiver.rotate()
-        poll(lambda: not any(archive.exists() for archive in list_archives(log)), _COMPRESSION_TIMEOUT_S)
+    archive_now(log)
     return sum(path.stat().st_size for path in log.parent.glob(f"{log.name}.*"))
 
 

@@ -72,7 +72,7 @@ class FakeCluster:
     def wait(self, condition: Callable[[dict[str, Node]], object]) -> dict[str, Node]:
         """Return the nodes by name once ``condition`` holds for them."""
         wait_until(lambda: is_responding(self.socket), "the daemon responds")
-        return _by_name(require_nodes(self.socket, lambda nodes: condition(_by_name(nodes)), timeout_s=TIMEOUT_S))
+        return _by_name(require_nodes(self.socket, lambda nodes: condition(_by_name(nodes))))
 
     def events(self, name: str | None = None) -> list[tuple[str, str, str]]:
         """Return (node, event, text) for every line of the event log, or only for the events called ``name``."""

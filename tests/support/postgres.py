@@ -6,7 +6,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -80,9 +79,12 @@ class Postgres:
         log = self.data.with_name("server.log")
         with log.open("ab") as output:
             self.process = subprocess.Popen(self._command("serve"), stdout=output, stderr=output, process_group=0)
-        while read_state(self.data) != (self.process.pid, "ready"):
+
+        def is_ready() -> bool:
             assert self.process.poll() is None, log.read_text()
-            time.sleep(0.02)
+            return read_state(self.data) == (self.process.pid, "ready")
+
+        wait_until(is_ready, "PostgreSQL accepts connections")
 
     def stop(self) -> None:
         """Stop it without a checkpoint, like a crash."""
@@ -162,8 +164,7 @@ class Postgres:
         """Change a setting of the running server, and wait until new sessions have it."""
         self.sql(f"ALTER SYSTEM SET {name} = '{value}'")
         self.sql("SELECT pg_reload_conf()")
-        while self.sql(f"SHOW {name}") != [(value,)]:
-            time.sleep(0.02)
+        wait_until(lambda: self.sql(f"SHOW {name}") == [(value,)], f"the new value of {name}")
 
 
 @pytest.fixture(scope="session")

@@ -39,12 +39,12 @@ def begin(folder: Path, *args: str, password: str = "", **options: Any) -> "subp
 
 
 def call(
-    folder: Path, *args: str, password: str = "", stdin: str = "", within_s: float = DEADLINE_S, **variables: str
+    folder: Path, *args: str, password: str = "", stdin: str = "", **variables: str
 ) -> "subprocess.CompletedProcess[str]":
     """Run a `cluster` command in a folder to completion, with additional environment ``variables``."""
     handle = _handle(folder, password)
     handle.command = forked_command()
-    return handle.run(*args, check=False, stdin=stdin, timeout_s=within_s, env={**_VARIABLES, **variables})
+    return handle.run(*args, check=False, stdin=stdin, env={**_VARIABLES, **variables})
 
 
 def forked_command() -> list[str]:

@@ -31,6 +31,7 @@ from nodes.recovery.bank import OpeningAccounts, open_all_accounts
 from nodes.storage import database_at
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import AdminClient
+from orchestrator.waiting import poll
 from tests.support.credentials import Authority, make_token_key
 from tests.support.registry import ACTOR, banks_request, declare, seed_registry, users_request
 from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
@@ -200,15 +201,9 @@ class RunningNodes:
 
     def status(self, name: str) -> operator_pb2.GetStatusResponse:
         """Return a node's status as soon as it responds, which can take a while on a busy machine."""
-        responses: list[operator_pb2.GetStatusResponse | None] = []
-
-        def is_responding() -> bool:
-            responses.append(self._try_status(name))
-            return responses[-1] is not None
-
-        wait_until(is_responding, f"a response from {name}")
-        assert responses[-1] is not None
-        return responses[-1]
+        status = poll(lambda: self._try_status(name), lambda status: status is not None)
+        assert status is not None, f"{name} does not respond"
+        return status
 
     def _try_status(self, name: str) -> operator_pb2.GetStatusResponse | None:
         with self.channel(name, self.operator_files, PeerKind.OPERATOR) as channel:

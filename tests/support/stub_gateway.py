@@ -20,6 +20,7 @@ from nodes.telemetry.logs import open_event_log
 from orchestrator.config.ports import reserve_port
 from tests.support.credentials import Authority
 from tests.support.raw_http2 import RawConnection
+from tests.support.timing import until
 
 CODE = grpc.StatusCode
 BEARER = ("authorization", "Bearer valid")
@@ -102,14 +103,8 @@ class StubGateway:
         def read():
             return [line for line in map(json.loads, self.log.read_text().splitlines()) if line["event"] == event]
 
-        await eventually(lambda: len(read()) >= count)
+        await until(lambda: len(read()) >= count)
         return read()
-
-
-async def eventually(condition):
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.005)
 
 
 async def fails(call):

@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, zip_longest
+from operator import not_
 from pathlib import Path
 from typing import NamedTuple
 from uuid import UUID
@@ -28,7 +29,7 @@ from nodes.telemetry.archives import read_log
 from nodes.wire.codec import positions_from_proto
 from orchestrator.chaos.harness import kinds
 from orchestrator.chaos.harness.checkout_model import CheckoutModel
-from orchestrator.chaos.harness.cluster import ClusterHandle, poll
+from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.chaos.harness.workload import (
     COMMITTED,
     DECLINED,
@@ -45,10 +46,9 @@ from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.ops.audit import make_receipt, read_stopped
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.waiting import poll, while_shrinking
 
 _MAX_FINDINGS = 20
-_SNAPSHOT_TIMEOUT_S = 15.0
-_EXPIRY_TIMEOUT_S = 20.0
 _EXIT_EVENTS = ("backoff", "fatal", "proxy-exited")
 """The supervisor's events about a process that ended without a request to."""
 _GATEWAYS_KINDS = Kind.EXPIRY, Kind.SETTLEMENT, Kind.OPEN, Kind.REQUEST_EXPIRY, Kind.TERMINATION
@@ -326,23 +326,25 @@ def check_injections(scheduled: int, skipped: Sequence[str]) -> Verdict:
 # -- a running cluster ----------------------------------------------------------------
 
 
-def check_in_doubt(cluster: ClusterHandle, timeout_s: float) -> list[str]:
-    """Check that no bank has in-doubt transactions, waiting up to ``timeout_s``. Stop the payments first."""
+def check_in_doubt(cluster: ClusterHandle) -> list[str]:
+    """Check that no bank has in-doubt transactions, waiting while their number falls. Stop the payments first."""
+    counts: dict[str, int] = {}
 
     def check_banks() -> list[str]:
         findings = []
         for name in cluster.config.banks:
             try:
                 status = cluster.leader_status(name)
+                counts[name] = status.bank.in_doubt
                 if not status.HasField("bank"):
                     findings.append(f"{name} has no leader")
                 elif in_doubt := status.bank.in_doubt:
-                    findings.append(f"{name} still has {in_doubt} transactions in doubt after {timeout_s:g} s")
+                    findings.append(f"{name} still has {in_doubt} transactions in doubt")
             except (ClientError, CommandError) as error:
                 findings.append(f"{name} does not report its status: {error}")
         return findings
 
-    return poll(check_banks, timeout_s, until=lambda findings: not findings)
+    return poll(check_banks, not_, deadline=while_shrinking(lambda: sum(counts.values())))
 
 
 def check_balances(cluster: ClusterHandle, history: History) -> Verdict:
@@ -358,7 +360,7 @@ def check_balances(cluster: ClusterHandle, history: History) -> Verdict:
         return [*missing, *model.check_balances(map(Balance.from_proto, found))]
 
     with connect_gateway(cluster.config) as gateway:
-        findings = poll(compare, _EXPIRY_TIMEOUT_S, until=lambda findings: not findings)
+        findings = poll(compare, not_)
     return verdict("balances", "balances, reservations and statuses follow from the responses", count, findings)
 
 
@@ -383,9 +385,9 @@ def snapshot_positions(cluster: ClusterHandle) -> Positions:
         return {}
 
     with connect_gateway(cluster.config) as gateway:
-        positions = poll(take_snapshot, _SNAPSHOT_TIMEOUT_S)
+        positions = poll(take_snapshot)
     if not positions:
-        raise CommandError(f"could not take a consistent snapshot of the banks within {_SNAPSHOT_TIMEOUT_S:g} s")
+        raise CommandError("could not take a consistent snapshot of the banks: see `cluster status`")
     return positions
 
 

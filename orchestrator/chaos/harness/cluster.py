@@ -13,16 +13,17 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from interbank import Client
+from interbank import Client, ClientError
 from interbank.api_key_format import as_api_key
 from interbank.names import PeerKind
+from interbank.retry import is_transient
 from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.security.passwords import hash_password
@@ -38,7 +39,11 @@ from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.supervisor.control import (
     Node,
     Nodes,
+    SupervisorNotRunning,
+    SupervisorTimeout,
     all_ready,
+    describe_unready,
+    fetch_nodes,
     find_process,
     is_responding,
     require_nodes,
@@ -48,21 +53,16 @@ from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import Lifeline, module_command
 from orchestrator.supervisor.up import join_or_start, prepare
+from orchestrator.waiting import TIMEOUT_S, Deadline, communicate, poll
 
-_UP_TIMEOUT_S = 120.0
-_RECOVERY_TIMEOUT_S = 30.0
-_COMMAND_TIMEOUT_S = 90.0
-_POLL_INTERVAL_S = 0.02
+FULL_SCAN_TIMEOUT_S = 3600.0
+"""For `ClusterHandle.run`, if the command reads the whole history of a long run, as an audit does."""
+_COMMAND_TIMEOUT_S = 3 * TIMEOUT_S
+"""Longer than a command's own waits, so that the command can report what it was waiting for."""
+_MAX_RESTARTS = 2
+"""A node that restarts more often during one wait is in a crash loop."""
 
 T = TypeVar("T")
-
-
-def poll(probe: Callable[[], T], timeout_s: float, until: Callable[[T], object] = bool) -> T:
-    """Call ``probe`` until its result satisfies ``until`` or ``timeout_s`` has passed; return the last result."""
-    deadline_s = time.monotonic() + timeout_s
-    while not until(result := probe()) and time.monotonic() < deadline_s:
-        time.sleep(_POLL_INTERVAL_S)
-    return result
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,8 +120,8 @@ class ClusterHandle:
             return plan
 
         socket = self.folder.control_socket
-        join_or_start(self.folder, make_plan, timeout_s=_UP_TIMEOUT_S, lifeline_fd=self.lifeline_fd)
-        require_nodes(socket, all_ready, timeout_s=_UP_TIMEOUT_S)
+        join_or_start(self.folder, make_plan, timeout_s=TIMEOUT_S, lifeline_fd=self.lifeline_fd)
+        require_nodes(socket, all_ready)
 
     def down(self) -> None:
         """Stop the cluster if it is running."""
@@ -138,10 +138,10 @@ class ClusterHandle:
         def is_settled(nodes: Nodes) -> bool:
             return all_ready(nodes) or any(node["state"] == "FATAL" for node in nodes)
 
-        for node in require_nodes(socket, is_settled, timeout_s=_RECOVERY_TIMEOUT_S):
+        for node in self._wait_for_nodes(is_settled):
             if node["state"] == "FATAL":
                 self.run("restart", node["name"], check=False, env=env)
-        require_nodes(socket, all_ready, timeout_s=_RECOVERY_TIMEOUT_S)
+        self._wait_for_nodes(all_ready)
 
     def nodes(self) -> dict[str, Node]:
         """Return the status of every node by name, whether or not the cluster is running."""
@@ -164,6 +164,46 @@ class ClusterHandle:
     def control(self, action: str, node: str, **options: object) -> None:
         """Ask the supervisor to ``kill``, ``restart``, ``pause`` or ``resume`` a process or a node's leader."""
         send_command(self.folder.control_socket, {"do": action, "node": self.leader(node), **options})
+
+    # -- waiting --------------------------------------------------------------------
+
+    def deadline(self) -> Deadline:
+        """Return a deadline for which a starting node counts as progress, unless the node is in a crash loop.
+
+        The supervisor watches the CPU use of a starting node, and ends a start that has stalled.
+        """
+        first_starts: dict[str, int] = {}
+
+        def is_starting(node: Node) -> bool:
+            restarts = node["starts"] - first_starts.setdefault(node["name"], node["starts"])
+            return bool(node["state"] == "STARTING" and restarts <= _MAX_RESTARTS)
+
+        def has_progressed() -> bool:
+            with suppress(SupervisorNotRunning, SupervisorTimeout):
+                return any(map(is_starting, fetch_nodes(self.folder.control_socket)))
+            return False
+
+        return Deadline(has_progressed=has_progressed)
+
+    def poll(self, probe: Callable[[], T], until: Callable[[T], object] = bool) -> T:
+        """Call ``probe`` until its result satisfies ``until`` or a `deadline` expires; return the last result."""
+        return poll(probe, until, deadline=self.deadline())
+
+    def retry(self, call: Callable[[], T]) -> T:
+        """Repeat an idempotent call after each transient `ClientError`, until a `deadline` expires."""
+        deadline = self.deadline()
+        while True:
+            try:
+                return call()
+            except ClientError as error:
+                if not is_transient(error) or deadline.has_expired():
+                    raise
+                time.sleep(getattr(error, "retry_after_s", None) or deadline.pause_s)
+
+    def _wait_for_nodes(self, condition: Callable[[Nodes], bool]) -> Nodes:
+        if not condition(nodes := self.poll(lambda: fetch_nodes(self.folder.control_socket), condition)):
+            raise CommandError(f"these nodes are not serving, and make no progress: {describe_unready(nodes)}")
+        return nodes
 
     # -- the `cluster` command ------------------------------------------------------
 
@@ -190,17 +230,21 @@ class ClusterHandle:
     ) -> "subprocess.CompletedProcess[str]":
         """Run a `cluster` command to completion and capture its output.
 
-        Raises `CommandError` if the command runs for longer than ``timeout_s``, or if ``check`` is true and the
-        exit code is not 0.
+        Raises `CommandError` if the command outlasts a `Deadline` of ``timeout_s``, or if ``check`` is true and
+        the exit code is not 0.
         """
         pipe = subprocess.PIPE
-        with self.spawn(*args, env=env, stdin=pipe, stdout=pipe, stderr=pipe) as process:
-            try:
-                stdout, stderr = process.communicate(stdin, timeout=timeout_s)
-            except subprocess.TimeoutExpired as error:
-                raise CommandError(f"`cluster {args[0]}` did not exit within {timeout_s:g} s") from error
-            finally:
-                process.kill()
+        # The input is a file because `communicate` does not continue to write to a pipe after a timeout.
+        with tempfile.TemporaryFile("w+") as source:
+            source.write(stdin)
+            source.seek(0)
+            with self.spawn(*args, env=env, stdin=source, stdout=pipe, stderr=pipe) as process:
+                try:
+                    stdout, stderr = communicate(process, timeout_s)
+                except subprocess.TimeoutExpired as error:
+                    raise CommandError(f"`cluster {args[0]}` did not exit within {timeout_s:g} s") from error
+                finally:
+                    process.kill()
         if check and process.returncode:
             last_lines = " / ".join((stdout + stderr).strip().splitlines()[-3:])
             raise CommandError(f"`cluster {args[0]}` exited with code {process.returncode}: {last_lines}")

@@ -36,11 +36,11 @@ from interbank.v1 import payment_pb2_grpc
 from nodes.core.models import Reason
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.output.errors import CommandError
+from orchestrator.waiting import CHECK_INTERVAL_S, Deadline, poll
 
 SLOTS_PER_S = 10
 _FAILED = "failed: "
 _CALL_TIMEOUT_S = 10.0
-_RESPONSE_TIMEOUT_S = 60.0
 _PAUSE_AFTER_ERROR_S = 0.05
 
 _Request = TypeVar("_Request")
@@ -198,10 +198,8 @@ class LoadGenerator:
         return self._receive()
 
     def _receive(self) -> Samples:
-        if not self._pipe.poll(_RESPONSE_TIMEOUT_S):
-            raise CommandError(
-                f"the load generator (process {self.pid}) has not responded for {_RESPONSE_TIMEOUT_S:g} s"
-            )
+        if not poll(lambda: self._pipe.poll(CHECK_INTERVAL_S), deadline=Deadline(pid=self.pid)):
+            raise CommandError(f"the load generator (process {self.pid}) does not respond")
         try:
             message: Samples | str = self._pipe.recv()
         except (EOFError, ConnectionError):

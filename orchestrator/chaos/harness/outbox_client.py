@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from operator import not_
 from pathlib import Path
 
 import click
@@ -22,13 +23,13 @@ from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, new_request
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor.process import child_environment, module_command, open_output
+from orchestrator.waiting import poll, while_shrinking
 
 _SAVES_PER_S = 8.0
 _MAX_BACKLOG = 100
 """A busy machine may send more slowly than it saves, and the whole backlog must be sent in the end."""
 _SEND_PATIENCE_S = 1.0
 _RETRY_INTERVAL_S = 0.05
-_DRAIN_TIMEOUT_S = 45.0
 
 
 class OutboxClients:
@@ -63,14 +64,8 @@ class OutboxClients:
             with suppress(BrokenPipeError):
                 process.stdin.write(b"drain\n")
             process.stdin.close()
-        for user, process in self._processes.items():
-            try:
-                is_drained = process.wait(2 * _DRAIN_TIMEOUT_S) == 0
-            except subprocess.TimeoutExpired:
-                is_drained = False
-            if not is_drained:
-                self._errors.append(f"{user} could not send everything in its outbox")
-        return self._errors
+        failed = [user for user in self._processes if not self._drain(user)]
+        return [*self._errors, *(f"{user} could not send everything in its outbox" for user in failed)]
 
     def close(self) -> None:
         """Kill the processes that are still running."""
@@ -82,6 +77,11 @@ class OutboxClients:
         """Return every payment in the outboxes with its final state. Call this after `stop`."""
         outboxes = (_open_outbox(self._cluster, user) for user in self._users)
         return [attempt_from_item(item) for outbox in outboxes for item in outbox.all_items()]
+
+    def _drain(self, user: str) -> bool:
+        outbox = _open_outbox(self._cluster, user)
+        deadline = while_shrinking(lambda: len(outbox.waiting(user)))
+        return poll(self._processes[user].poll, lambda code: code is not None, deadline=deadline) == 0
 
     def _spawn(self, user: str) -> None:
         folder = self._cluster.folder
@@ -152,7 +152,8 @@ def main(folder: Path, user: str) -> None:
     has_crashed = not (saver.is_alive() and sender.is_alive())
     stopping.set()
     saver.join()
-    sender.join(_DRAIN_TIMEOUT_S if should_drain else 0)
+    if should_drain:
+        poll(sender.is_alive, not_, deadline=while_shrinking(lambda: len(outbox.waiting(user))))
     sys.exit(1 if has_crashed or outbox.waiting(user) else 0)
 
 

@@ -19,14 +19,15 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from itertools import takewhile
+from operator import not_
 from pathlib import Path
 from random import Random
 from typing import TypeVar
 
 from interbank import Client, ClientError, NotFound, PaymentOrder, Rejected, Unauthenticated, new_payment_id
 from interbank.v1.settlement_pb2 import Window
-from orchestrator.chaos.harness.cluster import poll
 from orchestrator.output.errors import CommandError
+from orchestrator.waiting import Deadline, poll, while_shrinking
 
 CURRENCY = "INR"
 COMMITTED, DECLINED = "committed", "declined"
@@ -161,10 +162,10 @@ class History:
         with path.open("w") as file:
             file.writelines(json.dumps(asdict(each)) + "\n" for each in operations)
 
-    def wait_for_commits(self, banks: Iterable[str], since_s: float, timeout_s: float) -> float:
+    def wait_for_commits(self, banks: Iterable[str], since_s: float, deadline: Deadline | None = None) -> float:
         """Wait until every bank has taken part in a new payment that was sent after ``since_s`` and committed.
 
-        Returns the time at which the last bank did so. Raises `CommandError` on timeout.
+        Returns the time at which the last bank did so. Raises `CommandError` if the deadline expires.
         """
         first_commits: dict[str, float] = {}
 
@@ -174,8 +175,10 @@ class History:
                     first_commits.update(dict.fromkeys(each.banks, each.ended_s))
             return [bank for bank in banks if bank not in first_commits]
 
-        if missing := poll(missing_banks, timeout_s, until=lambda missing: not missing):
-            raise CommandError(f"no payment with {', '.join(missing)} committed within {timeout_s:g} s")
+        if missing := poll(missing_banks, not_, deadline=deadline):
+            raise CommandError(
+                f"no payment with {', '.join(missing)} has committed for {self.now_s() - since_s:.0f} s"
+            )
         return max(first_commits.values())
 
 
@@ -198,6 +201,11 @@ class Worker:
     def step(self) -> None:
         """Perform the next operation."""
         raise NotImplementedError
+
+    @property
+    def backlog(self) -> int:
+        """The number of operations that `drain` has yet to begin."""
+        return 0
 
     def drain(self) -> None:
         """Complete the operations that `step` has left pending."""
@@ -278,6 +286,11 @@ class TransferWorker(Worker):
         if self.attempt(request) == UNKNOWN:
             self._pending.append(request)
             self._closed.wait(_RETRY_INTERVAL_S / 2)
+
+    @property
+    def backlog(self) -> int:
+        """The number of pending payments."""
+        return len(self._pending)
 
     def drain(self) -> None:
         """Learn the outcome of every pending payment."""
@@ -382,14 +395,15 @@ class Workload:
                 self._threads[worker.name] = threading.Thread(target=self._run, args=(worker,), daemon=True)
                 self._threads[worker.name].start()
 
-    def stop(self, timeout_s: float) -> list[str]:
+    def stop(self) -> list[str]:
         """Stop starting payments, and wait for the pending ones. Return a line for each worker that failed."""
         self._stopping.set()
-        deadline_s = time.monotonic() + timeout_s
-        for name, thread in self._threads.items():
-            thread.join(max(0.0, deadline_s - time.monotonic()))
-            if thread.is_alive():
-                self._errors.append(f"{name} still waits for an outcome after {timeout_s:g} s")
+        running = poll(
+            lambda: [name for name, thread in self._threads.items() if thread.is_alive()],
+            not_,
+            deadline=while_shrinking(lambda: sum(worker.backlog for worker in self.workers)),
+        )
+        self._errors += (f"{name} still waits for an outcome" for name in running)
         errors, self._errors = self._errors, []
         return errors
 

@@ -284,7 +284,7 @@ def test_a_closed_client_leaves_no_connection_after_a_cancelled_call(nodes, gc_d
             await asyncio.wait([looking])
 
     asyncio.run(shop())
-    wait_until(lambda: not is_connected(nodes), "the end of the connection", 5)
+    wait_until(lambda: not is_connected(nodes), "the end of the connection")
 
 
 def test_a_closed_blocking_client_leaves_no_connection_though_a_call_has_failed(nodes, gc_disabled):
@@ -292,4 +292,4 @@ def test_a_closed_blocking_client_leaves_no_connection_though_a_call_has_failed(
         client.login("alice", "alice123")
         with pytest.raises(NotFound):
             client.payment(new_payment_id())
-    wait_until(lambda: not is_connected(nodes), "the end of the connection", 5)
+    wait_until(lambda: not is_connected(nodes), "the end of the connection")

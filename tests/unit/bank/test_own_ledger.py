@@ -24,8 +24,7 @@ from nodes.storage import database_at
 from nodes.wire.codec import decisions_to_proto, keys_from_proto, prepares_to_proto, votes_from_proto
 from tests.support.every_kind import opening, order
 from tests.support.memory_ledger import MemoryLedger
-
-PATIENCE_S = 30
+from tests.support.timing import until
 
 
 class FaultyLedger(MemoryLedger):
@@ -46,12 +45,6 @@ class FaultyLedger(MemoryLedger):
 
 def lose(_answers):
     raise ConnectionError("the answer is lost")
-
-
-async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
 
 
 class Node:

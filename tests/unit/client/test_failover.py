@@ -25,7 +25,7 @@ from orchestrator.proxy.addresses import Link
 from orchestrator.proxy.faults import Fault, FaultKind
 from orchestrator.proxy.relay import Relay
 from tests.support.credentials import Authority
-from tests.support.stub_gateway import eventually
+from tests.support.timing import until
 
 ALICE = Principal("alice", 1, "id")
 HOSTS = {"a": "127.0.0.2", "b": "127.0.0.3"}
@@ -213,7 +213,7 @@ async def test_a_single_name_stands_for_replicas_only_while_it_has_several_addre
     name = f"{uuid4()}.test"
     for ips, is_replicated in ([*HOSTS.values()], True), (["127.0.0.2", "::1"], False):
         dns[name] = ips
-        await eventually(lambda expected=is_replicated: resolver.resolve(f"{name}:1").is_replicated == expected)
+        await until(lambda expected=is_replicated: resolver.resolve(f"{name}:1").is_replicated == expected)
 
 
 async def test_a_revoked_client_is_told_so_and_not_that_all_replicas_are_down(pair, connect):

@@ -52,6 +52,6 @@ def test_a_process_exits_when_its_parent_is_killed_even_if_the_lifeline_stays_op
         parent.kill()
         parent.wait(10)
     try:
-        wait_until(lambda: not is_alive(child), "the child has exited", 10)
+        wait_until(lambda: not is_alive(child), "the child has exited")
     finally:
         os.close(write_end)

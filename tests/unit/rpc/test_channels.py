@@ -13,7 +13,8 @@ from interbank.v1 import payment_pb2
 from nodes.rpc.channels import ClientLoggingInterceptor, guard_channel
 from nodes.telemetry.logs import open_event_log
 from tests.support.credentials import CLUSTER
-from tests.support.stub_gateway import eventually, login, pay
+from tests.support.stub_gateway import login, pay
+from tests.support.timing import until
 
 
 async def test_a_call_forwards_the_id_of_the_request_that_caused_it(gateway):
@@ -28,7 +29,7 @@ async def test_a_call_on_a_closed_channel_raises_connection_error(gateway):
     gateway.payments.unblocked.clear()
     channel = guard_channel(gateway.channel(), gateway.identity)
     in_flight = asyncio.create_task(login(channel))
-    await eventually(lambda: gateway.payments.callers)
+    await until(lambda: gateway.payments.callers)
     await channel.close()
     for call in (in_flight, login(channel)):
         with pytest.raises(ConnectionError):

@@ -89,7 +89,7 @@ def test_an_impossible_crash_is_rejected_with_the_possible_ones(tmp_path, proces
 def test_a_node_may_survive_an_exception_but_not_a_disk_error(tmp_path, monkeypatch, action, is_recovered):
     monkeypatch.setattr(failpoints, "fetch_nodes", lambda _: [{"node": "gateway", "starts": 1}])
     monkeypatch.setattr(failpoints, "fired_at_s", lambda _: 1.0)
-    monkeypatch.setattr(failpoints, "poll", lambda probe, _timeout_s: probe())
+    monkeypatch.setattr(failpoints, "poll", lambda probe, *_, **__: probe())
     crash = Crash("gateway", get_failpoint("gateway.decision.before-write"), action)
     result = inject_crash(make_cluster(tmp_path), crash, 1.0)
     assert (result.is_hit, result.is_recovered) == (True, is_recovered)

@@ -73,7 +73,7 @@ def test_every_case_has_a_faulty_ledger():
 )
 def test_a_case_fails_on_the_ledger_that_was_made_for_it(name, faulty, monkeypatch):
     if faulty.raises:
-        monkeypatch.setattr("orchestrator.conform.probe._RETURN_TIMEOUT_S", 0.3)
+        monkeypatch.setattr("orchestrator.waiting.TIMEOUT_S", 0.3)
     [result] = run(faulty().target(), name)
     assert result.outcome == "failed"
     assert ("the call failed" in result.failure.problem) == faulty.raises, result.failure.got

@@ -6,11 +6,13 @@ import os
 import socket
 import stat
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import cache
 from types import SimpleNamespace
 
 import pytest
 
+from orchestrator import waiting
 from orchestrator.supervisor import control
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout, send_command
 from orchestrator.supervisor.control_server import serve_control_socket
@@ -95,6 +97,14 @@ def test_a_hung_daemon_times_out_even_when_its_backlog_is_full(listener, path):
             send_command(path, {"do": "status"}, timeout_s=0.01)
 
 
+def test_a_slow_daemon_may_send_its_response_in_parts_until_the_deadline_expires(listener, path, monkeypatch):
+    parts = iter([b'{"done"', b": true}\n"])
+    with ExitStack() as stack:
+        accept = cache(lambda: stack.enter_context(listener.accept()[0]))
+        monkeypatch.setattr(waiting.Deadline, "has_expired", lambda _: accept().sendall(next(parts)))
+        assert send_command(path, {"do": "status"}, timeout_s=0.01) == {"done": True}
+
+
 @pytest.mark.parametrize(("extends", "expected_s"), [(True, 130), (False, 30)])
 def test_a_wait_can_outlast_the_progress_of_a_slow_start(path, monkeypatch, extends, expected_s):
     clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
@@ -105,6 +115,8 @@ def test_a_wait_can_outlast_the_progress_of_a_slow_start(path, monkeypatch, exte
             yield {"nodes": [{"is_progressing": clock.now_s <= 100}]}
 
     monkeypatch.setattr(control, "time", clock)
+    monkeypatch.setattr(waiting, "time", clock)
+    monkeypatch.setattr(waiting, "run_queue_delays_s", lambda _: {})
     monkeypatch.setattr(control, "stream_command", heartbeats)
     control.wait_for_nodes(path, lambda _: False, timeout_s=30, extends=extends)
     assert clock.now_s == expected_s

@@ -13,7 +13,8 @@ from nodes.telemetry import log_file
 from nodes.telemetry.logs import format_time
 from tests.support.credentials import CLUSTER
 from tests.support.raw_http2 import END_HEADERS, HEADERS, call_headers, frame
-from tests.support.stub_gateway import BEARER, eventually, exchange, fails, login, open_stream, pay
+from tests.support.stub_gateway import BEARER, exchange, fails, login, open_stream, pay
+from tests.support.timing import until
 
 
 async def test_one_line_has_the_request_and_the_response_without_secrets(gateway):
@@ -54,7 +55,7 @@ async def test_a_cancelled_call_is_logged_as_cancelled(gateway):
     gateway.payments.unblocked.clear()
     async with gateway.channel() as channel:
         call = login(channel)
-        await eventually(lambda: gateway.payments.callers)
+        await until(lambda: gateway.payments.callers)
         call.cancel()
         [line] = await gateway.lines("rpc")
     assert line["code"] == "CANCELLED"
@@ -83,10 +84,10 @@ async def test_a_log_on_a_full_disk_fails_no_call(gateway, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(log_file.os, "write", write)
             await login(channel)
-            await eventually(log_file.log_errors)
+            await until(log_file.log_errors)
         assert "cannot write the log" in log_file.log_errors()[0]
         await login(channel)
-    await eventually(lambda: not log_file.log_errors())
+    await until(lambda: not log_file.log_errors())
 
 
 async def test_a_server_that_stops_writes_its_pending_lines(gateway, monkeypatch):

@@ -231,14 +231,15 @@ def status(in_doubt):
     ("statuses", "timeout_s", "findings"),
     [
         ([Unavailable("down"), status(2), status(0)], 60, []),
-        ([status(2)], 0, ["HDFC still has 2 transactions in doubt after 0 s"]),
+        ([status(2)], 0, ["HDFC still has 2 transactions in doubt"]),
         ([GetStatusResponse()], 0, ["HDFC has no leader"]),
         ([Unavailable("down")], 0, ["HDFC does not report its status: down"]),
     ],
 )
-def test_only_lasting_doubt_is_a_finding(statuses, timeout_s, findings):
+def test_only_lasting_doubt_is_a_finding(monkeypatch, statuses, timeout_s, findings):
+    monkeypatch.setattr("orchestrator.waiting.TIMEOUT_S", timeout_s)
     cluster = SimpleNamespace(config=CLUSTER.config, leader_status=respond(*statuses))
-    assert checker.check_in_doubt(cluster, timeout_s) == findings
+    assert checker.check_in_doubt(cluster) == findings
 
 
 @pytest.mark.parametrize(
@@ -265,7 +266,7 @@ def test_created_or_lost_money_is_found(monkeypatch, hdfc, due, paid_in, finding
 def test_money_cannot_be_checked_without_a_snapshot(monkeypatch):
     gateway = SimpleNamespace(take_snapshot=respond(Unavailable("HDFC is unavailable")))
     monkeypatch.setattr(checker, "connect_gateway", lambda _: nullcontext(gateway))
-    monkeypatch.setattr(checker, "_SNAPSHOT_TIMEOUT_S", 0)
+    monkeypatch.setattr("orchestrator.waiting.TIMEOUT_S", 0)
     with pytest.raises(CommandError, match="could not take a consistent snapshot"):
         checker.check_money(CLUSTER, 1000)
 

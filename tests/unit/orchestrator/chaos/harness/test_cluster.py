@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster, poll
+from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import split_address
 
@@ -40,8 +40,3 @@ def test_a_cluster_that_cannot_be_restored_says_why(tmp_path):
             pytest.raises(CommandError, match=f"port {port} is in use"),
         ):
             cluster.restore_service()
-
-
-def test_poll_returns_the_first_satisfying_result_or_the_last():
-    assert poll(iter([0, 0, 7]).__next__, 60) == 7
-    assert poll(lambda: ["finding"], 0, until=lambda findings: not findings) == ["finding"]

@@ -29,6 +29,7 @@ from orchestrator.chaos.harness.workload import (
     new_request,
 )
 from orchestrator.output.errors import CommandError
+from orchestrator.waiting import Deadline
 from tests.support.timing import wait_until
 
 OPENING = 1000
@@ -163,16 +164,17 @@ def test_a_reader_checks_every_balance_except_at_an_unavailable_bank(available, 
     [
         ([], 60, []),
         ([COMMITTED, TypeError("a bug")], 60, ["ann-0 failed: TypeError: a bug"]),
-        ([COMMITTED, *[LATE] * 100_000], 0, ["ann-0 still waits for an outcome after 0 s"]),
+        ([COMMITTED, *[LATE] * 100_000], 0, ["ann-0 still waits for an outcome"]),
     ],
     ids=["clean", "crashed", "stuck"],
 )
-def test_stopping_a_workload_reports_a_worker_that_crashed_or_is_stuck(responses, timeout_s, errors):
+def test_stopping_a_workload_reports_a_worker_that_crashed_or_is_stuck(monkeypatch, responses, timeout_s, errors):
     gateway = FakeGateway(*responses)
     workload = Workload([gateway.payer()])
     workload.start()
     wait_until(lambda: len(gateway.bodies) > 1, "two payments")
-    assert workload.stop(timeout_s) == errors
+    monkeypatch.setattr("orchestrator.waiting.TIMEOUT_S", timeout_s)
+    assert workload.stop() == errors
     workload.close()
 
 
@@ -184,9 +186,9 @@ def test_recovery_needs_a_new_commit_at_every_bank():
         replace(commit, is_replayed=True),
         replace(commit, outcome=DECLINED, detail="bank_unavailable"),
     ]
-    with pytest.raises(CommandError, match="no payment with HDFC, SBI committed within 0 s"):
-        history.wait_for_commits(["HDFC", "SBI"], 1.0, 0)
+    with pytest.raises(CommandError, match="no payment with HDFC, SBI has"):
+        history.wait_for_commits(["HDFC", "SBI"], 1.0, Deadline(0))
     history.attempts += [replace(commit, ended_s=3.0), replace(commit, ended_s=4.0)]
-    assert history.wait_for_commits(["HDFC", "SBI"], 1.0, 0) == 3.0
-    with pytest.raises(CommandError, match="no payment with ICICI committed"):
-        history.wait_for_commits(["HDFC", "ICICI"], 1.0, 0)
+    assert history.wait_for_commits(["HDFC", "SBI"], 1.0, Deadline(0)) == 3.0
+    with pytest.raises(CommandError, match="no payment with ICICI has"):
+        history.wait_for_commits(["HDFC", "ICICI"], 1.0, Deadline(0))
