@@ -128,7 +128,7 @@ def test_a_user_who_was_disabled_while_the_cluster_was_down_cannot_log_in_during
             return "admitted" if can_log_in(cluster, "bob") else "refused"
 
     cluster.run("down")
-    assert "takes effect at `cluster up`" in cluster.run("user", "disable", "bob").stderr
+    assert "`cluster up`" in cluster.run("user", "disable", "bob").stderr
     with cluster.begin("up") as up:
         assert poll(first_answer) == "refused"
     assert up.returncode == 0

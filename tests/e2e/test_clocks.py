@@ -1,8 +1,7 @@
 """`cluster chaos clock`: a wrong clock on one node is named, refused and survived."""
 
-import time
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -63,7 +62,7 @@ def test_a_gateway_that_jumps_ahead_and_restarts_expires_nothing_and_ends_no_ses
 def test_a_gateway_that_is_behind_accepts_no_expired_key_even_before_it_has_heard_a_bank(cluster):
     with cluster.client("bob") as bob:
         key = bob.create_api_key("till", "read", password="bob123", expires_in=timedelta(seconds=1))
-    time.sleep(1)
+    wait_until(lambda: datetime.now(UTC) > key.key.expires_at, "the key has expired")
 
     def is_refused_by(text):
         with connect(cluster, api_key=key.secret) as till, pytest.raises(NotStarted) as refusal:

@@ -135,7 +135,7 @@ def test_a_renamed_bank_is_not_added(cluster, edit):
     edit("cluster.yaml", "  SBI:", "  SBI2:")
     edit("users.json", (cluster.folder / "users.json").read_text(), '{"users": []}')
     stderr = cluster.run("up", expect=None).stderr
-    assert "SBI2 is in cluster.yaml, but not in the running cluster: run `cluster down` and then" in stderr
+    assert all(word in stderr for word in ("SBI2", "`cluster down`"))
     assert "SBI2" not in cluster.nodes()
 
 

@@ -61,7 +61,8 @@ def started(cluster):
 
 @pytest.fixture(scope="module")
 def on_sqlite(tmp_path_factory):
-    with started(RunningCluster(tmp_path_factory.mktemp("sqlite"))) as cluster:
+    # Two tests wait until the calls to a silent ledger time out.
+    with started(RunningCluster(tmp_path_factory.mktemp("sqlite"), payment_timeout_s=5)) as cluster:
         yield cluster
 
 

@@ -43,7 +43,7 @@ def set_address(cluster, default_port, replacement):
 
 
 def test_the_daily_commands_work_with_the_portable_ways(tmp_path):
-    with RunningCluster(tmp_path / ("longer-than-a-socket-address-" * 4), is_test=True) as cluster:
+    with RunningCluster(tmp_path / ("longer-than-a-socket-address-" * 4), is_test=True, has_sbi=False) as cluster:
 
         def run(*args, **options):
             return cluster.run(*args, password="alice123", **NOT_LINUX, **options)
@@ -58,8 +58,8 @@ def test_the_daily_commands_work_with_the_portable_ways(tmp_path):
         assert "disk-full needs Linux" in run("chaos", "run", "--only", "disk-full", expect=1).stderr
 
         # A paused node cannot notice that its lifeline has closed.
-        run("chaos", "pause", "SBI", "--hold")
-        supervisor = psutil.Process(cluster.nodes()["SBI"]["pid"]).parent()
+        run("chaos", "pause", "ICICI", "--hold")
+        supervisor = psutil.Process(cluster.nodes()["ICICI"]["pid"]).parent()
         children = supervisor.children()
         supervisor.kill()
         wait_until(lambda: not any(is_alive(child.pid) for child in children), "no child is left")
@@ -109,7 +109,7 @@ for name in ("hosts", "resolv.conf"):
     subprocess.run(["mount", "--bind", name, f"/etc/{name}"], check=True)
 subprocess.run([sys.executable, "-m", "orchestrator", "up", "--wait", "20s"], check=True)
 """
-    set_address(RunningCluster(tmp_path), "50052", "PAY_gateway:50052")
+    set_address(RunningCluster(tmp_path, has_sbi=False), "50052", "PAY_gateway:50052")
     command = [
         "unshare",
         "--mount",

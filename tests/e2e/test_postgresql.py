@@ -52,7 +52,7 @@ def test_every_command_works_with_replicas(tmp_path):
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
     with ReplicatedCluster(tmp_path / "old", lease_duration="3s") as cluster:
-        cluster.run("up", "--wait", "60s")
+        cluster.run("up")
         with connect(cluster.config) as client:
             client.login("alice", "alice123")
             paid = pay(client, "rent").transaction_id
@@ -61,7 +61,7 @@ def test_every_command_works_with_replicas(tmp_path):
         assert "cannot be queried" not in cluster.run("indoubt", "ls").stdout
         assert "requested by alice" in cluster.run("payment", "explain", paid).stdout
         assert audited_payments(cluster) == 1
-        cluster.run("up", "--wait", "60s")  # The supervisor has to replace them first.
+        cluster.run("up")  # The supervisor has to replace them first.
         assert paid in cluster.run("payment", "ls").stdout
         assert "+10.00" in cluster.run("settlement").stdout
 
@@ -69,7 +69,7 @@ def test_every_command_works_with_replicas(tmp_path):
         assert {cluster.nodes()[name]["certificate"]["serial"] for name in ("HDFC-1", "HDFC-2")} == {serial}
         cluster.run("certs", "revoke", "SBI")
         cluster.run("certs", "rotate", "SBI")
-        cluster.run("up", "--wait", "60s")
+        cluster.run("up")
         backup = json.loads(cluster.run("backup", "-o", "json").stdout)["backup"]
         cluster.run("down")
         assert audited_payments(cluster, "--files") == 1
@@ -77,7 +77,7 @@ def test_every_command_works_with_replicas(tmp_path):
     with RunningCluster(tmp_path / "new") as restored:
         restored.run("restore", backup, "--uncertain-access", "keep")
         assert not list(restored.folder.glob("state/*.db"))
-        restored.run("up", "--wait", "60s")
+        restored.run("up")
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")
         assert audited_payments(restored) == 2
 
@@ -94,7 +94,10 @@ def use_database(cluster, location, *keys):
 
 def test_doctor_and_up_name_a_pooler_in_transaction_mode(postgres, tmp_path):
     database = postgres.create_database()
-    with RunningCluster(tmp_path) as cluster, postgres.pooled(database, "pool_mode = transaction") as pooled:
+    with (
+        RunningCluster(tmp_path, has_sbi=False) as cluster,
+        postgres.pooled(database, "pool_mode = transaction") as pooled,
+    ):
         use_database(cluster, pooled, "banks", "HDFC")
         assert "PgBouncer" in cluster.run("doctor", expect=1).stdout
         assert "PgBouncer" in cluster.run("up", expect=1).stderr

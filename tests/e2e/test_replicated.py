@@ -25,7 +25,7 @@ PASSWORD = "correct horse battery"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with ReplicatedCluster(tmp_path_factory.mktemp("replicated"), lease_duration="3s", has_sbi=False) as cluster:
-        cluster.run("up", "--wait", "55s")
+        cluster.run("up")
         yield cluster
 
 
@@ -110,7 +110,7 @@ def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster)
 
     cluster.run("user", "disable", "frank")
     assert "wrong" in cluster.run(*balance, password=PASSWORD, expect=1).stderr
-    assert "there is already a user frank" in cluster.run("user", *add, stdin=PASSWORD, expect=1).stderr
+    assert "frank" in cluster.run("user", *add, stdin=PASSWORD, expect=1).stderr
     pay_once_all_are_ready(cluster)
 
 

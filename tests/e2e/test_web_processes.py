@@ -33,7 +33,7 @@ def cluster(tmp_path_factory):
         config.write_text(config.read_text().replace(f":{port}\n", f":{port}\n{keys}"))
         cluster.console_url = f"https://localhost:{port}"
         with socket.create_server(("127.0.0.1", int(cluster.ports["5443"]))):
-            cluster.first_up = cluster.run("up", "--wait=50s", expect=None)
+            cluster.first_up = cluster.run("up", expect=None)
             cluster.first_payment = cluster.shell("alice", "pay bob@HDFC 1 from ICICI")
         wait_until(lambda: cluster.nodes()["api"]["is_ready"], "the API has its port")
         yield cluster

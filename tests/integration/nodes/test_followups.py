@@ -225,7 +225,8 @@ def test_50_concurrent_refunds_with_the_gateway_killed_among_them_never_return_m
 def test_an_authorization_outlives_the_gateway_and_a_capture_that_a_paused_bank_lets_time_out(nodes, alice, bob):
     original_id = authorize(alice).payment_id
     nodes.kill("gateway")
-    nodes.start("gateway")
+    nodes.spawn("gateway", "--payment-timeout=3s")
+    nodes.wait_ready("gateway")
     nodes.kill("ICICI", signal.SIGSTOP)
     try:
         assert call(bob, "Capture", original_id=original_id).reason == pb.DECLINE_REASON_BANK_UNAVAILABLE

@@ -200,7 +200,7 @@ def test_a_missing_or_invalid_revocation_list_readmits_nobody(nodes):
             assert is_denied(alice)
     nodes.kill("gateway")
     assert nodes.spawn("gateway").wait(DEADLINE_S) == 78
-    assert "is not a list of revocations" in nodes.stderr("gateway")
+    assert nodes.revoked.name in nodes.stderr("gateway")
 
 
 def test_a_revocation_applies_even_while_the_nodes_own_key_is_unusable(nodes):

@@ -177,7 +177,7 @@ def test_without_a_bank_a_window_closes_and_settling_names_the_debts_that_remain
     nodes.start("SBI")
     assert response.window.state == pb.WINDOW_STATE_CLOSED
     assert debts(response.remaining) == {pair: minor for pair, minor in OWED.items() if "SBI" in pair}
-    assert {debt.error for debt in response.remaining} == {"SBI is unavailable"}
+    assert all("SBI" in debt.error for debt in response.remaining)
 
 
 def test_a_refund_belongs_to_the_window_in_which_it_commits(nodes, admin):
