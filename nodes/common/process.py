@@ -35,7 +35,8 @@ import uvloop
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.names import is_address
 from interbank.tls import TlsFiles
-from nodes.common.errors import ConfigError, DiskError, TransientError, print_error
+from nodes.common.errors import ConfigError, DiskError, TransientError
+from nodes.common.exit_reason import exit_reason_option, report_exit
 from nodes.common.location import Location, PostgresLocation, parse_database
 from nodes.common.platform import set_parent_death_signal
 from nodes.core.clocks import MAX_OFFSET_DEFAULT_S
@@ -234,6 +235,7 @@ process_options = combine_options(
         help="The file descriptor of a pipe inherited from the parent process. This process exits when the pipe"
         " is closed, so that it does not outlive its parent.",
     ),
+    exit_reason_option,
     click.option(
         "--max-clock-offset",
         type=parse_duration,
@@ -354,11 +356,12 @@ def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:
         uvloop.run(_serve_until_signal(serve))
     except Exception as error:
         if isinstance(error, TransientError) or is_disk_failure(error):
-            print_error(f"error: {error}")
+            report_exit(f"error: {error}")
             return EXIT_TEMPFAIL
         if isinstance(error, ConfigError):
-            print_error(f"error: {error}{error.hint}")
+            report_exit(f"error: {error}{error.hint}")
             return EXIT_CONFIG
+        report_exit(f"fatal: {type(error).__name__}: {error}")
         raise
     return 0
 
@@ -403,7 +406,7 @@ def die(error: Exception) -> NoReturn:
     Use this when the process no longer knows which of its writes are durable. The next start recovers the state
     from disk.
     """
-    print_error(f"fatal: {type(error).__name__}: {error}")
+    report_exit(f"fatal: {type(error).__name__}: {error}")
     os._exit(EXIT_TEMPFAIL if is_disk_failure(error) else EXIT_CRASHED)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from interbank.v1 import operator_pb2 as pb
 from nodes.common.clock import clock
 from nodes.common.outgoing_proxy import Proxy
+from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.registry import User
 from nodes.gateway.auth.api_keys import ApiKeyVerifier
 from nodes.gateway.auth.authenticator import Authenticator
@@ -108,9 +109,14 @@ class Access:
         """Add to ``status`` how much of each limit is used, and what the gateway is waiting for."""
         self._limits.describe(status)
         status.gateway.opening_banks.extend(sorted(self._coordinator.opening))
-        status.warnings.extend(self.opener.warnings())
+        for warning in self.opener.warnings():
+            add_warning(status, warning.code, warning.text, warning.subject)
         if not self.in_force.is_set():
             if status.is_ready:
-                status.warnings.append(self._loss or f"the gateway is not serving any users: it is {NOT_APPLIED}")
+                add_warning(
+                    status,
+                    WarningCode.NOT_APPLIED,
+                    self._loss or f"the gateway is not serving any users: it is {NOT_APPLIED}",
+                )
             else:
                 status.not_ready_reason = NOT_APPLIED

@@ -12,6 +12,7 @@ from contextlib import aclosing, suppress
 
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.tasks import first_to_end
+from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.lease import LeaseTimer
 from nodes.http_api.webhook_sender import Sender
 from nodes.storage.errors import DatabaseError, LeaseLost
@@ -59,7 +60,7 @@ class Election:
     def describe(self, status: GetStatusResponse, store: WebhookStore) -> None:
         """Add this replica's role to ``status``, with a warning if the replica cannot use the database."""
         if error := store.error or (self._leased.error if self._leased else self._error):
-            status.warnings.append(f"webhooks are delayed: {error}")
+            add_warning(status, WarningCode.DATABASE_UNAVAILABLE, f"webhooks are delayed: {error}")
         if self._database.is_shared:
             status.replica.is_leader = bool(self._leased and not self._leased.error)
             status.replica.leases_taken = self._leases_taken

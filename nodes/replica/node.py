@@ -23,6 +23,7 @@ from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import NodeOptions, spawn_or_die
 from nodes.common.tasks import cancel_all, first_to_end
+from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.lease import Lease, LeaseTimer, Offer
 from nodes.core.partitions import PartitionRule
 from nodes.core.records import GATEWAY
@@ -162,13 +163,19 @@ class Node(ABC, Generic[NodeStore]):
             status.replica.CopyFrom(self._replica)
         refusal = self._refusal if time.monotonic() < self._refusal_until_s else ""
         if refusal:
-            status.warnings.append(f"its database refused an SQL statement within the last minute: {refusal}")
+            add_warning(
+                status,
+                WarningCode.STATEMENT_REFUSED,
+                f"its database refused an SQL statement within the last minute: {refusal}",
+            )
         if self._term is not None and self._term.describe is not None:
-            status.warnings.extend(self._term.watch.errors)
+            for error in self._term.watch.errors:
+                add_warning(status, WarningCode.FILE_UNUSABLE, error)
             self._term.describe(status)
         elif self._router is not None and self._router.route is not None:
             status.is_ready = True
-            status.warnings.extend(filter(None, [self._database_error]))
+            if self._database_error:
+                add_warning(status, WarningCode.DATABASE_UNAVAILABLE, self._database_error)
         else:
             waiting = "taking over" if self._term else "waiting for a leader"
             if self._router is not None and self._router.is_cut_off:

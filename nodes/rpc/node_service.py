@@ -16,6 +16,7 @@ from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
 from nodes.common.clock import clock
 from nodes.common.file_watch import FileWatch
+from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.rpc.context import Context
 from nodes.rpc.server import NodeServer
 from nodes.security.tls import diagnose_certificate
@@ -70,9 +71,11 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
     def _describe_expiries(self, status: pb.GetStatusResponse) -> None:
         now, ca_not_after = datetime.fromtimestamp(clock.now_s(), UTC), self._server.tls.ca_not_after
         if now < ca_not_after < now + _EXPIRY_WARNING:
-            status.warnings.append(
+            add_warning(
+                status,
+                WarningCode.AUTHORITY_EXPIRING,
                 f"the certificate authority expires on {ca_not_after:%Y-%m-%d}, and all certificates expire with"
-                " it: run `cluster certs rotate --ca`"
+                " it: run `cluster certs rotate --ca`",
             )
         for identity, until_s in nsmallest(
             _CALLERS_MAX, self._server.caller_expiries().items(), key=itemgetter(1)
@@ -80,18 +83,25 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
             status.certificate.caller_expiries[identity.path] = int(until_s)
             not_after = datetime.fromtimestamp(until_s, UTC)
             if identity.kind is PeerKind.CLIENT and not_after < now + _EXPIRY_WARNING:
-                status.warnings.append(
+                add_warning(
+                    status,
+                    WarningCode.CLIENT_CERTIFICATE_EXPIRING,
                     f"{identity.path} last called with a certificate that expires on {not_after:%Y-%m-%d}: run"
-                    " `cluster certs renew`, and give the new certificate files to that client"
+                    " `cluster certs renew`, and give the new certificate files to that client",
+                    identity.path,
                 )
 
 
 def process_status(name: str, tls: Tls, watch: FileWatch) -> pb.GetStatusResponse:
     """Return the part of the status that is common to all processes: the version, certificate and warnings."""
-    status = pb.GetStatusResponse(version=__version__, warnings=[*watch.errors, *log_errors()])
+    status = pb.GetStatusResponse(version=__version__)
+    for error in watch.errors:
+        add_warning(status, WarningCode.FILE_UNUSABLE, error)
+    for error in log_errors():
+        add_warning(status, WarningCode.LOG_UNWRITABLE, error)
     if offset := clock.describe_problem():
         status.clock_error_s = clock.verdict().offset_us / 1_000_000
-        status.warnings.append(f"its clock is {offset}: correct the clock of its host")
+        add_warning(status, WarningCode.CLOCK_WRONG, f"its clock is {offset}: correct the clock of its host")
     status.certificate.serial = tls.serial
     status.certificate.not_after.FromDatetime(tls.not_after)
     status.certificate.authority_not_after.FromDatetime(tls.ca_not_after)
@@ -99,5 +109,6 @@ def process_status(name: str, tls: Tls, watch: FileWatch) -> pb.GetStatusRespons
     status.certificate.revoked.update({identity.uri: since for identity, since in tls.revoked.items()})
     if problem := diagnose_certificate(tls):
         target = "--ca" if tls.ca_not_after < datetime.now(UTC) else name
-        status.warnings.append(f"{problem}: run `cluster certs rotate {target}`")
+        code = WarningCode.CERTIFICATE_REVOKED if tls.is_revoked else WarningCode.CERTIFICATE_INVALID
+        add_warning(status, code, f"{problem}: run `cluster certs rotate {target}`")
     return status

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from interbank.v1.operator_pb2 import GetStatusResponse
+from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.telemetry.logs import EventLog
 
 _MIB = 1024 * 1024
@@ -46,7 +47,8 @@ class DiskMonitor:
 
     def describe(self, status: GetStatusResponse) -> None:
         """Add the free and total space of the fullest disk to ``status``, together with any warning."""
-        status.warnings.extend(filter(None, [self._warning]))
+        if self._warning:
+            add_warning(status, WarningCode.DISK_NEARLY_FULL, self._warning)
         with suppress(OSError):
             usages = [shutil.disk_usage(path) for path in (self._database, self._logs) if path]
             fullest = min(usages, key=lambda usage: usage.free / max(1, usage.total))

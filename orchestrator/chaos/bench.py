@@ -267,9 +267,7 @@ class _CostMeter:
     def __init__(self, cluster: ClusterHandle) -> None:
         config = cluster.config
         self._processes = {
-            name: (node["role"], node["pid"])
-            for name, node in cluster.nodes().items()
-            if node.get("pid") and name not in WEB
+            name: (node.role, node.pid) for name, node in cluster.nodes().items() if node.pid and name not in WEB
         }
         self._clients = {
             each.name: connect_member(config, each) for each in config.members if each.name in self._processes

@@ -348,17 +348,17 @@ def inject_crash(cluster: ClusterHandle, crash: Crash, timeout_s: float) -> Cras
             return CrashResult(True, True, f"{reached} made one call fail, and the process is still running")
         return CrashResult(True, False, f"{reached}; it was not restarted")
     if not all_ready(nodes := cluster.poll(lambda: _processes(cluster, process), all_ready)):
-        reason = next(node["reason"] for node in nodes if not node["is_ready"])
+        reason = next(node.reason for node in nodes if not node.is_ready)
         return CrashResult(True, False, f"{reached}; it did not resume serving: {reason}")
     after_s = time.time() - crashed_at_s
     return CrashResult(True, True, f"{reached}; it serves again after {after_s:.2f} s", after_s)
 
 
 def _count_starts(cluster: ClusterHandle, name: str) -> int:
-    return sum(node["starts"] for node in _processes(cluster, name))
+    return sum(node.starts for node in _processes(cluster, name))
 
 
 def _processes(cluster: ClusterHandle, name: str) -> Nodes:
-    if nodes := [node for node in fetch_nodes(cluster.folder.control_socket) if node["node"] == name]:
+    if nodes := [node for node in fetch_nodes(cluster.folder.control_socket) if node.node == name]:
         return nodes
     raise CommandError(f"{name} is in cluster.yaml, but not in the running cluster; run `cluster down`, then `up`")

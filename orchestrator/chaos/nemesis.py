@@ -270,11 +270,7 @@ class Nemesis:
                 self._lease(do="inject", fault={**fault, "owner": "chaos run"}, for_s=step.lasts_s)
 
     def _running_nodes(self) -> dict[str, int]:
-        pids = {
-            name: node["pid"]
-            for name, node in self._cluster.nodes().items()
-            if node.get("pid") and name not in WEB
-        }
+        pids = {name: node.pid for name, node in self._cluster.nodes().items() if node.pid and name not in WEB}
         if not pids:
             raise CommandError("no node is running")
         return pids

@@ -140,7 +140,7 @@ def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> dict[str, object]:
 
     cluster = ClusterHandle(folder, lifeline_fd=lifeline_fd)
     cluster.up()  # this does not wait for the API and the console
-    require_nodes(folder.control_socket, lambda nodes: all(node["is_ready"] for node in nodes))
+    require_nodes(folder.control_socket, lambda nodes: all(node.is_ready for node in nodes))
     password = f"{_MERCHANT}123"
     key = _act_as(_MERCHANT, folder, lambda shop: shop.create_api_key("sandbox", _SCOPES, password=password))
     config = cluster.config

@@ -153,7 +153,7 @@ def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
       cluster chaos resume SBI
     """
     socket = folder.control_socket
-    names = [each["name"] for each in fetch_nodes(socket) if each["node"] == node]
+    names = [each.name for each in fetch_nodes(socket) if each.node == node]
     names = names or [node := find_process(socket, node)]
     if sum(send_command(socket, {"do": "resume", "node": name})["done"] for name in names):
         print_result(output, f"{node} continues", node=node, done="resumed")
@@ -343,8 +343,8 @@ def ls(*, output: str, folder: ClusterFolder) -> None:
       cluster chaos ls -o json
     """
     nodes = fetch_nodes(folder.control_socket)
-    faults = list({fault["id"]: fault for node in nodes for fault in node["faults"]}.values())
-    paused = {node["name"]: node["reason"] for node in nodes if node["reason"].startswith("paused")}
+    faults = list({fault["id"]: fault for node in nodes for fault in node.faults}.values())
+    paused = {node.name: node.reason for node in nodes if node.is_paused}
     if output == "json":
         click.echo(json.dumps({"faults": faults, "paused": list(paused)}, indent=2))
         return

@@ -26,12 +26,12 @@ from orchestrator.proxy.faults import ANY, FaultKind
 from orchestrator.supervisor.control import (
     RESPONSE_TIMEOUT_S,
     Message,
-    Node,
     SupervisorNotRunning,
     SupervisorTimeout,
     send_command,
     stream_command,
 )
+from orchestrator.supervisor.node_status import NodeStatus
 
 _LEASE_S = 60
 _AIM_S = 1.3
@@ -82,7 +82,7 @@ async def _authorize(console: StaffConsole, session: Session, action: str = "") 
 
 async def _perform(console: StaffConsole, action: str, user: str) -> tuple[str, str]:
     """Return what happened, and the arguments of `cluster chaos` that do the same."""
-    processes = {node["name"]: node for node in console.monitor.nodes if node["role"] in PAYMENT_ROLES}
+    processes = {node.name: node for node in console.monitor.nodes if node.role in PAYMENT_ROLES}
     match action.split():
         case ["load", "on" | "off" as position]:
             if console.config.console and len(console.config.console.replicas) > 1:
@@ -113,22 +113,22 @@ async def _perform(console: StaffConsole, action: str, user: str) -> tuple[str, 
     raise invalid_request(("action", "not an action on a node of this cluster"))
 
 
-async def _kill(console: StaffConsole, process: Node) -> None:
+async def _kill(console: StaffConsole, process: NodeStatus) -> None:
     """Kill a process.
 
     Under the demo load, first pause the process until a payment is waiting for it. A commit is too brief for the
     kill to interrupt one by chance.
     """
-    is_follower = process["replica"] and not process["replica"]["is_leader"]
+    is_follower = process.replica and not process.replica["is_leader"]
     if console.load.is_on and not is_follower:
-        await _send(console, {"do": "pause", "node": process["name"]})
-        paused_at, is_bank = time.time(), process["role"] == "bank"
+        await _send(console, {"do": "pause", "node": process.name})
+        paused_at, is_bank = time.time(), process.role == "bank"
         while time.time() - paused_at < _AIM_S:
             await asyncio.sleep(0.05)
             caught = (payment for payment in console.load.waiting if payment.started_at > paused_at)
-            if any(process["node"] in payment.banks or not is_bank for payment in caught):
+            if any(process.node in payment.banks or not is_bank for payment in caught):
                 break
-    await _send(console, {"do": "kill", "node": process["name"]})
+    await _send(console, {"do": "kill", "node": process.name})
 
 
 async def _send(console: StaffConsole, request: Message) -> Message:

@@ -8,21 +8,28 @@ times in seconds.
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from interbank.tls import Tls
 from nodes.telemetry.metrics import BUCKETS_MS
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import LEDGER, POSTGRES
 from orchestrator.ops.status import leaders
+from orchestrator.output.codes import EventCode
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, SupervisorTimeout, stream_command
+from orchestrator.supervisor.control import (
+    Nodes,
+    SupervisorNotRunning,
+    SupervisorTimeout,
+    read_nodes,
+    stream_command,
+)
 from orchestrator.supervisor.health_check import HealthProbe
-from orchestrator.supervisor.node import Health
+from orchestrator.supervisor.node_status import Counters, Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec
 
 PAYMENT_ROLES = (GATEWAY, "bank", POSTGRES, LEDGER)
@@ -59,7 +66,7 @@ class BalanceCheck(NamedTuple):
     """The gateway's latest check of the ledgers."""
 
     at: float
-    summary: str
+    details: str
     has_failed: bool
 
 
@@ -83,28 +90,29 @@ class History:
         self.nodes: Nodes = []
         self.samples: deque[Sample] = deque(maxlen=_HISTORY_S)
         self.faults: deque[Fault] = deque(maxlen=_FAULTS_MAX)
-        self.gateway: Mapping[str, Any] = {}
+        self.gateway: Counters = {}
         """The counters of the gateway's leader; empty while none responds."""
         self.balance_check: BalanceCheck | None = None
         self._active: dict[str, Fault] = {}
         self._have_served: set[str] = set()
-        self._sampled: Node | None = None
+        self._sampled: NodeStatus | None = None
 
     def observe(self, nodes: Nodes, now: float) -> None:
         """Update the history with a status report that was received at the time ``now``."""
         self.nodes = nodes
         self._track_faults(now)
-        leader = next(node for node in leaders(nodes) if node["node"] == GATEWAY)
-        self.gateway = counters = leader["counters"] if leader["is_responding"] else {}
+        leader = next(node for node in leaders(nodes) if node.node == GATEWAY)
+        self.gateway = counters = leader.counters if leader.is_responding else {}
         if summary := counters.get("balance_check"):
-            checked_at = leader["checked_at"] - counters["balance_check_age_ms"] / 1000
-            self.balance_check = BalanceCheck(checked_at, summary, counters["balance_check_failed"])
+            checked_at = leader.checked_at - counters["balance_check_age_ms"] / 1000
+            details = counters.get("balance_check_details") or summary  # release 1.2 sends only the summary
+            self.balance_check = BalanceCheck(checked_at, details, counters["balance_check_failed"])
         if self.samples and 0 <= now - self.samples[-1].at < _SAMPLE_INTERVAL_S:
             return
         if not counters:
             self.samples.append(Sample(now, 0))
             return
-        if self._sampled and leader["checked_at"] > self._sampled["checked_at"]:
+        if self._sampled and leader.checked_at > self._sampled.checked_at:
             self.samples.append(_sample(self._sampled, leader, now))
         self._sampled = leader
 
@@ -122,17 +130,17 @@ class History:
 
     def _track_faults(self, now: float) -> None:
         current = {}
-        for node in (each for each in self.nodes if each["role"] in PAYMENT_ROLES):
-            name, is_paused = node["name"], node["reason"].startswith("paused")
-            is_recovering = name in self._active and not node["is_ready"]
-            if is_paused or is_recovering or (name in self._have_served and not node["is_responding"]):
-                state = "paused" if is_paused else "unresponsive" if node["state"] == "RUNNING" else "down"
-                current[name] = Fault(f"{name} {state}", {node["node"]}, now)
-            elif node["is_ready"]:
+        for node in (each for each in self.nodes if each.role in PAYMENT_ROLES):
+            name, is_paused = node.name, node.is_paused
+            is_recovering = name in self._active and not node.is_ready
+            if is_paused or is_recovering or (name in self._have_served and not node.is_responding):
+                state = "paused" if is_paused else "unresponsive" if node.state == "RUNNING" else "down"
+                current[name] = Fault(f"{name} {state}", {node.node}, now)
+            elif node.is_ready:
                 self._have_served.add(name)
-            if name in self._active and node["state"] in ("BACKOFF", "STARTING"):
+            if name in self._active and node.state in ("BACKOFF", "STARTING"):
                 self._active[name].label = f"{name} down"  # it may have been paused first
-            for each in node["faults"]:
+            for each in node.faults:
                 ends = {each["source"], each["target"]} - {GATEWAY}
                 current[each["id"]] = Fault(each["text"], ends, now)
         for key in self._active.keys() - current.keys():
@@ -142,13 +150,13 @@ class History:
                 self.faults.append(fault)
 
 
-def _sample(earlier: Node, later: Node, now: float) -> Sample:
-    old, new = earlier["counters"], later["counters"]
+def _sample(earlier: NodeStatus, later: NodeStatus, now: float) -> Sample:
+    old, new = earlier.counters, later.counters
     # The count of decisions is durable, but the histogram starts anew with each restart and failover.
     counts = new["durations"]
     if new["epoch"] == old["epoch"]:
         counts = [after - before for before, after in zip(old["durations"], counts, strict=True)]
-    rate = max(0, new["committed"] - old["committed"]) / (later["checked_at"] - earlier["checked_at"])
+    rate = max(0, new["committed"] - old["committed"]) / (later.checked_at - earlier.checked_at)
     return Sample(now, round(rate, 1), _quantile_ms(counts, 0.5), _quantile_ms(counts, 0.99))
 
 
@@ -180,11 +188,11 @@ class Monitor(History):
                 await self._follow_supervisor()
             self.is_supervised = False
             nodes = await asyncio.gather(*map(self._probe, self._config.members))
-            was_ready = {node["name"]: node["is_ready"] for node in self.nodes}
+            was_ready = {node.name: node.is_ready for node in self.nodes}
             for node in nodes:
-                if node["is_ready"] != was_ready.get(node["name"]):
-                    event = "ready" if node["is_ready"] else "not-ready"
-                    self.events.append(Event(datetime.now().astimezone(), node["name"], event, node["reason"]))
+                if node.is_ready != was_ready.get(node.name):
+                    event = EventCode.READY if node.is_ready else EventCode.NOT_READY
+                    self.events.append(Event(datetime.now().astimezone(), node.name, event, node.reason))
             self.observe(nodes, time.time())
             await asyncio.sleep(1)
 
@@ -193,20 +201,22 @@ class Monitor(History):
         reports = stream_command(socket, {"do": "watch"}, timeout_s=_SUPERVISOR_TIMEOUT_S)
         while report := await asyncio.to_thread(next, reports, None):
             self.is_supervised = True
-            self.observe(report["nodes"], time.time())
+            self.observe(read_nodes(report), time.time())
             events = stream_command(
                 socket, {"do": "events", "count": _EVENTS_MAX}, timeout_s=_SUPERVISOR_TIMEOUT_S
             )
             latest: list[dict[str, str]] = await asyncio.to_thread(list, events)
             self.events.clear()
-            self.events.extend(Event(datetime.fromisoformat(each.pop("time")), **each) for each in latest)
+            self.events.extend(
+                Event(datetime.fromisoformat(each["time"]), each["node"], each["event"], each["text"])
+                for each in latest
+            )
 
-    async def _probe(self, member: Member) -> Node:
+    async def _probe(self, member: Member) -> NodeStatus:
         role = GATEWAY if member.node == GATEWAY else "bank"
         spec = NodeSpec(member.name, role, member.config.address, [], replica_of=member.node)
         if spec.name not in self._probes:
             target = {"role": role, "node": spec.node, "address": spec.address}
             self._probes[spec.name] = HealthProbe(target, self._get_tls)
         result = await self._probes[spec.name].check()
-        health = Health(reason=result["error"]) if "error" in result else Health(True, **result["health"])
-        return {**health.describe(spec), "state": "REMOTE"}
+        return Health.from_check(result).describe(spec, "REMOTE")

@@ -65,14 +65,14 @@ def _describe(console: StaffConsole) -> dict[str, Any]:
         "now": now,
         "monitor": monitor,
         "load": console.load,
-        "leaders": {node["node"]: node for node in leaders(monitor.nodes)},
+        "leaders": {node.node: node for node in leaders(monitor.nodes)},
         "latest_faults": {node: fault for fault in monitor.faults for node in fault.nodes},
         "in_doubt": count_in_doubt(monitor.nodes),
         "warnings": list_warnings(monitor.nodes),
         "own_ledgers": {
-            node["node"]: describe_own_ledger(node["counters"]["own_ledger"])
+            node.node: describe_own_ledger(node.counters["own_ledger"])
             for node in leaders(monitor.nodes)
-            if "own_ledger" in node["counters"]
+            if "own_ledger" in node.counters
         },
         "ledgers": monitor.judge_ledgers(now),
         "checked_at": check and datetime.fromtimestamp(check.at, UTC),

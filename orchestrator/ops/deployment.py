@@ -4,12 +4,13 @@ import asyncio
 from dataclasses import replace
 
 from interbank.tls import Tls
+from nodes.common.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import WEB
 from orchestrator.ops.admin_client import load_operator_tls
-from orchestrator.supervisor.control import Node, Nodes
+from orchestrator.supervisor.control import Nodes
 from orchestrator.supervisor.health_check import check_once
-from orchestrator.supervisor.node import Health
+from orchestrator.supervisor.node_status import Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec
 
 
@@ -33,22 +34,20 @@ def web_url(config: ClusterConfig, member: Member) -> str:
     return f"https://{member.address}" if is_container else config.web[member.node].url_at(member.address)
 
 
-async def probe_member(config: ClusterConfig, member: Member, tls: Tls) -> Node:
+async def probe_member(config: ClusterConfig, member: Member, tls: Tls) -> NodeStatus:
     """Query one process with the operator's certificate ``tls``, and return its status."""
     role = "bank" if member.node in config.banks else member.node
     spec = NodeSpec(member.name, role, member.address, [], replica_of=member.node if member.is_replica else "")
     target = {"role": role, "node": member.node, "address": member.address, "instance": ""}
     if role in WEB:
         target["url"] = web_url(config, member)
-    result = await check_once(target, tls)
-    health = Health(reason=result["error"]) if "error" in result else Health(True, **result["health"])
+    health = Health.from_check(await check_once(target, tls))
     if health.is_responding and role not in WEB and _lacks_revocations(health, tls):
-        health = replace(
-            health, warnings=[*health.warnings, "its revocation list is out of date: run `cluster certs renew`"]
-        )
-    return {**health.describe(spec), "state": "DEPLOYED"}
+        text = "its revocation list is out of date: run `cluster certs renew`"
+        health = replace(health, warnings=[*health.warnings, NodeWarning(WarningCode.REVOCATIONS_OUTDATED, text)])
+    return health.describe(spec, "DEPLOYED")
 
 
 def _lacks_revocations(health: Health, tls: Tls) -> bool:
-    known = health.certificate["revoked"]
+    known = health.certificate.get("revoked", {})
     return any(since > known.get(identity.uri, 0) for identity, since in tls.revoked.items())

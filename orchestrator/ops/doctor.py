@@ -140,7 +140,7 @@ def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
 
 def _check_second_approver(config: ClusterConfig, nodes: Nodes) -> Iterator[CheckResult]:
     """Check the ``second_approver`` setting in force, which follows cluster.yaml only after `cluster apply`."""
-    reports = (node["counters"] for node in nodes if node["is_responding"])
+    reports = (node.counters for node in nodes if node.is_responding)
     in_force = next((counters["second_approver"] for counters in reports if "second_approver" in counters), None)
     if None not in (in_force, config.second_approver) and in_force != config.second_approver:
         detail = (
@@ -378,7 +378,7 @@ def _check_deployment(config: ClusterConfig) -> Iterator[CheckResult]:
 
 def _check_nodes(nodes: Nodes) -> Iterator[CheckResult]:
     if exit_code(nodes):
-        causes = [f"{node['name']}: {node['reason']}" for node in nodes if node["reason"]]
+        causes = [f"{node.name}: {node.reason}" for node in nodes if node.reason]
         yield CheckResult("nodes", "fail", summarize(nodes), "run `cluster status` for details")
         yield from (CheckResult("nodes", "fail", cause) for cause in causes)
     else:

@@ -20,7 +20,7 @@ def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
     yield from check_passkey_hosts(config)
     if config.deployment:
         return
-    running = {node["name"]: node for node in nodes}
+    running = {node.name: node for node in nodes}
     members = {member.name: member for member in config.members}
     for name, address in (
         {name: each.address for name, each in members.items()} | config.listen_addresses
@@ -30,9 +30,9 @@ def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
             remedy = _ADD if name in members and members[name].node in addable_banks(config, nodes) else _RESTART
             yield f"{name} is in cluster.yaml, but not in the running cluster: {remedy}"
             continue
-        if (actual := node.get("listen") or node["address"]) != address:
+        if (actual := node.listen or node.address) != address:
             yield f"{name} runs at {actual}, but its address in cluster.yaml is {address}: {_RESTART}"
-        if (is_remote := node["state"] == "REMOTE") == (name in config.listen_addresses):
+        if (is_remote := node.state == "REMOTE") == (name in config.listen_addresses):
             yield (
                 f"{name} runs {'elsewhere' if is_remote else 'here'}, which does not match cluster.yaml:"
                 f" {_RESTART}"

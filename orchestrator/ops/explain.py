@@ -30,6 +30,7 @@ from nodes.telemetry.archives import list_files, list_files_near, list_logs, rea
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.ops.logs import LogFilter, LogLine, read_last
+from orchestrator.output.codes import EventCode, ReasonCode
 from orchestrator.output.errors import CommandError
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
@@ -86,22 +87,22 @@ class Step(Enum):
     CRASHED = auto()
     STOPPED = auto()
     RESTARTED = auto()
+    READY = auto()
     PAUSED = auto()
     RESUMED = auto()
     NETWORK_FAULT = auto()
     NETWORK_HEALED = auto()
 
 
-_NODE_STEPS = {
-    "terminated: exit code 0": Step.STOPPED,
-    "terminated": Step.CRASHED,
-    "started": Step.RESTARTED,
-    "chaos: paused": Step.PAUSED,
-    "chaos: resumed": Step.RESUMED,
-    "fault-injected": Step.NETWORK_FAULT,
-    "fault-healed": Step.NETWORK_HEALED,
+_NODE_STEPS: Mapping[str, Step] = {
+    EventCode.TERMINATED: Step.CRASHED,
+    EventCode.STARTED: Step.RESTARTED,
+    EventCode.READY: Step.READY,
+    EventCode.PAUSED: Step.PAUSED,
+    EventCode.RESUMED: Step.RESUMED,
+    EventCode.FAULT_INJECTED: Step.NETWORK_FAULT,
+    EventCode.FAULT_HEALED: Step.NETWORK_HEALED,
 }
-"""The step for each prefix of a supervisor event's text. The first matching prefix applies."""
 
 
 class TimelineEvent(NamedTuple):
@@ -270,7 +271,9 @@ def read_node_events(logs: Path) -> list[TimelineEvent]:
 def _node_event(line: LogLine) -> TimelineEvent:
     fields = line.fields
     text = ": ".join(filter(None, (fields.get("event"), fields.get("text"))))
-    step = next((step for start, step in _NODE_STEPS.items() if text.startswith(start)), Step.OTHER)
+    step = _NODE_STEPS.get(fields.get("event", ""), Step.OTHER)
+    if step is Step.CRASHED and fields.get("reason_code") == ReasonCode.EXITED:
+        step = Step.STOPPED
     return TimelineEvent(_microseconds(line.time), fields.get("node") or "supervisor", text, step)
 
 

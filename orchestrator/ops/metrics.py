@@ -10,8 +10,9 @@ from prometheus_client.registry import Collector
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.telemetry.monitoring import METRICS, Sample, SampleCollector, status_samples
 from orchestrator.config.paths import WEB, ClusterFolder
-from orchestrator.ops.status import describe_nodes, list_warnings
-from orchestrator.supervisor.control import Node, Nodes, SupervisorTimeout
+from orchestrator.ops.status import describe_nodes, find_warnings
+from orchestrator.supervisor.control import Nodes, SupervisorTimeout
+from orchestrator.supervisor.node_status import NodeStatus
 
 _METRICS = METRICS | {
     "supervisor_responding": "0 if the supervisor is running but does not respond, otherwise 1.",
@@ -36,43 +37,50 @@ class ClusterCollector(Collector):
             nodes = []
         samples: list[Sample] = [("supervisor_responding", {}, bool(nodes))]
         for node in nodes:
-            own = {"node": node["node"]} | ({"replica": node["name"]} if node["name"] != node["node"] else {})
+            own = {"node": node.node} | ({"replica": node.name} if node.name != node.node else {})
             samples += [(name, {**own, **labels}, value) for name, labels, value in _samples(node, nodes)]
         return SampleCollector(samples, _METRICS).collect()
 
 
-def _samples(node: Node, nodes: Nodes) -> Iterator[Sample]:
-    if node["role"] in ("gateway", "bank"):
+def _samples(node: NodeStatus, nodes: Nodes) -> Iterator[Sample]:
+    if node.role in ("gateway", "bank"):
         yield from status_samples(_status_to_proto(node, nodes))
-    elif node["role"] in WEB:
-        yield "node_ready", {}, node["is_ready"]
-        yield "warnings", {}, len(node["warnings"])
-        yield "node_clock_error_seconds", {}, node.get("clock_error_s", 0)
-        if ends_at := node["certificate_ends_at"]:
+    elif node.role in WEB:
+        yield "node_ready", {}, node.is_ready
+        yield "warnings", {}, len(node.warnings)
+        if node.clock_error_s is not None:
+            yield "node_clock_error_seconds", {}, node.clock_error_s
+        if ends_at := node.certificate_ends_at:
             yield "node_certificate_expiry_seconds", {}, datetime.fromisoformat(ends_at).timestamp()
-    yield "node_restarts_total", {}, node["restarts"]
-    yield "node_faults", {}, len(node["faults"])
-    if node["pid"] is not None:
-        yield "node_memory_bytes", {}, node["rss_bytes"]
-        yield "node_cpu_ratio", {}, node["cpu_percent"] / 100
+    if node.restarts is not None:
+        yield "node_restarts_total", {}, node.restarts
+    yield "node_faults", {}, len(node.faults)
+    if node.rss_bytes is not None and node.cpu_percent is not None:
+        yield "node_memory_bytes", {}, node.rss_bytes
+        yield "node_cpu_ratio", {}, node.cpu_percent / 100
 
 
-def _status_to_proto(node: Node, nodes: Nodes) -> GetStatusResponse:
+def _status_to_proto(node: NodeStatus, nodes: Nodes) -> GetStatusResponse:
     """Rebuild the status that the health checker has validated, with the warnings that `cluster status` adds."""
-    counters = dict(node["counters"])
+    counters = dict(node.counters)
     status = {
-        **{
-            key: node[key]
-            for key in ("is_ready", "replica", "disk_free_bytes", "disk_size_bytes", "last_backup_at")
-        },
-        "clock_error_s": node.get("clock_error_s", 0),
+        "is_ready": node.is_ready,
+        "replica": node.replica,
+        "disk_free_bytes": node.disk_free_bytes,
+        "disk_size_bytes": node.disk_size_bytes,
+        "commit_log_lag_ms": node.commit_log_lag_ms,
+        "last_backup_at": node.last_backup_at,
+        "clock_error_s": node.clock_error_s,
         "certificate": {
-            "not_after": node["certificate_ends_at"] or None,
-            "authority_not_after": node["certificate"].get("authority_ends_at"),
-            "caller_expiries": node["certificate"].get("caller_expiries"),
+            "not_after": node.certificate_ends_at or None,
+            "authority_not_after": node.certificate.get("authority_ends_at"),
+            "caller_expiries": node.certificate.get("caller_expiries"),
         },
-        "warnings": [warning for warning in list_warnings(nodes) if warning.startswith(f"{node['name']}: ")],
+        "warnings": [warning.text for name, warning in find_warnings(nodes) if name == node.name],
         "rejections": counters.pop("rejections", []),
-        node["role"]: counters or None,
+        node.role: counters or None,
     }
-    return ParseDict(status, GetStatusResponse())
+    response = ParseDict(status, GetStatusResponse())
+    if node.role == "gateway" and node.is_responding:
+        response.last_backup_at.SetInParent()  # The metric is 0 before the first backup, so that its alert fires.
+    return response

@@ -4,18 +4,21 @@ import json
 import re
 import shutil
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
-from typing import Any
 
 import click
 
 from interbank.money import format_amount
+from nodes.common.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.paths import WEB, ClusterFolder
+from orchestrator.output.codes import ReasonCode
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.output.formats import pluralize
-from orchestrator.supervisor.control import Node, Nodes, SupervisorNotRunning, all_ready, fetch_nodes, is_leader
+from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, is_leader
+from orchestrator.supervisor.node_status import Counters, Health, NodeStatus, OwnLedgerCounters
 
 GATEWAY_DOWN = 1
 BANK_DOWN = 2
@@ -60,34 +63,32 @@ def describe_nodes(folder: ClusterFolder) -> Nodes:
     except SupervisorNotRunning:
         # These take longer to import than all the rest of `status`.
         from orchestrator.config.cluster_yaml import load_config
-        from orchestrator.supervisor.node import Health
         from orchestrator.supervisor.planner import make_plan
 
+    unchecked = Health(reason_code=ReasonCode.NOT_CHECKED, reason="not checked while the cluster is down")
     return [
-        {**Health().describe(spec), "state": "STOPPED"}
-        if spec.command
-        else {**Health(reason="not checked while the cluster is down").describe(spec), "state": "REMOTE"}
+        Health().describe(spec, "STOPPED") if spec.command else unchecked.describe(spec, "REMOTE")
         for spec in make_plan(load_config(folder.config)).nodes
     ]
 
 
 def is_down(nodes: Nodes) -> bool:
     """Return whether no node runs on this host."""
-    return all(node["state"] in ("STOPPED", "REMOTE") for node in nodes)
+    return all(node.state in ("STOPPED", "REMOTE") for node in nodes)
 
 
-def leaders(nodes: Nodes) -> list[Node]:
+def leaders(nodes: Nodes) -> list[NodeStatus]:
     """Return the process with the most current report for each node, which is normally its leader.
 
     Followers have no counters, and the counters of a frozen leader are out of date.
     """
-    ranked = sorted(nodes, key=lambda node: (is_leader(node), bool(node["counters"]), node["is_responding"]))
-    best = {node["node"]: node for node in ranked}
-    return [best[name] for name in dict.fromkeys(node["node"] for node in nodes)]  # a failure moves no node
+    ranked = sorted(nodes, key=lambda node: (is_leader(node), bool(node.counters), node.is_responding))
+    best = {node.node: node for node in ranked}
+    return [best[name] for name in dict.fromkeys(node.node for node in nodes)]  # a failure moves no node
 
 
-def _other_replicas(node: Node, nodes: Nodes) -> list[Node]:
-    return [each for each in nodes if each["node"] == node["node"] and each is not node]
+def _other_replicas(node: NodeStatus, nodes: Nodes) -> list[NodeStatus]:
+    return [each for each in nodes if each.node == node.node and each is not node]
 
 
 # Problems
@@ -95,10 +96,10 @@ def _other_replicas(node: Node, nodes: Nodes) -> list[Node]:
 
 def exit_code(nodes: Nodes) -> int:
     """Return the sum of the exit codes for all problems that are present, or 0 if there are none."""
-    serving = {node["node"] for node in nodes if node["is_ready"]}
+    serving = {node.node for node in nodes if node.is_ready}
     # Followers are ready as long as they reach their leader, even if that cannot take payments.
-    serving -= {node["node"] for node in nodes if is_leader(node) and not node["is_ready"]}
-    down = {node["role"] for node in nodes if node["node"] not in serving}
+    serving -= {node.node for node in nodes if is_leader(node) and not node.is_ready}
+    down = {node.role for node in nodes if node.node not in serving}
     problems = {
         GATEWAY_DOWN: "gateway" in down,
         BANK_DOWN: "bank" in down or _find_broken_links(nodes),
@@ -109,104 +110,110 @@ def exit_code(nodes: Nodes) -> int:
     return sum(code for code, is_present in problems.items() if is_present)
 
 
-def exit_code_of_start(nodes: Nodes, remote_banks: Iterable[str]) -> int:
+def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
     """Return the exit code as `exit_code` does, but ignore conditions that are normal just after a start.
 
     Replicas and banks on other hosts may be started later. After a restore, or after an upgrade of a cluster with
     a long history, the gateway already serves while it rewrites its logs. A bank that has only just connected to
     the gateway has not had time to resolve the transactions that were in doubt when it stopped.
     """
-    pending = tuple(f"{bank} will open its new accounts" for bank in remote_banks)
 
-    def is_expected(warning: str) -> bool:
-        return warning.startswith(pending) or " has been catching up for " in warning
+    def is_expected(warning: NodeWarning) -> bool:
+        if warning.code is WarningCode.ACCOUNTS_PENDING:
+            return warning.subject in remote_banks
+        return warning.code in (WarningCode.COMMIT_LOG_BEHIND, WarningCode.TRANSACTION_LOG_BEHIND)
 
-    def without_expected(node: Node) -> Node:
-        connected_at, counters = node.get("connected_at"), node["counters"]
-        if connected_at and node["checked_at"] - connected_at <= _IN_DOUBT_LIMIT_S:
+    def without_expected(node: NodeStatus) -> NodeStatus:
+        connected_at, counters = node.connected_at, node.counters
+        if connected_at and node.checked_at - connected_at <= _IN_DOUBT_LIMIT_S:
             counters = {**counters, "oldest_in_doubt_ms": 0}
-        warnings = [warning for warning in node["warnings"] if not is_expected(warning)]
-        return {**node, "counters": counters, "warnings": warnings}
+        warnings = [warning for warning in node.warnings if not is_expected(warning)]
+        return replace(node, counters=counters, warnings=warnings)
 
     counted = [
         without_expected(node)
         for node in nodes
-        if node["state"] != "REMOTE" or node["is_responding"] or node["name"] == node["node"]
+        if node.state != "REMOTE" or node.is_responding or node.name == node.node
     ]
     code = exit_code(counted)
-    return code & ~BANK_DOWN if all_ready([node for node in nodes if node["state"] != "REMOTE"]) else code
+    return code & ~BANK_DOWN if all_ready([node for node in nodes if node.state != "REMOTE"]) else code
+
+
+def find_warnings(nodes: Nodes) -> Iterator[tuple[str, NodeWarning]]:
+    """Yield the problems that need attention even if all nodes are serving, each with the name of its process."""
+    for gateway, bank in _find_broken_links(nodes):
+        text = f"has no connection to {bank.name} at {bank.address}, so payments to and from {bank.node} fail"
+        yield gateway.name, NodeWarning(WarningCode.BANK_DISCONNECTED, text, bank.node)
+    yield from ((node.name, warning) for node in nodes for warning in _node_warnings(node, nodes))
 
 
 def list_warnings(nodes: Nodes) -> list[str]:
-    """Return the problems that need attention even if all nodes are serving, each prefixed with a process name."""
-    links = [
-        f"{gateway['name']}: has no connection to {bank['name']} at {bank['address']}, so payments to and from"
-        f" {bank['node']} fail"
-        for gateway, bank in _find_broken_links(nodes)
-    ]
-    return links + [f"{node['name']}: {warning}" for node in nodes for warning in _node_warnings(node, nodes)]
+    """Return the text of each warning that `find_warnings` yields, prefixed with the name of its process."""
+    return [f"{name}: {warning.text}" for name, warning in find_warnings(nodes)]
 
 
-def _find_broken_links(nodes: Nodes) -> list[tuple[Node, Node]]:
+def _find_broken_links(nodes: Nodes) -> list[tuple[NodeStatus, NodeStatus]]:
     """Return the gateway's leader with each bank's leader to which it is not connected, although both respond.
 
     The gateway's view counts, because a bank may keep a dead stream for 20 s. The processes are checked at
     different moments, so a report of the gateway is ignored for a bank that has connected since.
     """
-    current = [node for node in leaders(nodes) if node["is_responding"] and node["counters"]]
-    gateway = next((node for node in current if node["role"] == "gateway" and node["is_ready"]), None)
-    if gateway is None or "banks" not in gateway["counters"]:
+    current = [node for node in leaders(nodes) if node.is_responding and node.counters]
+    gateway = next((node for node in current if node.role == "gateway" and node.is_ready), None)
+    if gateway is None or "banks" not in gateway.counters:
         return []
-    explained = {bank["name"] for bank in gateway["counters"]["banks"] if bank["is_connected"]}
-    explained.update(gateway["counters"].get("diverged_banks", ()))  # each has a warning of its own
+    explained = {bank["name"] for bank in gateway.counters["banks"] if bank["is_connected"]}
+    explained.update(gateway.counters.get("diverged_banks", ()))  # each has a warning of its own
     return [
         (gateway, bank)
         for bank in current
-        if bank["role"] == "bank"
-        and bank["node"] not in explained
-        and gateway["checked_at"] > bank.get("connected_at", 0) + _CONNECTING_S
+        if bank.role == "bank"
+        and bank.node not in explained
+        and gateway.checked_at > bank.connected_at + _CONNECTING_S
     ]
 
 
-def _node_warnings(node: Node, nodes: Nodes) -> Iterator[str]:
-    yield from node["warnings"]
+def _node_warnings(node: NodeStatus, nodes: Nodes) -> Iterator[NodeWarning]:
+    yield from node.warnings
     others = _other_replicas(node, nodes)
-    if node["role"] in WEB and not any(each["is_ready"] for each in (node, *others)) and not is_down(nodes):
-        yield "is not serving; payments over gRPC are not affected"
+    if node.role in WEB and not any(each.is_ready for each in (node, *others)) and not is_down(nodes):
+        yield NodeWarning(WarningCode.WEB_NOT_SERVING, "is not serving; payments over gRPC are not affected")
     yield from _replica_warnings(node, others)
-    if (error := node["counters"].get("balance_check_error")) and _is_balance_check_overdue(nodes):
-        yield f"cannot check whether the ledgers balance: {error}; run `cluster audit`"
-    for problem in _stale_credentials(node, nodes):
-        yield f"{problem}: run `cluster certs renew`"
+    if (error := node.counters.get("balance_check_error")) and _is_balance_check_overdue(nodes):
+        text = f"cannot check whether the ledgers balance: {error}; run `cluster audit`"
+        yield NodeWarning(WarningCode.BALANCE_CHECK_OVERDUE, text)
+    yield from _stale_credentials(node, nodes)
 
 
-def _replica_warnings(node: Node, others: Nodes) -> Iterator[str]:
-    is_needed = is_leader(node) and node["role"] not in WEB
-    if not (node["is_ready"] or is_needed) and any(each["is_ready"] for each in others):
-        yield f"is not serving, so {node['node']} has one replica fewer"
-    for leader in filter(is_leader, others) if node["is_responding"] else ():
-        if node["certificate"].get("token_key") != leader["certificate"].get("token_key"):
-            yield (
-                f"its token.key differs from the token.key of {leader['name']}: copy the same file to every"
-                " replica"
+def _replica_warnings(node: NodeStatus, others: Nodes) -> Iterator[NodeWarning]:
+    is_needed = is_leader(node) and node.role not in WEB
+    if not (node.is_ready or is_needed) and any(each.is_ready for each in others):
+        yield NodeWarning(WarningCode.REPLICA_NOT_SERVING, f"is not serving, so {node.node} has one replica fewer")
+    for leader in filter(is_leader, others) if node.is_responding else ():
+        if node.certificate.get("token_key") != leader.certificate.get("token_key"):
+            text = (
+                f"its token.key differs from the token.key of {leader.name}: copy the same file to every replica"
             )
+            yield NodeWarning(WarningCode.TOKEN_KEY_DIFFERS, text)
 
 
-def _stale_credentials(node: Node, nodes: Nodes) -> Iterator[str]:
+def _stale_credentials(node: NodeStatus, nodes: Nodes) -> Iterator[NodeWarning]:
     """Yield each reason why a remote bank needs a renewal."""
-    if node["state"] != "REMOTE" or not node["is_responding"]:
+    if node.state != "REMOTE" or not node.is_responding:
         return
     days = _certificate_days(node)
     if days is not None and days <= _OVERDUE_DAYS:
-        yield f"its certificate expires in {days} days and has not been renewed yet"
-    known = node["certificate"].get("revoked", {})
+        text = f"its certificate expires in {days} days and has not been renewed yet: run `cluster certs renew`"
+        yield NodeWarning(WarningCode.RENEWAL_OVERDUE, text)
+    known = node.certificate.get("revoked", {})
     if any(
         since > known.get(uri, 0) and uri.split("/", 3)[-1] in ("gateway", "operator")  # a bank admits no others
         for gateway in nodes
-        if gateway["role"] == "gateway"
-        for uri, since in gateway["certificate"].get("revoked", {}).items()
+        if gateway.role == "gateway"
+        for uri, since in gateway.certificate.get("revoked", {}).items()
     ):
-        yield "it still accepts a revoked certificate of the gateway or an operator"
+        text = "it still accepts a revoked certificate of the gateway or an operator: run `cluster certs renew`"
+        yield NodeWarning(WarningCode.REVOCATIONS_OUTDATED, text)
 
 
 def _is_balance_check_overdue(nodes: Nodes) -> bool:
@@ -214,7 +221,7 @@ def _is_balance_check_overdue(nodes: Nodes) -> bool:
     counters = _gateway_counters(nodes)
     if not counters.get("balance_check_error") or not all_ready(nodes):
         return False
-    ages_s = [_uptime_s(node) for node in nodes if node.get("started_at") and node["role"] not in WEB]
+    ages_s = [_uptime_s(node.started_at) for node in nodes if node.started_at and node.role not in WEB]
     if counters.get("balance_check"):
         ages_s.append(counters["balance_check_age_ms"] / 1000)
     return min(ages_s, default=0) > _BALANCE_CHECK_LIMIT_S
@@ -227,10 +234,10 @@ def _is_in_doubt_too_long(nodes: Nodes) -> bool:
     """
     current = leaders(nodes)
     restarted = {
-        node["node"] for node in current if node.get("started_at") and _uptime_s(node) <= _IN_DOUBT_LIMIT_S
+        node.node for node in current if node.started_at and _uptime_s(node.started_at) <= _IN_DOUBT_LIMIT_S
     }
     return any(
-        _oldest_in_doubt_s(node) > _IN_DOUBT_LIMIT_S and restarted.isdisjoint((node["node"], "gateway"))
+        _oldest_in_doubt_s(node) > _IN_DOUBT_LIMIT_S and restarted.isdisjoint((node.node, "gateway"))
         for node in current
     )
 
@@ -247,25 +254,25 @@ def _hints(nodes: Nodes) -> Iterator[str]:
     if _gateway_counters(nodes).get("balance_check_failed"):
         yield "audit"
     for node in nodes:
-        if node["state"] in ("FATAL", "STOPPED"):
+        if node.state in ("FATAL", "STOPPED"):
             yield "up"
-        if node["counters"].get("own_ledger", {}).get("stopped"):
-            yield f"reconcile {node['node']}"
-        if _is_revoked(node):
-            yield f"certs rotate {node['node']}"
-        if node["name"] == node["node"] and node["state"] == "REMOTE" and not node["is_responding"]:
-            yield f"export {node['name']}"
+        if (outside := node.counters.get("own_ledger")) and outside["stopped"]:
+            yield f"reconcile {node.node}"
+        if node.has_warning(WarningCode.CERTIFICATE_REVOKED):
+            yield f"certs rotate {node.node}"
+        if node.name == node.node and node.state == "REMOTE" and not node.is_responding:
+            yield f"export {node.name}"
         if any(_stale_credentials(node, nodes)):
             yield "certs renew"
     if any(days is not None and days < _RENEWAL_DAYS for days in map(_certificate_days, nodes)):
         yield "certs rotate"
-    if any(node["faults"] for node in nodes):
+    if any(node.faults for node in nodes):
         yield "chaos ls"
-    if not all(node["is_ready"] for node in nodes) or _find_broken_links(nodes):
-        yield "doctor" if nodes[0]["state"] == "DEPLOYED" else "events -f"
+    if not all(node.is_ready for node in nodes) or _find_broken_links(nodes):
+        yield "doctor" if nodes[0].state == "DEPLOYED" else "events -f"
     if _is_in_doubt_too_long(nodes):
         yield "indoubt ls"
-    yield "audit" if nodes[0]["state"] == "DEPLOYED" else "shell"
+    yield "audit" if nodes[0].state == "DEPLOYED" else "shell"
 
 
 # Output
@@ -280,10 +287,23 @@ def print_status(nodes: Nodes, output: str, code: int, **fields: object) -> None
         click.echo("\n".join(render_status(nodes, is_wide=output == "wide")))
         return
     details = [
-        {**node, "health": row["health"], "certificate_days_left": _certificate_days(node), "info": row["info"]}
+        {
+            "name": node.name,
+            **node.to_json(),
+            "warnings": [warning.text for warning in node.warnings],
+            "health": row["health"],
+            "certificate_days_left": _certificate_days(node),
+            "info": row["info"],
+        }
         for node, row in zip(nodes, status_rows(nodes), strict=True)
     ]
-    document = {"exit_code": code, "summary": summarize(nodes), "warnings": list_warnings(nodes), "nodes": details}
+    document = {
+        "exit_code": code,
+        "summary": summarize(nodes),
+        "warnings": list_warnings(nodes),
+        "coded_warnings": [{"name": name, **asdict(warning)} for name, warning in find_warnings(nodes)],
+        "nodes": details,
+    }
     click.echo(json.dumps(document | fields, indent=2))
 
 
@@ -311,8 +331,9 @@ def render_status(nodes: Nodes, *, is_wide: bool = False) -> list[str]:
 def _describe_limits(nodes: Nodes) -> Iterator[str]:
     """Yield a line for each net debit cap, and for each of the users who are nearest to their daily limit."""
     counters = _gateway_counters(nodes)
-    for key, title in (("net_debit_caps", "net debit cap"), ("daily_limits", "daily limit")):
-        for each in counters.get(key, ()):
+    uses = {"net debit cap": counters.get("net_debit_caps", []), "daily limit": counters.get("daily_limits", [])}
+    for title, limits in uses.items():
+        for each in limits:
             used_minor, limit_minor = each["used_minor"], each["limit_minor"]
             used, limit = (format_amount(minor, counters["currency"]) for minor in (used_minor, limit_minor))
             share = f" ({max(0, used_minor) * 100 // limit_minor} %)" if limit_minor else ""
@@ -328,10 +349,10 @@ def _describe_rejections(nodes: Nodes) -> Iterator[str]:
 def summarize(nodes: Nodes) -> str:
     """Return the summary line below the table."""
     in_doubt = count_in_doubt(nodes)
-    unpaid = [bank["node"] for _, bank in _find_broken_links(nodes)]
-    faults = len({fault["id"] for node in nodes for fault in node["faults"]})
+    unpaid = [bank.node for _, bank in _find_broken_links(nodes)]
+    faults = len({fault["id"] for node in nodes for fault in node.faults})
     parts = (
-        f"{sum(node['is_ready'] for node in nodes)} of {len(nodes)} serving",
+        f"{sum(node.is_ready for node in nodes)} of {len(nodes)} serving",
         f"cannot pay {', '.join(unpaid)}" if unpaid else "",
         _describe_balance_check(nodes),
         f"{in_doubt} in doubt"
@@ -347,42 +368,46 @@ def status_rows(nodes: Nodes) -> list[dict[str, str]]:
     return [_status_row(node, in_doubt, currency) for node in nodes]
 
 
-def _status_row(node: Node, in_doubt: int, currency: str) -> dict[str, str]:
-    days, has_process = _certificate_days(node), node["pid"] is not None
-    validity = "-" if days is None else "expired" if days < 0 else f"{days}d"
+def _status_row(node: NodeStatus, in_doubt: int, currency: str) -> dict[str, str]:
     # Every route ends at the gateway, so its row would only repeat the banks' faults.
-    faults = [
-        fault for fault in node["faults"] if node["role"] == "bank" or {"client", "clock"} & {*fault.values()}
-    ]
-    role = "" if node["replica"] is None or node["reason"] else "leader" if is_leader(node) else "follower"
+    faults = [fault for fault in node.faults if node.role == "bank" or {"client", "clock"} & {*fault.values()}]
+    role = "" if node.replica is None or node.reason else "leader" if is_leader(node) else "follower"
     info = [
         role,
         _describe_node(node, in_doubt, currency),
         *(f"{each['text']} ({each['left_s']:.0f} s left)" for each in faults),
     ]
     return {
-        "name": node["name"],
-        "role": node["role"],
-        "state": node["state"],
-        "health": "SERVING" if node["is_ready"] else "NOT_SERVING" if node["is_responding"] else "DOWN",
-        "pid": str(node["pid"]) if has_process else "-",
-        "port": node["address"].rpartition(":")[2],
-        "uptime": _format_uptime(_uptime_s(node)) if has_process else "-",
-        "restarts": "-" if node["state"] == "DEPLOYED" else str(node["restarts"]),
-        "cpu": f"{node['cpu_percent']:.1f}%" if has_process else "-",
-        "rss": f"{node['rss_bytes'] / 2**20:.0f} MB" if has_process else "-",
-        "cert": "revoked" if _is_revoked(node) else validity,
-        "address": node.get("listen") or node["address"],
-        "version": node["version"] or "-",
+        "name": node.name,
+        "role": node.role,
+        "state": node.state,
+        "health": "SERVING" if node.is_ready else "NOT_SERVING" if node.is_responding else "DOWN",
+        "pid": str(node.pid or "-"),
+        "port": node.address.rpartition(":")[2],
+        "uptime": _format_uptime(_uptime_s(node.started_at)) if node.started_at else "-",
+        "restarts": "-" if node.restarts is None else str(node.restarts),
+        "cpu": f"{node.cpu_percent:.1f}%" if node.cpu_percent is not None else "-",
+        "rss": f"{node.rss_bytes / 2**20:.0f} MB" if node.rss_bytes is not None else "-",
+        "cert": _describe_certificate(node),
+        "address": node.listen or node.address,
+        "version": node.version or "-",
         "info": "; ".join(filter(None, info)),
     }
 
 
-def _describe_node(node: Node, in_doubt: int, currency: str) -> str:
-    counters = node["counters"]
-    if node["reason"]:
-        next_start_s = node.get("next_start_in_s")
-        return str(node["reason"]) + ("" if next_start_s is None else f"; next start in {next_start_s:.1f} s")
+def _describe_certificate(node: NodeStatus) -> str:
+    if node.has_warning(WarningCode.CERTIFICATE_REVOKED):
+        return "revoked"
+    if (days := _certificate_days(node)) is None:
+        return "unknown" if node.state == "DEPLOYED" else "-"
+    return "expired" if days < 0 else f"{days}d"
+
+
+def _describe_node(node: NodeStatus, in_doubt: int, currency: str) -> str:
+    counters = node.counters
+    if node.reason:
+        next_start_s = node.next_start_in_s
+        return node.reason + ("" if next_start_s is None else f"; next start in {next_start_s:.1f} s")
     if "committed" in counters:
         return f"{counters['committed']:,} committed, {counters['declined']:,} declined, {in_doubt} in doubt"
     parts = [describe_own_ledger(counters["own_ledger"])] if "own_ledger" in counters else []
@@ -393,7 +418,7 @@ def _describe_node(node: Node, in_doubt: int, currency: str) -> str:
     return "; ".join(parts)
 
 
-def describe_own_ledger(outside: Mapping[str, Any]) -> str:
+def describe_own_ledger(outside: OwnLedgerCounters) -> str:
     """Summarize the state of a bank's own ledger in a few words. The node's warnings explain any problem."""
     state = " stopped" if outside["stopped"] else " failing" if outside["error"] else ""
     age = f" (oldest {outside['oldest_ms'] / 1000:.1f} s)" if outside["outbox"] else ""
@@ -407,7 +432,7 @@ def _describe_balance_check(nodes: Nodes) -> str:
     result, error = counters.get("balance_check", ""), counters.get("balance_check_error", "")
     if is_down(nodes):
         return ""
-    if any(node["role"] == "gateway" and not node["is_responding"] for node in leaders(nodes)):
+    if any(node.role == "gateway" and not node.is_responding for node in leaders(nodes)):
         error = "the gateway does not respond"
     elif all_ready(nodes) and not _is_balance_check_overdue(nodes):
         error = ""  # it may name a bank that is back; the next check follows within seconds
@@ -423,27 +448,23 @@ def _format_uptime(uptime_s: float) -> str:
     return (f"{days}d {hours:02}:" if days else f"{hours}:" if hours else "") + f"{minutes:02}:{seconds:02}"
 
 
-def _uptime_s(node: Node) -> float:
-    return (datetime.now(UTC) - datetime.fromisoformat(node["started_at"])).total_seconds()
+def _uptime_s(started_at: str) -> float:
+    return (datetime.now(UTC) - datetime.fromisoformat(started_at)).total_seconds()
 
 
-def _certificate_days(node: Node) -> int | None:
-    expiry = node["certificate_ends_at"]
+def _certificate_days(node: NodeStatus) -> int | None:
+    expiry = node.certificate_ends_at
     return (datetime.fromisoformat(expiry) - datetime.now(UTC)).days if expiry else None
 
 
-def _is_revoked(node: Node) -> bool:
-    return any("was revoked" in warning for warning in node["warnings"])
-
-
-def _gateway_counters(nodes: Nodes) -> Mapping[str, Any]:
-    return next((node["counters"] for node in leaders(nodes) if node["role"] == "gateway"), {})
+def _gateway_counters(nodes: Nodes) -> Counters:
+    return next((node.counters for node in leaders(nodes) if node.role == "gateway"), Counters())
 
 
 def count_in_doubt(nodes: Nodes) -> int:
     """Return the number of in-doubt transactions at all banks."""
-    return sum(node["counters"].get("in_doubt", 0) for node in leaders(nodes))
+    return sum(node.counters.get("in_doubt", 0) for node in leaders(nodes))
 
 
-def _oldest_in_doubt_s(node: Node) -> float:
-    return float(node["counters"].get("oldest_in_doubt_ms", 0) / 1000)
+def _oldest_in_doubt_s(node: NodeStatus) -> float:
+    return node.counters.get("oldest_in_doubt_ms", 0) / 1000

@@ -102,7 +102,7 @@ def _when_serving(
     start: TimelineEvent, node_events: Sequence[TimelineEvent], records: Sequence[TimelineEvent]
 ) -> TimelineEvent:
     """Move a restart to the first sign that the process serves, because it is down until then."""
-    signs = [each for each in node_events if each.node == start.node and each.text.startswith("ready")]
+    signs = [each for each in node_events if each.node == start.node and each.step is Step.READY]
     signs += [each for each in records if each.node == start.node]
     later_us = (each.at_us - 1 for each in signs if each.at_us > start.at_us)
     return start._replace(at_us=min(later_us, default=start.at_us))

@@ -7,6 +7,7 @@ import asyncio
 from pathlib import Path
 
 from nodes.common.file_watch import POLL_INTERVAL_S, FileVersions, file_versions
+from orchestrator.output.codes import EventCode
 from orchestrator.output.errors import OK, OUTCOME_UNKNOWN
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
@@ -50,7 +51,7 @@ class Applier:
                 continue
             self._seen, self._error = versions, "" if code == OK else "".join(lines[:1]).removeprefix("error: ")
             for line in lines[:_LINES_MAX]:
-                self._record("", "applied" if code == OK else "not-applied", line)
+                self._record("", EventCode.APPLIED if code == OK else EventCode.NOT_APPLIED, line)
 
     def _versions(self) -> FileVersions:
         return file_versions(*map(Path, self._plan.declarations))

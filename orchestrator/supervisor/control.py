@@ -8,7 +8,7 @@ requests. This module uses plain sockets, so that `cluster status` does not have
 import json
 import socket
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -19,12 +19,11 @@ from interbank.names import match_name
 from nodes.common.platform import peer_credentials, short_socket_path
 from orchestrator.config.paths import CONSOLE, WEB
 from orchestrator.output.errors import CommandError
+from orchestrator.supervisor.node_status import NodeStatus
 from orchestrator.waiting import CHECK_INTERVAL_S, TIMEOUT_S, Deadline
 
 Message = dict[str, Any]
-Node = Mapping[str, Any]
-"""The status of a node; see ``describe`` in `orchestrator.supervisor.node`."""
-Nodes = Sequence[Node]
+Nodes = Sequence[NodeStatus]
 
 PROGRAM_CHANGED = (
     "the program has changed since the cluster was started: run `cluster down` and then `cluster up` to use the"
@@ -79,8 +78,12 @@ def send_command(path: Path, request: Message, *, timeout_s: float = RESPONSE_TI
 
 def fetch_nodes(path: Path) -> Nodes:
     """Return the status of all nodes, with the gateway first. Raises the same errors as `stream_command`."""
-    nodes: Nodes = send_command(path, {"do": "status"})["nodes"]
-    return nodes
+    return read_nodes(send_command(path, {"do": "status"}))
+
+
+def read_nodes(response: Message) -> Nodes:
+    """Return the nodes in the daemon's response to ``status``, ``watch`` or ``stop``."""
+    return [NodeStatus.from_json(node) for node in response["nodes"]]
 
 
 def fetch_supervisor(path: Path) -> Message:
@@ -99,12 +102,12 @@ def is_responding(path: Path) -> bool:
 
 def all_ready(nodes: Nodes) -> bool:
     """Return whether every node that payments depend on is ready. The API and the console are ignored."""
-    return all(node["is_ready"] or node["role"] in WEB for node in nodes)
+    return all(node.is_ready or node.role in WEB for node in nodes)
 
 
-def is_leader(node: Node) -> bool:
+def is_leader(node: NodeStatus) -> bool:
     """Return whether a process held the lease of its database at the last health check."""
-    return bool(node["replica"] and node["replica"]["is_leader"])
+    return bool(node.replica and node.replica["is_leader"])
 
 
 def wait_for_nodes(
@@ -124,8 +127,8 @@ def wait_for_nodes(
     deadline, fixed_end_s = Deadline(timeout_s), time.monotonic() + timeout_s
     silence_s = max(RESPONSE_TIMEOUT_S, timeout_s if extends else 0)  # the daemon is as slow as its nodes
     for response in stream_command(path, {"do": "watch"}, timeout_s=silence_s):
-        nodes: Nodes = response["nodes"]
-        if extends and any(node.get("is_progressing") for node in nodes):
+        nodes = read_nodes(response)
+        if extends and any(node.is_progressing for node in nodes):
             deadline = Deadline(timeout_s)
         if condition(nodes) or (deadline.has_expired() if extends else time.monotonic() >= fixed_end_s):
             return nodes
@@ -145,7 +148,7 @@ def require_nodes(
 
 def describe_unready(nodes: Nodes) -> str:
     """Return the names of the nodes that are not ready, each with its reason."""
-    return ", ".join(f"{node['name']} ({node['reason']})" for node in nodes if not node["is_ready"])
+    return ", ".join(f"{node.name} ({node.reason})" for node in nodes if not node.is_ready)
 
 
 def find_process(path: Path, name: str) -> str:
@@ -156,11 +159,11 @@ def find_process(path: Path, name: str) -> str:
     """
 
     def candidates(nodes: Nodes) -> list[str]:
-        replicas = [node for node in nodes if node["node"] == name != node["name"]]
+        replicas = [node for node in nodes if node.node == name != node.name]
         if replicas and name == CONSOLE:
             raise CommandError(f"the replicas of {name} have no leader: specify one of them, such as {name}-1")
-        leaders = [each for each in replicas if each["is_responding"] and (each["replica"] or {}).get("is_leader")]
-        return [each["name"] for each in leaders] if replicas else [match_name(name, (n["name"] for n in nodes))]
+        leaders = [each for each in replicas if each.is_responding and is_leader(each)]
+        return [each.name for each in leaders] if replicas else [match_name(name, (n.name for n in nodes))]
 
     # During a takeover, the last health checks may show no leader, or two.
     found = candidates(

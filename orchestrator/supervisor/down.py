@@ -13,7 +13,13 @@ from nodes.common.failpoints import failpoint
 from orchestrator.config.lock import is_held, owner_pid
 from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, SupervisorTimeout, stream_command
+from orchestrator.supervisor.control import (
+    Nodes,
+    SupervisorNotRunning,
+    SupervisorTimeout,
+    read_nodes,
+    stream_command,
+)
 from orchestrator.waiting import Deadline, poll
 
 _RESPONSE_TIMEOUT_S = 3.0
@@ -71,7 +77,7 @@ def _request_stop(folder: ClusterFolder, watch: Callable[[Nodes], None]) -> bool
     deadline = Deadline()
     try:
         for response in stream_command(folder.control_socket, {"do": "stop"}, timeout_s=_RESPONSE_TIMEOUT_S):
-            watch(response["nodes"])
+            watch(read_nodes(response))
             if deadline.has_expired():
                 _kill_owner(folder.supervisor_lock)
                 break

@@ -1,23 +1,7 @@
 """The supervisor's events. All of them are written to logs/supervisor.log, and the latest stay in memory.
 
-An event has the keys ``time`` (RFC 3339), ``node`` (empty for the supervisor itself), ``event`` and ``text``.
-
-==============================================  ==========================================================
-event                                           meaning
-==============================================  ==========================================================
-started, terminated                             a node's process was spawned, or is gone
-running, stopping, stopped                      a node entered that state
-backoff, fatal                                  a node entered that state after an unexpected exit
-file-recreated                                  the lock or the control socket had been deleted
-ready, not-ready                                a node began or ceased to serve payments
-killed                                          a node hung, or ignored SIGTERM
-chaos, fault-injected, fault-healed             a fault in a process, or in the network
-supervisor-started, supervisor-stopped          the daemon's first and last event
-parent-exited                                   the command that owns a temporary cluster is gone
-health-checker-exited, proxy-exited             a helper process exited, and is restarted
-applied, not-applied                            one line of the output of an automatic `cluster apply`
-certificate-renewal                             one line of the output of a periodic renewal
-==============================================  ==========================================================
+An event has the keys ``time`` (RFC 3339), ``node`` (empty for the supervisor itself), ``event`` (an `EventCode`)
+and ``text``. An event that reports why a process is not serving also has a ``reason_code`` (a `ReasonCode`).
 """
 
 import asyncio
@@ -25,20 +9,27 @@ import json
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import suppress
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
+from typing import Protocol
 
 from nodes.common.failpoints import failpoint
+from orchestrator.output.codes import EventCode, ReasonCode
 from orchestrator.output.formats import format_time
 
 SupervisorEvent = dict[str, str]
-RecordEvent = Callable[[str, str, str], object]
-"""Records an event, given its ``node``, ``event`` and ``text``."""
 
 HISTORY_MAX = 1000
 _FILE_MAX_BYTES = 4 * 1024 * 1024
+
+
+class RecordEvent(Protocol):
+    """The function through which the parts of the supervisor report their events."""
+
+    def __call__(self, node: str, event: EventCode, text: str, reason_code: ReasonCode = ..., /) -> object:
+        """Record an event."""
 
 
 class EventRecorder:
@@ -50,9 +41,13 @@ class EventRecorder:
         self._history: deque[SupervisorEvent] = deque(maxlen=HISTORY_MAX)
         self._followers: set[asyncio.Queue[SupervisorEvent]] = set()
 
-    def write(self, node: str, event: str, text: str) -> SupervisorEvent:
+    def write(
+        self, node: str, event: EventCode, text: str, reason_code: ReasonCode = ReasonCode.NONE
+    ) -> SupervisorEvent:
         """Record an event and return it."""
         entry = {"time": format_time(time.time()), "node": node, "event": event, "text": text}
+        if reason_code:
+            entry["reason_code"] = reason_code
         self._history.append(entry)
         failpoint("supervisor.event.before-write")
         self._file.emit(logging.makeLogRecord({"msg": json.dumps(entry, ensure_ascii=False)}))

@@ -13,6 +13,7 @@ from dataclasses import asdict
 from typing import NamedTuple
 
 from orchestrator.config.files import atomic_write
+from orchestrator.output.codes import EventCode
 from orchestrator.proxy.faults import ANY, Fault, FaultKind
 from orchestrator.supervisor.control import Message
 from orchestrator.supervisor.events import RecordEvent
@@ -77,7 +78,7 @@ class FaultLeases:
         self._last_id += 1
         fault = Fault(f"f{self._last_id}", **fields)
         lease = self._leases[fault.id] = _Lease(fault, time.monotonic() + for_s, asyncio.Event())
-        self._publish(fault, "fault-injected", f"{fault}, for at most {for_s:.0f} s")
+        self._publish(fault, EventCode.FAULT_INJECTED, f"{fault}, for at most {for_s:.0f} s")
         # A timer, because a suspended client that reads no heartbeats would block this generator.
         expiry = asyncio.get_running_loop().call_later(for_s, self.heal, fault.id, "its lease has expired")
         try:
@@ -94,13 +95,13 @@ class FaultLeases:
         faults = [lease.fault for lease in self._leases.values() if fault_id in (ANY, lease.fault.id)]
         for fault in faults:
             self._leases.pop(fault.id).healed.set()
-            self._publish(fault, "fault-healed", f"{fault}: {cause}")
+            self._publish(fault, EventCode.FAULT_HEALED, f"{fault}: {cause}")
         return faults
 
     def _proxy_message(self) -> Message:
         return {"faults": [asdict(lease.fault) for lease in self._leases.values()]}
 
-    def _publish(self, fault: Fault, event: str, text: str) -> None:
+    def _publish(self, fault: Fault, event: EventCode, text: str) -> None:
         node = fault.target if fault.source in (ANY, "client", "gateway") else fault.source
         self._record("" if node == ANY else node, event, f"{fault.id} {text}")
         if fault.kind == FaultKind.CLOCK:

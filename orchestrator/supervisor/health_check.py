@@ -27,6 +27,7 @@ from pathlib import Path
 import click
 import grpc
 from google.protobuf import json_format
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S, deadlines, scale_deadlines
 from interbank.money import EXPONENTS
@@ -37,6 +38,7 @@ from interbank.v1 import operator_pb2, operator_pb2_grpc
 from nodes.common.errors import print_error
 from nodes.common.file_watch import FileWatch
 from nodes.common.tasks import cancel_all
+from nodes.common.warning_codes import read_warnings
 from nodes.security.tls import diagnose_certificate, reload_server_tls
 from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor.control import Message
@@ -187,7 +189,7 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
         raise ValueError("it is not a protobuf message")
     if status.ByteSize() > _RESPONSE_MAX_BYTES:
         raise ValueError("it is too large")
-    certificate, authority_end = status.certificate, status.certificate.authority_not_after
+    certificate = status.certificate
     health: Message = {
         "is_ready": status.is_ready,
         "reason": "" if status.is_ready else _sanitize(status.not_ready_reason) or "not ready",
@@ -195,22 +197,28 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
         "counters": _counters_from_proto(status, role),
         "certificate": {
             "serial": certificate.serial,
-            "ends_at": certificate.not_after.ToJsonString(),
-            "authority_ends_at": authority_end.ToJsonString() if authority_end.seconds else None,
+            "ends_at": _format_date(certificate.not_after),
+            "authority_ends_at": _format_date(certificate.authority_not_after),
             "caller_expiries": {_sanitize(name): end for name, end in certificate.caller_expiries.items()},
             "authorities": list(certificate.authorities),
             "revoked": dict(certificate.revoked),
             "token_key": certificate.token_key,
             "has_stale_streams": certificate.has_stale_streams,
         },
-        "warnings": [_sanitize(warning) for warning in status.warnings[:_WARNINGS_MAX]],
-        "disk_free_bytes": status.disk_free_bytes,
-        "disk_size_bytes": status.disk_size_bytes,
-        "clock_error_s": _finite(status.clock_error_s),
+        "warnings": [
+            {"code": warning.code, "text": _sanitize(warning.text), "subject": _sanitize(warning.subject)}
+            for warning in read_warnings(status)[:_WARNINGS_MAX]
+        ],
         "checked_at": time.time(),
     }
-    if role == "gateway" and status.HasField("last_backup_at"):
-        health["last_backup_at"] = status.last_backup_at.ToJsonString()
+    # A deployed console reports nothing but its readiness, because it does not authenticate the operator.
+    if status.version or status.clock_error_s:
+        health["clock_error_s"] = _finite(status.clock_error_s)
+    if status.disk_size_bytes:
+        health |= {"disk_free_bytes": status.disk_free_bytes, "disk_size_bytes": status.disk_size_bytes}
+    if role == "gateway":
+        health["last_backup_at"] = _format_date(status.last_backup_at)
+        health["commit_log_lag_ms"] = status.commit_log_lag_ms
     if status.HasField("replica"):
         leader_address = _sanitize(status.replica.leader_address)
         health["replica"] = {"is_leader": status.replica.is_leader, "leader_address": leader_address}
@@ -259,6 +267,11 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
         name: list(value) if isinstance(value, Sequence) and not isinstance(value, str) else value
         for name, value in values.items()
     }
+
+
+def _format_date(date: Timestamp) -> str | None:
+    """Return a date in RFC 3339 format, or None if it is missing. Protobuf reads a missing date as 1970."""
+    return date.ToJsonString() if date.seconds else None
 
 
 def _finite(number: float) -> float:

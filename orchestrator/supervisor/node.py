@@ -12,18 +12,19 @@ import random
 import signal
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 from uuid import uuid4
 
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import uptime_s
+from orchestrator.output.codes import EventCode, ReasonCode
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
 from orchestrator.supervisor.activity import Activity
 from orchestrator.supervisor.control import Message
 from orchestrator.supervisor.events import RecordEvent
+from orchestrator.supervisor.node_status import Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.postmaster import read_state
 from orchestrator.supervisor.process import ChildProcess, HelperProcess, Postmaster, ProcessUsage, trim_output
@@ -36,10 +37,12 @@ from orchestrator.supervisor.restart_policy import (
     PolicyEvent,
     ProcessAction,
     ProcessState,
+    Reason,
     Resumed,
     Start,
     Stop,
     TimerExpired,
+    describe_exit,
     step,
 )
 
@@ -47,62 +50,6 @@ _LAST_LINES = 10
 _POSTGRES_CHECK_INTERVAL_S = 0.1
 _WARM_UP_CPU_SHARE = 0.25
 """Far more than a node uses while it only waits for its database or its peers."""
-
-
-@dataclass(frozen=True, slots=True)
-class Health:
-    """The result of a node's last health check."""
-
-    is_responding: bool = False
-    is_ready: bool = False
-    reason: str = ""
-    """Why the node is not ready."""
-    version: str = ""
-    counters: dict[str, Any] = field(default_factory=dict)
-    certificate: dict[str, Any] = field(default_factory=dict)
-    warnings: list[str] = field(default_factory=list)
-    replica: dict[str, Any] | None = None
-    """The fields of ``ReplicaStatus``; None unless the node's database is PostgreSQL."""
-    disk_free_bytes: int = 0
-    disk_size_bytes: int = 0
-    clock_error_s: float = 0.0
-    last_backup_at: str | None = None
-    checked_at: float = 0.0
-    """When the node reported this, as Unix time."""
-    connected_at: float = 0.0
-    """For a bank, the Unix time since which it has always reported a connected gateway, or 0 if unknown."""
-
-    def describe(self, spec: NodeSpec) -> Message:
-        """Return the status of the node as if it had no local process. The caller adds ``state``."""
-        return {
-            "name": spec.name,
-            "node": spec.node,
-            "role": spec.role,
-            "address": spec.address,
-            "listen": spec.listen,
-            "url": spec.url,
-            "version": self.version,
-            "certificate_ends_at": self.certificate.get("ends_at") or spec.certificate_ends_at,
-            "certificate": self.certificate,
-            "warnings": self.warnings,
-            "replica": self.replica,
-            "disk_free_bytes": self.disk_free_bytes,
-            "disk_size_bytes": self.disk_size_bytes,
-            "clock_error_s": self.clock_error_s,
-            "last_backup_at": self.last_backup_at,
-            "checked_at": self.checked_at,
-            "connected_at": self.connected_at,
-            "is_responding": self.is_responding,
-            "is_ready": self.is_ready,
-            "is_progressing": False,
-            "reason": self.reason,
-            "pid": None,
-            "starts": 0,
-            "restarts": 0,
-            "counters": self.counters,
-            "last_lines": [],
-            "faults": [],
-        }
 
 
 class HealthMonitor:
@@ -142,7 +89,7 @@ class RemoteNode:
         self.spec = spec
         self._monitor = monitor
         self._record = record
-        self._health = Health(reason="not checked yet")
+        self._health = Health(reason_code=ReasonCode.NOT_CHECKED, reason="not checked yet")
 
     def start(self) -> None:
         """Start checking the node's health."""
@@ -151,16 +98,13 @@ class RemoteNode:
     def on_health_check(self, result: Message) -> None:
         """Handle a result of the health checker."""
         was_ready = self._health.is_ready
-        if "error" in result:
-            self._health = Health(reason=f"no response: {result['error']}")
-        else:
-            self._health = Health(is_responding=True, **result["health"])
+        self._health = Health.from_check(result)
         if self._health.is_ready != was_ready:
-            _record_readiness(self._record, self.spec.name, self._health.is_ready, self._health.reason)
+            _record_readiness(self._record, self.spec.name, self._health)
 
-    def describe(self) -> Message:
+    def describe(self) -> NodeStatus:
         """Return the node's status, without the details that only the node's own host knows."""
-        return {**self._health.describe(self.spec), "state": "REMOTE"}
+        return self._health.describe(self.spec, "REMOTE")
 
 
 class ManagedNode:
@@ -227,7 +171,7 @@ class ManagedNode:
         """Send SIGKILL as an injected fault. Raises `CommandError` if the node has no process."""
         process = self._require_process()
         self._is_killed_by_chaos = True
-        self._record(self.spec.name, "chaos", f"kill: signal 9 to process {process.pid}")
+        self._record(self.spec.name, EventCode.CHAOS, f"kill: signal 9 to process {process.pid}")
         process.send_signal(signal.SIGKILL)
 
     def pause(self, *, is_held: bool) -> None:
@@ -237,7 +181,7 @@ class ManagedNode:
         """
         process = self._require_process()
         self._pause_reason = "paused and held" if is_held else "paused"
-        self._record(self.spec.name, "chaos", f"{self._pause_reason}: process {process.pid}")
+        self._record(self.spec.name, EventCode.PAUSED, f"process {process.pid}, {self._pause_reason} by chaos")
         process.send_signal(signal.SIGSTOP)
         self._apply(Paused(is_held))
 
@@ -246,7 +190,7 @@ class ManagedNode:
         if self._process is None or not self.is_paused:
             return False
         self._pause_reason = ""
-        self._record(self.spec.name, "chaos", f"resumed: process {self._process.pid}")
+        self._record(self.spec.name, EventCode.RESUMED, f"process {self._process.pid}")
         self._process.send_signal(signal.SIGCONT)
         self._apply(Resumed())
         return True
@@ -257,31 +201,34 @@ class ManagedNode:
             return
         if result.get("is_certificate_error"):
             # Not a sign of a hang. The process loads a new certificate by itself, but could not start without one.
-            self._mark_unreachable(f"{result['error']}; check the clock, and run `cluster certs renew`")
+            self._mark_unreachable(
+                ReasonCode.CERTIFICATE_ERROR, f"{result['error']}; check the clock, and run `cluster certs renew`"
+            )
             self._activity = Activity()
             self._apply(CheckPassed())
         elif "error" in result:
-            self._mark_unreachable(f"no response: {result['error']}")
+            self._mark_unreachable(ReasonCode.NO_RESPONSE, f"no response: {result['error']}")
             self._observe(self._process)
             self._apply(CheckFailed(result["waited_s"], self._activity.is_busy, self._activity.mean_cpu_share))
         elif result["responder"] != self._instance:
-            self._mark_unreachable(f"another process responds at {self.spec.address}")
+            self._mark_unreachable(ReasonCode.WRONG_PROCESS, f"another process responds at {self.spec.address}")
             self._apply(CheckFailed())
         else:
             was_ready = self.is_ready
             self._activity = Activity()
-            self._health = Health(is_responding=True, **result["health"])
+            self._health = Health.from_check(result)
             self._apply(CheckPassed())
             if self.is_ready:
                 self._warm_up = None
             if self.is_ready != was_ready:
                 self.sample()
-                _record_readiness(self._record, self.spec.name, self.is_ready, self._health.reason)
+                _record_readiness(self._record, self.spec.name, self._health)
 
-    def _mark_unreachable(self, reason: str) -> None:
-        if self.is_ready:
-            _record_readiness(self._record, self.spec.name, False, reason)
-        self._health = Health(reason=reason, counters=self._health.counters)
+    def _mark_unreachable(self, code: ReasonCode, reason: str) -> None:
+        was_ready = self.is_ready
+        self._health = Health(reason_code=code, reason=reason, counters=self._health.counters)
+        if was_ready:
+            _record_readiness(self._record, self.spec.name, self._health)
 
     def sample(self) -> None:
         """Measure the resource usage and trim the output file. Call this every few seconds."""
@@ -292,33 +239,34 @@ class ManagedNode:
             self._warm_up.add(_now_s(), self._process.read_cpu())
         trim_output(self._output)
 
-    def describe(self) -> Message:
+    def describe(self) -> NodeStatus:
         """Return the node's status."""
         process, node = self._process, self._node
         # From the boot clock: a wall-clock time that was saved at the start would be wrong after a clock change.
         started_at = format_time(time.time() - (uptime_s() - self._started_s))
-        return {
-            **self._health.describe(self.spec),
-            "state": node.state.value,
-            "is_ready": self.is_ready,
+        reason_code, reason = self._reason()
+        return replace(
+            self._health.describe(self.spec, node.state.value),
+            is_ready=self.is_ready,
             # Not after a failure, or `up` would wait for a crash loop without end.
-            "is_progressing": not node.failures and self._is_busy_starting(),
-            "reason": self._reason(),
-            "pid": process.pid if process else None,
-            "started_at": started_at if process else None,
-            "starts": self._starts,
-            "restarts": node.restarts,
-            "next_start_in_s": None if node.next_start_s is None else max(0.0, node.next_start_s - _now_s()),
-            "cpu_percent": self._usage.cpu_percent,
-            "rss_bytes": self._usage.rss_bytes,
-            "last_lines": self._last_lines if node.state in (ProcessState.FATAL, ProcessState.BACKOFF) else [],
-        }
+            is_progressing=not node.failures and self._is_busy_starting(),
+            reason_code=reason_code,
+            reason=reason,
+            pid=process.pid if process else None,
+            started_at=started_at if process else None,
+            starts=self._starts,
+            restarts=node.restarts,
+            next_start_in_s=None if node.next_start_s is None else max(0.0, node.next_start_s - _now_s()),
+            cpu_percent=self._usage.cpu_percent if process else None,
+            rss_bytes=self._usage.rss_bytes if process else None,
+            last_lines=self._last_lines if node.state in (ProcessState.FATAL, ProcessState.BACKOFF) else [],
+        )
 
-    def _reason(self) -> str:
+    def _reason(self) -> Reason:
         if self.is_paused:
-            return f"{self._pause_reason} by chaos"
-        if self._node.state in (ProcessState.STARTING, ProcessState.RUNNING):
-            return self._node.reason or self._health.reason
+            return Reason(ReasonCode.PAUSED, f"{self._pause_reason} by chaos")
+        if self._node.state in (ProcessState.STARTING, ProcessState.RUNNING) and not self._node.reason.code:
+            return Reason(self._health.reason_code, self._health.reason)
         return self._node.reason
 
     def _require_process(self) -> ChildProcess:
@@ -347,15 +295,16 @@ class ManagedNode:
             self._process.terminate()
             failpoint("supervisor.stop.term-sent")
         elif self._process and action is ProcessAction.KILL:
-            self._record(self.spec.name, "killed", self._node.kill_reason or "did not exit in time")
+            code, text = self._node.kill_reason
+            self._record(self.spec.name, EventCode.KILLED, text or "did not exit in time", code)
             self._process.send_signal(signal.SIGKILL)
         self._reset_timer()
 
     def _record_state(self) -> None:
-        text = self._node.reason
+        code, text = self._node.reason
         if self._node.next_start_s is not None:
             text += f"; next start in {self._node.next_start_s - _now_s():.1f} s"
-        self._record(self.spec.name, self._node.state.lower(), text)
+        self._record(self.spec.name, EventCode[self._node.state], text, code)
 
     def _reset_timer(self) -> None:
         if self._timer is not None:
@@ -381,7 +330,7 @@ class ManagedNode:
         failpoint("supervisor.spawn.before-watch")
         self._process.watch(self._on_exit)
         self._start_checks(self._process)
-        self._record(self.spec.name, "started", f"process {self._process.pid}")
+        self._record(self.spec.name, EventCode.STARTED, f"process {self._process.pid}")
         failpoint("supervisor.spawn.started")
 
     def _start_checks(self, _: ChildProcess) -> None:
@@ -389,14 +338,16 @@ class ManagedNode:
 
     def _on_exit(self, code: int) -> None:
         self._monitor.unwatch(self.spec.name)
-        self._last_lines = self._require_process().last_lines(_LAST_LINES)
-        message = self._last_lines[-1].strip() if self._last_lines and code > 0 else ""
+        process = self._require_process()
+        self._last_lines = process.last_lines(_LAST_LINES)
+        message = process.exit_reason or (f"see logs/{self._output.name}" if code > 0 else "")
         event = Exited(code, message, self._is_killed_by_chaos)
         self._process, self._activity, self._warm_up = None, Activity(), Activity()
         self._health = Health()
         self._pause_reason = ""
         self._is_killed_by_chaos = False
-        self._record(self.spec.name, "terminated", f"signal {-code}" if code < 0 else f"exit code {code}")
+        text = f"signal {-code}" if code < 0 else f"exit code {code}"
+        self._record(self.spec.name, EventCode.TERMINATED, text, describe_exit(event).code)
         self._apply(event)
 
 
@@ -413,11 +364,11 @@ class PostgresNode(ManagedNode):
             asyncio.get_running_loop().call_later(_POSTGRES_CHECK_INTERVAL_S, self._start_checks, process)
 
 
-def _record_readiness(record: RecordEvent, name: str, is_ready: bool, reason: str) -> None:
-    if is_ready:
-        record(name, "ready", "serving")
+def _record_readiness(record: RecordEvent, name: str, health: Health) -> None:
+    if health.is_ready:
+        record(name, EventCode.READY, "serving")
     else:
-        record(name, "not-ready", f"not serving: {reason}")
+        record(name, EventCode.NOT_READY, f"not serving: {health.reason}", health.reason_code)
 
 
 def _now_s() -> float:

@@ -20,7 +20,7 @@ from pathlib import Path
 import click
 import psutil
 
-from nodes.common.errors import print_error
+from nodes.common.exit_reason import exit_reason_option, report_exit
 from nodes.common.platform import IS_LINUX, descriptor_path, set_parent_death_signal
 from orchestrator.output.errors import CommandError
 
@@ -120,6 +120,7 @@ def _become_owner(data: Path) -> Path:
     help="The file descriptor of a pipe inherited from the parent process. If the pipe is already closed, this"
     " program exits without starting PostgreSQL.",
 )
+@exit_reason_option
 def main(data: Path, task: str, port: int | None, lifeline_fd: int | None) -> None:
     """Initialize, configure or run the PostgreSQL server that the supervisor manages.
 
@@ -140,7 +141,7 @@ def main(data: Path, task: str, port: int | None, lifeline_fd: int | None) -> No
         _remove_leftovers(data, path)
         os.execve(program, [program, *arguments], environment | {"PGDATA": str(data), "LC_ALL": "C"})  # noqa: S606
     except (CommandError, OSError) as error:
-        print_error(f"error: {error}")
+        report_exit(f"error: {error}")
         sys.exit(os.EX_CONFIG)
 
 

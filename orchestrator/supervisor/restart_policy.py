@@ -41,7 +41,9 @@ import os
 import signal
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
+
+from orchestrator.output.codes import ReasonCode
 
 _BUSY_FACTOR = 12
 """A busy node may stay unresponsive this many times longer than an idle one."""
@@ -61,6 +63,24 @@ class ProcessState(StrEnum):
 
 
 _UP = (ProcessState.STARTING, ProcessState.RUNNING)
+
+
+class Reason(NamedTuple):
+    """Why a process is not serving: a code for programs, and a text for people."""
+
+    code: ReasonCode
+    text: str
+
+
+_NO_REASON = Reason(ReasonCode.NONE, "")
+_EXIT_REASONS = {
+    os.EX_OK: ReasonCode.EXITED,
+    os.EX_CONFIG: ReasonCode.CONFIG_ERROR,
+    os.EX_TEMPFAIL: ReasonCode.TEMPORARY_FAILURE,
+    -signal.SIGKILL: ReasonCode.KILLED,
+    -signal.SIGTERM: ReasonCode.KILLED,
+}
+"""The reason for each exit code that does not mean a crash."""
 
 
 class ProcessAction(Enum):
@@ -153,7 +173,7 @@ class NodeState:
     """Everything that the rules remember about one node. Times are on a monotonic clock."""
 
     state: ProcessState = ProcessState.STOPPED
-    reason: str = ""
+    reason: Reason = _NO_REASON
     should_run: bool = False
     is_held: bool = False
     restarts: int = 0
@@ -163,8 +183,8 @@ class NodeState:
     """The times of the latest starts that count towards the start limit."""
     running_since_s: float = 0.0
     unresponsive_since_s: float | None = None
-    kill_reason: str = ""
-    """The reason why these rules killed the process, or an empty string if they did not."""
+    kill_reason: Reason = _NO_REASON
+    """The reason why these rules killed the process. Its code is empty if they did not."""
     next_start_s: float | None = None
     kill_at_s: float | None = None
 
@@ -214,16 +234,16 @@ def _start(node: NodeState, policy: RestartPolicy, now_s: float) -> Transition:
 def _stop(node: NodeState, policy: RestartPolicy, now_s: float) -> Transition:
     node = replace(node, should_run=False, next_start_s=None)
     if node.state in _UP:
-        node = replace(node, state=ProcessState.STOPPING, reason="", kill_at_s=now_s + policy.stop_grace_s)
+        node = replace(node, state=ProcessState.STOPPING, reason=_NO_REASON, kill_at_s=now_s + policy.stop_grace_s)
         return node, ProcessAction.TERMINATE
     if node.state is ProcessState.STOPPING:
         return node, ProcessAction.NOTHING
-    return replace(node, state=ProcessState.STOPPED, reason=""), ProcessAction.NOTHING
+    return replace(node, state=ProcessState.STOPPED, reason=_NO_REASON), ProcessAction.NOTHING
 
 
 def _check_passed(node: NodeState, now_s: float) -> NodeState:
     if node.state is ProcessState.STARTING:
-        node = replace(node, state=ProcessState.RUNNING, reason="", running_since_s=now_s)
+        node = replace(node, state=ProcessState.RUNNING, reason=_NO_REASON, running_since_s=now_s)
     return replace(node, unresponsive_since_s=None)
 
 
@@ -243,15 +263,15 @@ def _check_failed(node: NodeState, event: CheckFailed, policy: RestartPolicy, no
     node = replace(node, unresponsive_since_s=since_s)
     if now_s - since_s < timeout_s:
         return node, ProcessAction.NOTHING
-    cause = "hung" if is_running else "start timed out"
-    return replace(node, kill_reason=f"{cause}: no response for {timeout_s:g} s"), ProcessAction.KILL
+    code, cause = (ReasonCode.HUNG, "hung") if is_running else (ReasonCode.START_TIMED_OUT, "start timed out")
+    return replace(node, kill_reason=Reason(code, f"{cause}: no response for {timeout_s:g} s")), ProcessAction.KILL
 
 
 def _exited(node: NodeState, event: Exited, policy: RestartPolicy, now_s: float, jitter: float) -> Transition:
     if node.state not in (*_UP, ProcessState.STOPPING):
         return node, ProcessAction.NOTHING
     was_stable = node.state is ProcessState.RUNNING and now_s - node.running_since_s >= policy.start_limit_window_s
-    was_killed = event.code == -signal.SIGKILL and not node.kill_reason
+    was_killed = event.code == -signal.SIGKILL and not node.kill_reason.code
     is_external = event.is_chaos or was_killed or event.code in (None, os.EX_TEMPFAIL)
     node = replace(
         node,
@@ -260,14 +280,14 @@ def _exited(node: NodeState, event: Exited, policy: RestartPolicy, now_s: float,
         kill_at_s=None,
         starts_s=node.starts_s[:-1] if is_external else node.starts_s,
         failures=1 if was_stable or event.is_chaos else node.failures + 1,
-        reason=node.kill_reason or _describe_exit(event),
-        kill_reason="",
+        reason=node.kill_reason if node.kill_reason.code else describe_exit(event),
+        kill_reason=_NO_REASON,
     )
     if node.state is not ProcessState.STOPPING:
         return _schedule_restart(node, event, policy, now_s, jitter), ProcessAction.NOTHING
     if node.should_run:
-        return _spawn(replace(node, failures=0, starts_s=(), reason=""), policy, now_s)
-    return replace(node, state=ProcessState.STOPPED, reason=""), ProcessAction.NOTHING
+        return _spawn(replace(node, failures=0, starts_s=(), reason=_NO_REASON), policy, now_s)
+    return replace(node, state=ProcessState.STOPPED, reason=_NO_REASON), ProcessAction.NOTHING
 
 
 def _schedule_restart(
@@ -277,18 +297,21 @@ def _schedule_restart(
         return replace(node, state=ProcessState.FATAL, should_run=False)
     starts = sum(now_s - start_s < policy.start_limit_window_s for start_s in node.starts_s)
     if starts >= policy.start_limit:
-        reason = f"gave up after {starts} starts in {policy.start_limit_window_s:g} s: {node.reason}"
+        text = f"gave up after {starts} starts in {policy.start_limit_window_s:g} s: {node.reason.text}"
+        reason = Reason(ReasonCode.START_LIMIT_REACHED, text)
         return replace(node, state=ProcessState.FATAL, should_run=False, reason=reason)
     return replace(node, state=ProcessState.BACKOFF, next_start_s=now_s + policy.delay_s(node.failures, jitter))
 
 
-def _describe_exit(event: Exited) -> str:
+def describe_exit(event: Exited) -> Reason:
+    """Return the reason for an exit, as far as the exit itself shows it."""
     if event.is_chaos:
-        return "killed by chaos"
+        return Reason(ReasonCode.KILLED_BY_CHAOS, "killed by chaos")
     if event.code is None:
-        return f"cannot be started: {event.message}"
+        return Reason(ReasonCode.SPAWN_FAILED, f"cannot be started: {event.message}")
     cause = f"killed by signal {-event.code}" if event.code < 0 else f"exit code {event.code}"
-    return f"{cause}: {event.message}" if event.message else cause
+    code = _EXIT_REASONS.get(event.code, ReasonCode.CRASHED)
+    return Reason(code, f"{cause}: {event.message}" if event.message else cause)
 
 
 def _timer_expired(node: NodeState, policy: RestartPolicy, now_s: float) -> Transition:

@@ -16,6 +16,7 @@ import click
 
 from interbank.names import match_name
 from nodes.common.failpoints import failpoint
+from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
@@ -32,7 +33,6 @@ from orchestrator.proxy.addresses import GATEWAY, split_address
 from orchestrator.supervisor.activity import Activity, read_cpu
 from orchestrator.supervisor.control import (
     PROGRAM_CHANGED,
-    Node,
     Nodes,
     SupervisorTimeout,
     all_ready,
@@ -46,6 +46,7 @@ from orchestrator.supervisor.control import (
 )
 from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.example_ledger import ensure_example_ledgers
+from orchestrator.supervisor.node_status import NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.planner import addable_banks, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
@@ -116,22 +117,22 @@ def is_settled(nodes: Nodes) -> bool:
     and waits for valid ones. No node becomes ready without its database. The API and the console are not awaited
     once they have failed, which they keep doing while their port is in use.
     """
-    roles = {node["role"] for node in nodes}
-    is_blocked = bool({"gateway", POSTGRES} & roles - {node["role"] for node in nodes if node["state"] != "FATAL"})
-    is_blocked |= any(node.get("apply_error") and not node["is_ready"] for node in nodes)
-    rejected = {bank for node in nodes for bank in node["counters"].get("diverged_banks", ())}
+    roles = {node.role for node in nodes}
+    is_blocked = bool({"gateway", POSTGRES} & roles - {node.role for node in nodes if node.state != "FATAL"})
+    is_blocked |= any(node.has_warning(WarningCode.APPLY_REJECTED) and not node.is_ready for node in nodes)
+    rejected = {bank for node in nodes for bank in node.counters.get("diverged_banks", ())}
     return all(
-        node["is_ready"]
-        or node["state"] in ("FATAL", "REMOTE")
-        or (node["role"] in WEB and (node["state"] == "BACKOFF" or "was revoked" in node["reason"]))
-        or (node["state"] == "RUNNING" and (is_blocked or node["node"] in rejected))
+        node.is_ready
+        or node.state in ("FATAL", "REMOTE")
+        or (node.role in WEB and (node.state == "BACKOFF" or node.has_warning(WarningCode.CERTIFICATE_REVOKED)))
+        or (node.state == "RUNNING" and (is_blocked or node.node in rejected))
         for node in nodes
     )
 
 
-def format_last_output(node: Node) -> str:
+def format_last_output(node: NodeStatus) -> str:
     """Return the last output of a node that failed to start, indented, without the line in its ``reason``."""
-    return "".join(f"  {line}\n" for line in node["last_lines"] if line.strip() not in node["reason"])
+    return "".join(f"  {line}\n" for line in node.last_lines if line.strip() not in node.reason)
 
 
 def _notify(message: str) -> None:
@@ -144,8 +145,8 @@ def _wait_with_progress(
     with Progress() as progress:
 
         def show(nodes: Nodes) -> None:
-            pending = [node for node in nodes if not node["is_ready"] and node["state"] != "REMOTE"]
-            progress.update("waiting for " + summarize_names([f"{n['name']} ({n['state']})" for n in pending]))
+            pending = [node for node in nodes if not node.is_ready and node.state != "REMOTE"]
+            progress.update("waiting for " + summarize_names([f"{n.name} ({n.state})" for n in pending]))
 
         return wait_for_nodes(folder.control_socket, condition, timeout_s=timeout_s, watch=show, extends=extends)
 
@@ -331,7 +332,7 @@ def _update_running_cluster(config: ClusterConfig, apply: Apply) -> None:
         return  # nodes of two versions must not run side by side
     with cluster_lock(config.folder.state):
         nodes = fetch_nodes(socket)
-        running = {node["node"] for node in nodes}
+        running = {node.node for node in nodes}
         new_banks = addable_banks(config, nodes)
         read_users(config)
         changes = list(refresh(config))
@@ -341,26 +342,26 @@ def _update_running_cluster(config: ClusterConfig, apply: Apply) -> None:
                 _notify(description)
         specs = [spec for spec in make_plan(config).nodes if spec.node in new_banks] if new_banks else []
         _require_ports(specs)
-        is_reachable = any(node["role"] == "gateway" and node["is_responding"] for node in nodes)
+        is_reachable = any(node.role == "gateway" and node.is_responding for node in nodes)
         applied = apply(new_banks) if is_reachable else None
         for spec in specs:
             send_command(socket, {"do": "add", "spec": asdict(spec)})
         if new_banks:
             _notify(f"added to the running cluster: {', '.join(new_banks)}")
         # Apply again after a rejection too, which may have kept the gateway from serving since it started.
-        if applied is None or any(node.get("apply_error") for node in nodes):
+        if applied is None or any(node.has_warning(WarningCode.APPLY_REJECTED) for node in nodes):
             send_command(socket, {"do": "apply"})
     if applied or new_banks or any(name in running for name, _ in changes):
         # Otherwise the status that `up` prints would still describe the old files.
         time.sleep(_RELOAD_DELAY_S + config.liveness.interval)
     for node in fetch_nodes(socket):
-        if node["state"] == "FATAL":
-            send_command(socket, {"do": "restart", "node": node["name"]})
+        if node.state == "FATAL":
+            send_command(socket, {"do": "restart", "node": node.name})
 
 
 def restart_nodes(
     folder: ClusterFolder, name: str | None, timeout_s: float, *, extends: bool = True
-) -> Iterator[Node]:
+) -> Iterator[NodeStatus]:
     """Restart the process ``name``, the local replicas of the node ``name``, or all local nodes, one at a time.
 
     Yields each process when it is ready again. Followers restart first, so that the leader changes only once.
@@ -371,39 +372,39 @@ def restart_nodes(
     socket = folder.control_socket
     if has_program_changed(socket):
         raise CommandError(PROGRAM_CHANGED)
-    before = {node["name"]: node for node in fetch_nodes(socket)}
-    name = name and match_name(name, {*before, *(node["node"] for node in before.values())})
+    before = {node.name: node for node in fetch_nodes(socket)}
+    name = name and match_name(name, {*before, *(node.node for node in before.values())})
     local = [
         node
         for node in reversed(before.values())
-        if node["state"] != "REMOTE" and node["role"] not in (POSTGRES, LEDGER)
+        if node.state != "REMOTE" and node.role not in (POSTGRES, LEDGER)
     ]
     # The gateway follows the banks, because every payment needs it, whereas a bank affects only its own payments.
     # The API and the console come last, so that their failure does not prevent the restart of the other nodes.
-    local.sort(key=lambda node: (node["role"] in WEB, node["role"] == "gateway", is_leader(node)))
-    for each in [node["name"] for node in local if name in (None, node["node"])] or [str(name)]:
+    local.sort(key=lambda node: (node.role in WEB, node.role == "gateway", is_leader(node)))
+    for each in [node.name for node in local if name in (None, node.node)] or [str(name)]:
         send_command(socket, {"do": "restart", "node": each})
         yield _wait_for_restart(folder, before[each], timeout_s, extends=extends)
     # After a restart of the gateway, the banks are ready only once they have reconnected.
-    was_ready = {each for each, node in before.items() if node["is_ready"]}
+    was_ready = {each for each, node in before.items() if node.is_ready}
     require_nodes(
         socket,
-        lambda nodes: all_ready([n for n in nodes if n["name"] in was_ready]),
+        lambda nodes: all_ready([n for n in nodes if n.name in was_ready]),
         timeout_s=timeout_s,
         extends=extends,
     )
 
 
-def _wait_for_restart(folder: ClusterFolder, before: Node, timeout_s: float, *, extends: bool) -> Node:
-    def select(nodes: Nodes) -> Node:
-        return next(node for node in nodes if node["name"] == before["name"])
+def _wait_for_restart(folder: ClusterFolder, before: NodeStatus, timeout_s: float, *, extends: bool) -> NodeStatus:
+    def select(nodes: Nodes) -> NodeStatus:
+        return next(node for node in nodes if node.name == before.name)
 
     def has_restarted(nodes: Nodes) -> bool:
         node = select(nodes)
-        return bool(node["starts"] > before["starts"] and (node["is_ready"] or node["state"] == "FATAL"))
+        return node.starts > before.starts and (node.is_ready or node.state == "FATAL")
 
     node = select(_wait_with_progress(folder, has_restarted, timeout_s, extends=extends))
-    if not node["is_ready"]:
+    if not node.is_ready:
         click.echo(format_last_output(node), err=True, nl=False)
-        raise CommandError(f"{node['name']} is {node['state']}, not serving: {node['reason']}".removesuffix(": "))
+        raise CommandError(f"{node.name} is {node.state}, not serving: {node.reason}".removesuffix(": "))
     return node

@@ -54,7 +54,7 @@ def main(callers: int, rounds: int, slice_s: float, scratch: Path) -> None:
     """
     load, port = BenchLoad("unary", CallStyle.UNARY, callers=callers, replicas=2), reserve_port()
     with bench_cluster(load, scratch, f"api: {{address: 'localhost:{port}'}}") as cluster:
-        poll(lambda: cluster.nodes()["api"]["is_ready"], _START_TIMEOUT_S)
+        poll(lambda: cluster.nodes()["api"].is_ready, _START_TIMEOUT_S)
         leader, config, openings = (
             cluster.leader(GATEWAY),
             load.generator_config(cluster),

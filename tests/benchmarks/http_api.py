@@ -125,7 +125,7 @@ def main(rounds: int, slice_s: float, scratch: Path) -> None:
         slices.errors_as_messages(),
         bench_cluster(LOAD, scratch, f"api: {{address: 'localhost:{port}'}}") as cluster,
     ):
-        poll(lambda: cluster.nodes()["api"]["is_ready"], _START_TIMEOUT_S)
+        poll(lambda: cluster.nodes()["api"].is_ready, _START_TIMEOUT_S)
         config = LOAD.generator_config(cluster)
         system = slices.System("cluster", [*slices.node_pids(cluster).values()])
         over_http = partial(HttpCallers(config, port).measure, system, slice_s)

@@ -7,6 +7,7 @@ import pytest
 
 from interbank import Client, Unauthenticated, Unavailable, new_payment_id
 from interbank.v1.account_pb2 import ChangeAccountRequest
+from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.files import atomic_write
 from orchestrator.ops.admin_client import connect_gateway
@@ -78,7 +79,7 @@ def test_an_invalid_file_changes_nothing_shows_in_the_status_and_lets_the_gatewa
     invalid = json.loads(users.read_text())
     invalid["users"][0]["disabled"], invalid["users"][1]["role"] = True, "king"
     with edited(users, users.read_text(), json.dumps(invalid)):
-        wait_until(lambda: cluster.nodes()["gateway"].get("apply_error"), "the refusal")
+        wait_until(lambda: cluster.nodes()["gateway"].has_warning(WarningCode.APPLY_REJECTED), "the refusal")
         assert "users[1].role: must be customer" in cluster.run("status", expect=16).stdout
         cluster.run("restart", "gateway")
         assert can_log_in(cluster, "alice")

@@ -138,7 +138,7 @@ def path_of(request):
 
 @contextmanager
 def paused(cluster, node):
-    pid = cluster.nodes()[node]["pid"]
+    pid = cluster.nodes()[node].pid
     os.kill(pid, signal.SIGSTOP)
     try:
         yield

@@ -28,7 +28,7 @@ def certificates_of(cluster):
 
 
 def processes(cluster):
-    return {name: (node["pid"], node["restarts"]) for name, node in cluster.nodes().items()}
+    return {name: (node.pid, node.restarts) for name, node in cluster.nodes().items()}
 
 
 def all_in_use(rows):
@@ -52,7 +52,7 @@ def test_certificates_and_then_the_authority_are_replaced_under_load(cluster):
     assert between["ca"] == before["ca"]
     assert not {row["serial"] for row in before.values()} & {row["serial"] for row in after.values()}
     assert processes(cluster) == running
-    assert {node["certificate"]["serial"] for node in cluster.nodes().values()} == {
+    assert {node.certificate["serial"] for node in cluster.nodes().values()} == {
         after[name]["serial"] for name in running
     }
 
@@ -76,16 +76,16 @@ def test_a_revoked_bank_stays_locked_out_until_its_certificate_is_rotated(cluste
     assert "`cluster certs rotate HDFC` issues a new certificate" in revoked.stderr
     assert certificates_of(cluster)["HDFC"]["problem"] == "was revoked"
     reason = "its certificate was revoked"
-    wait_until(lambda: reason in cluster.nodes()["HDFC"]["reason"], "HDFC reports the revocation")
+    wait_until(lambda: reason in cluster.nodes()["HDFC"].reason, "HDFC reports the revocation")
     status = cluster.run("status", expect=None)
     assert status.returncode & 2
     assert "revoked" in status.stdout
     cluster.run("down")
     cluster.run("up", "--wait", "1s", expect=None)
-    wait_until(lambda: all(cluster.nodes()[name]["is_ready"] for name in ("gateway", "ICICI", "SBI")), "others")
+    wait_until(lambda: all(cluster.nodes()[name].is_ready for name in ("gateway", "ICICI", "SBI")), "others")
     assert "Paid" in cluster.shell("bob", "pay charlie@SBI 1 from ICICI")
     cluster.run("certs", "rotate", "HDFC")
-    wait_until(lambda: cluster.nodes()["HDFC"]["is_ready"], "HDFC is back")
+    wait_until(lambda: cluster.nodes()["HDFC"].is_ready, "HDFC is back")
     assert all_in_use(certificates_of(cluster))
 
 
@@ -106,7 +106,7 @@ def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
         patch.setattr(certificates, "LEAF_LIFETIME", timedelta(seconds=-1))
         issue_leaf(sbi, load_authority(folder))
     cluster.run("chaos", "kill", "SBI")
-    wait_until(lambda: "expired at" in cluster.nodes()["SBI"]["reason"], "SBI cannot start")
+    wait_until(lambda: "expired at" in cluster.nodes()["SBI"].reason, "SBI cannot start")
     users = json.loads(config.users.read_text())
     [bob] = [user for user in users["users"] if user["name"] == "bob"]
     bob["accounts"]["SBI"] = "12.00"
@@ -122,9 +122,9 @@ def test_sessions_survive_a_token_key_rotation_only_during_the_overlap(cluster):
     with connect(load_config(folder.config)) as client:
         client.login("alice", "alice123", renew=False)
         for overlap, survives in (("1h", True), ("0s", False)):
-            before = cluster.nodes()["gateway"]["certificate"]["token_key"]
+            before = cluster.nodes()["gateway"].certificate["token_key"]
             cluster.run("certs", "rotate", "--tokens", "--overlap", overlap)
-            assert cluster.nodes()["gateway"]["certificate"]["token_key"] != before
+            assert cluster.nodes()["gateway"].certificate["token_key"] != before
             if survives:
                 assert client.balances("ICICI").balances
             else:

@@ -23,7 +23,7 @@ def cluster(tmp_path_factory):
 
 
 def connect(cluster, **options):
-    address = cluster.nodes()["gateway"]["address"]
+    address = cluster.nodes()["gateway"].address
     return Client(address, certs=cluster.folder / "certs", name="shell", retry=False, **options)
 
 
@@ -96,7 +96,7 @@ def test_a_bank_with_a_wrong_clock_delays_only_its_own_payments(cluster):
 @pytest.mark.parametrize("process", ["api", "console"])
 def test_a_web_process_with_a_wrong_clock_is_named_and_keeps_serving(cluster, process):
     with wrong_clock(cluster, process, "400d"):
-        assert cluster.nodes()[process]["is_ready"]
+        assert cluster.nodes()[process].is_ready
 
 
 def test_leaders_with_wrong_clocks_yield_to_their_replicas(tmp_path):

@@ -532,7 +532,7 @@ def test_a_page_says_when_it_has_lost_the_console_the_api_or_the_gateway(cluster
     expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
     page.unroute_all()
     expect(page.locator("#connection")).to_be_empty()
-    os.kill(nodes["console"]["pid"], signal.SIGKILL)
+    os.kill(nodes["console"].pid, signal.SIGKILL)
     expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
     send(api, "/payments", "alice@HDFC", "bob@HDFC", 1, "meanwhile")
     expect(page.get_by_role("cell", name="meanwhile")).to_be_visible()

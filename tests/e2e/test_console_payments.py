@@ -225,7 +225,7 @@ def test_no_payment_is_shown_while_the_gateway_is_down_and_its_crash_is_drawn_af
         )
         assert poll(lambda: bank.is_prepared(payment_id))
         cluster.handle.control("kill", "gateway")
-        assert poll(lambda: cluster.nodes()["gateway"]["starts"] > 1)
+        assert poll(lambda: cluster.nodes()["gateway"].starts > 1)
         cluster.handle.control("pause", "gateway", hold=True)  # before it listens
         cluster.handle.control("resume", "SBI")
         page.reload()

@@ -254,7 +254,7 @@ def test_limits_are_set_and_removed_one_by_one(cluster, open_page):
 
 
 def test_an_account_is_pending_while_its_bank_is_paused_and_is_then_emptied_and_closed(cluster, open_page):
-    page, bank = open_page(cluster, "dave", "/users/member04"), cluster.nodes()["HDFC"]["pid"]
+    page, bank = open_page(cluster, "dave", "/users/member04"), cluster.nodes()["HDFC"].pid
     page.get_by_label("Opening balance").fill("75")
     button(page, "Open…").click()
     os.kill(bank, signal.SIGSTOP)
@@ -308,7 +308,7 @@ def test_the_login_page_and_the_demo_load_leave_out_those_whose_password_no_long
 
 
 def restart_console(cluster):
-    os.kill(pid := cluster.nodes()["console"]["pid"], signal.SIGKILL)
+    os.kill(pid := cluster.nodes()["console"].pid, signal.SIGKILL)
 
     def responds():
         try:

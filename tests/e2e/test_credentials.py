@@ -214,7 +214,7 @@ def test_a_stalled_gateway_lets_an_operator_watch_and_undo_but_a_disabled_one_cl
         assert dave.submit("/chaos", action="resume gateway").is_success
     cluster.run("user", "disable", "dave")
     assert dave.submit(f"/settlement/{number}/close").status_code == 401
-    assert (open_window(cluster), cluster.nodes()["SBI"]["starts"]) == (number, 1)
+    assert (open_window(cluster), cluster.nodes()["SBI"].starts) == (number, 1)
     wait_until(lambda: audited(cluster, user="eve", action="logout"), "the logout has reached the gateway")
     cluster.run("user", "enable", "dave")
 
@@ -279,7 +279,7 @@ def eavesdropping(cluster):
                 registry_pb2.RegisterBankRequest(name="AXIS", address=address),
             )
         connected = {"name": "AXIS", "is_connected": True}
-        wait_until(lambda: connected in cluster.nodes()["gateway"]["counters"]["banks"], "the gateway's stream")
+        wait_until(lambda: connected in cluster.nodes()["gateway"].counters["banks"], "the gateway's stream")
         yield bank
     finally:
         server.stop(0).wait()

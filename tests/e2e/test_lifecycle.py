@@ -47,11 +47,11 @@ def edit(cluster):
 
 
 def pids(cluster):
-    return {name: node["pid"] for name, node in cluster.nodes().items()}
+    return {name: node.pid for name, node in cluster.nodes().items()}
 
 
 def is_ready(cluster):
-    return all(node["is_ready"] for node in cluster.nodes().values())
+    return all(node.is_ready for node in cluster.nodes().values())
 
 
 def test_the_first_up_starts_all_nodes_and_keeps_their_files_private(cluster):

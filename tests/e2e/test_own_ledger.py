@@ -163,7 +163,7 @@ def test_a_follower_sends_the_transfers_that_a_killed_leader_has_left(replicated
         wait_until(lambda: cluster.leader("HDFC") not in (None, leader), "the takeover")
         cluster.run("chaos", "kill", leader)
         cluster.run("chaos", "kill", "HDFC-ledger")
-        wait_until(lambda: all(each["is_ready"] for each in cluster.nodes().values()), "all serve")
+        wait_until(lambda: all(each.is_ready for each in cluster.nodes().values()), "all serve")
     with moving(cluster, payer, payee, 100):
         wait_until(lambda: cluster.alice.pay(payer, payee, "1", "INR").outcome == "committed", "a payment")
     assert_reconciles(cluster.folder)
@@ -250,7 +250,7 @@ def test_a_bank_joins_with_a_key_and_a_ledger_that_the_operator_never_sees(tmp_p
         bank = subprocess.Popen([host / "SBI" / "start", *flags], env={**os.environ, "PYTHON": sys.executable})
         try:
             refusal = "SBI refuses to open the account of charlie: the bank has its own ledger"
-            wait_until(lambda: refusal in str(cluster.nodes()["gateway"]["warnings"]), "the refusal")
+            wait_until(lambda: refusal in str(cluster.nodes()["gateway"].warnings), "the refusal")
             text = config.read_text()
             write_ledger(cluster.folder, "SBI", {})  # only for its zeros in users.json
             config.write_text(text)

@@ -67,7 +67,7 @@ def node(cluster):
 
 
 def leader(cluster):
-    return next(each for each in leaders(list(cluster.nodes().values())) if each["node"] == "HDFC")
+    return next(each for each in leaders(list(cluster.nodes().values())) if each.node == "HDFC")
 
 
 def pay(cluster, payer, payee, amount):
@@ -80,7 +80,7 @@ def pay(cluster, payer, payee, amount):
 def begin_hold(cluster, threads):
     """Have HDFC hold 7.00 of alice for a payment on which ICICI, which is paused, does not vote."""
     client = cluster.client("alice")
-    os.kill(cluster.nodes()["ICICI"]["pid"], signal.SIGSTOP)
+    os.kill(cluster.nodes()["ICICI"].pid, signal.SIGSTOP)
     threads.submit(client.pay, "alice@HDFC", "bob@ICICI", "7", "INR")
     with node(cluster) as bank:
         wait_until(bank.list_in_doubt, "a hold")
@@ -89,7 +89,7 @@ def begin_hold(cluster, threads):
 
 def assert_stopped(cluster):
     # Not the node itself: `status` shows the supervisor's last health check, which can be a second old.
-    wait_until(lambda: leader(cluster)["counters"].get("own_ledger", {}).get("stopped"), "the node to stop")
+    wait_until(lambda: leader(cluster).counters.get("own_ledger", {}).get("stopped"), "the node to stop")
     before = changes(cluster)
     assert pay(cluster, "alice@HDFC", "bob@ICICI", "1") == "bank_unavailable"
     assert changes(cluster) == before
@@ -114,7 +114,7 @@ def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster)
     with ThreadPoolExecutor(1) as threads, begin_hold(cluster, threads):
         sql(cluster, f"{RESTORE}; {WITHDRAW_ALL}")
     with suppress(ProcessLookupError, TypeError):  # The supervisor may have replaced it.
-        os.kill(cluster.nodes()["ICICI"]["pid"], signal.SIGCONT)
+        os.kill(cluster.nodes()["ICICI"].pid, signal.SIGCONT)
     with node(cluster) as bank:
         wait_until(lambda: not bank.list_in_doubt(), "the end of the hold")
     assert_stopped(cluster)
@@ -136,7 +136,7 @@ def test_a_restored_cluster_does_not_vote_until_the_later_payments_are_undone_in
     cluster.shell("alice", "authorize bob@ICICI 3 from HDFC")
     sql(cluster, WITHDRAW_ALL)
     with ThreadPoolExecutor(1) as threads, begin_hold(cluster, threads):
-        os.kill(cluster.nodes()["ICICI"]["pid"], signal.SIGKILL)
+        os.kill(cluster.nodes()["ICICI"].pid, signal.SIGKILL)
         cluster.run("down")
     assert "`cluster reconcile HDFC --correct" in cluster.run("restore", "backup").stderr
     assert "hint: cluster reconcile HDFC" in cluster.run("up", expect=16).stdout
@@ -149,7 +149,7 @@ def test_a_restored_cluster_does_not_vote_until_the_later_payments_are_undone_in
 def test_a_lost_database_is_recovered_without_calls_and_its_hold_is_then_reversed(cluster):
     cluster.shell("alice", "pay bob@ICICI 100 from HDFC", "authorize bob@ICICI 20 from HDFC")
     with ThreadPoolExecutor(1) as threads, begin_hold(cluster, threads):
-        pids = [cluster.nodes()[name]["pid"] for name in ("HDFC", "gateway", "ICICI")]
+        pids = [cluster.nodes()[name].pid for name in ("HDFC", "gateway", "ICICI")]
         for pid in (psutil.Process(pids[0]).ppid(), *pids):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -170,13 +170,13 @@ def test_a_node_stays_stopped_through_a_failover_and_its_successor_is_corrected(
         sql(cluster, BACK_UP)
         assert pay(cluster, "alice@HDFC", "bob@ICICI", "30") == "committed"
         sql(cluster, RESTORE)
-        wait_until(lambda: leader(cluster)["counters"]["own_ledger"]["stopped"], "the node to stop")
-        os.kill(pid := leader(cluster)["pid"], signal.SIGKILL)
+        wait_until(lambda: leader(cluster).counters["own_ledger"]["stopped"], "the node to stop")
+        os.kill(pid := leader(cluster).pid, signal.SIGKILL)
         wait_until(
-            lambda: (new := leader(cluster))["pid"] != pid and new["counters"] and new["is_ready"],
+            lambda: (new := leader(cluster)).pid != pid and new.counters and new.is_ready,
             "a failover",
         )
-        assert leader(cluster)["counters"]["own_ledger"]["stopped"]
+        assert leader(cluster).counters["own_ledger"]["stopped"]
         assert correct(cluster)["corrected_minor"] == {"@clearing": 3_000, "alice": -3_000}
 
 

@@ -49,9 +49,9 @@ def test_the_daily_commands_work_with_the_portable_ways(tmp_path):
             return cluster.run(*args, password="alice123", **NOT_LINUX, **options)
 
         run("up")
-        before = cluster.nodes()["HDFC"]["pid"]
+        before = cluster.nodes()["HDFC"].pid
         run("chaos", "kill", "HDFC")
-        wait_until(lambda: (node := cluster.nodes()["HDFC"])["is_ready"] and node["pid"] != before, "HDFC is back")
+        wait_until(lambda: (node := cluster.nodes()["HDFC"]).is_ready and node.pid != before, "HDFC is back")
         run("up")
         run("status")
         assert "Paid" in run(*PAY).stdout
@@ -59,7 +59,7 @@ def test_the_daily_commands_work_with_the_portable_ways(tmp_path):
 
         # A paused node cannot notice that its lifeline has closed.
         run("chaos", "pause", "ICICI", "--hold")
-        supervisor = psutil.Process(cluster.nodes()["ICICI"]["pid"]).parent()
+        supervisor = psutil.Process(cluster.nodes()["ICICI"].pid).parent()
         children = supervisor.children()
         supervisor.kill()
         wait_until(lambda: not any(is_alive(child.pid) for child in children), "no child is left")
@@ -136,7 +136,7 @@ def test_a_reader_of_json_logs_cannot_stop_payments(tmp_path, reader):
             if reader == "closed":
                 pipe.close()
             try:
-                wait_until(lambda: all(node["is_ready"] for node in cluster.nodes().values()), "all are ready")
+                wait_until(lambda: all(node.is_ready for node in cluster.nodes().values()), "all are ready")
                 assert "Paid" in cluster.run(*PAY, password="alice123").stdout
             finally:
                 daemon.terminate()

@@ -56,7 +56,7 @@ def test_every_command_works_with_replicas(tmp_path):
         with connect(cluster.config) as client:
             client.login("alice", "alice123")
             paid = pay(client, "rent").transaction_id
-        for pid in [cluster.nodes()[cluster.leader(node)]["pid"] for node in ("gateway", "HDFC")]:
+        for pid in [cluster.nodes()[cluster.leader(node)].pid for node in ("gateway", "HDFC")]:
             os.kill(pid, signal.SIGSTOP)
         assert "cannot be queried" not in cluster.run("indoubt", "ls").stdout
         assert "requested by alice" in cluster.run("payment", "explain", paid).stdout
@@ -66,7 +66,7 @@ def test_every_command_works_with_replicas(tmp_path):
         assert "+10.00" in cluster.run("settlement").stdout
 
         serial = json.loads(cluster.run("certs", "rotate", "HDFC", "-o", "json").stdout)["serial"]
-        assert {cluster.nodes()[name]["certificate"]["serial"] for name in ("HDFC-1", "HDFC-2")} == {serial}
+        assert {cluster.nodes()[name].certificate["serial"] for name in ("HDFC-1", "HDFC-2")} == {serial}
         cluster.run("certs", "revoke", "SBI")
         cluster.run("certs", "rotate", "SBI")
         cluster.run("up")
@@ -124,7 +124,7 @@ def test_a_publication_stops_no_node_and_whatever_does_is_shown(postgres, tmp_pa
         postgres.sql("REVOKE SELECT ON endpoint FROM node", databases["api"])
         require_shown("lease is written once")
         require_shown("SELECT on the table endpoint")
-        assert all("lease is written once" in cluster.nodes()["HDFC"]["reason"] for _ in range(3))
+        assert all("lease is written once" in cluster.nodes()["HDFC"].reason for _ in range(3))
         postgres.sql("DROP TRIGGER broken ON lease", databases["HDFC"])
         postgres.sql("GRANT SELECT ON endpoint TO node", databases["api"])
         wait_until(lambda: not cluster.run("status", expect=None).returncode, "all is well again")
@@ -137,5 +137,5 @@ def test_a_publication_stops_no_node_and_whatever_does_is_shown(postgres, tmp_pa
         postgres.sql(refuse.format("INSERT ON session"), databases["gateway"])
         with connect(load_config(tmp_path / "cluster.yaml")) as client, pytest.raises(ClientError):
             client.login("alice", "alice123")
-        wait_until(lambda: cluster.nodes()["gateway"]["is_ready"], "the next term")
+        wait_until(lambda: cluster.nodes()["gateway"].is_ready, "the next term")
         require_shown("session is written once")

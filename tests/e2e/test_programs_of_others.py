@@ -96,7 +96,7 @@ def test_a_client_in_node_does_not_send_for_ever_what_is_too_large(cluster, with
 
 def test_a_random_mix_of_all_kinds_from_node_agrees_with_its_model_through_a_crash(cluster, with_packages):
     shutil.copy(Path(__file__).parent / "mix.mjs", with_packages)
-    arguments = cluster.folder, ROOT / "proto", cluster.gateway_port, cluster.nodes()["gateway"]["pid"], 1
+    arguments = cluster.folder, ROOT / "proto", cluster.gateway_port, cluster.nodes()["gateway"].pid, 1
     done = run(with_packages, "node", "mix.mjs", *map(str, arguments))
     assert done.returncode == 0, done.stderr
     assert set(json.loads(done.stdout)) >= {

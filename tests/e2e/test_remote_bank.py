@@ -62,7 +62,7 @@ def serial(cluster, name):
 
 
 def is_ready(cluster):
-    return cluster.nodes()["SBI"]["is_ready"]
+    return cluster.nodes()["SBI"].is_ready
 
 
 def test_up_starts_the_other_nodes_and_explains_what_the_banks_host_needs(cluster):
@@ -72,7 +72,7 @@ def test_up_starts_the_other_nodes_and_explains_what_the_banks_host_needs(cluste
         in done.stderr
     )
     sbi = cluster.nodes()["SBI"]
-    assert (sbi["state"], sbi["pid"]) == ("REMOTE", None)
+    assert (sbi.state, sbi.pid) == ("REMOTE", None)
     assert not (cluster.folder / "state" / "SBI.db").exists()
     assert "SBI will open its new accounts (2 pending)" in cluster.run("status", expect=2 + 16).stdout
     for command in ("restart SBI", "chaos kill SBI"):
@@ -104,7 +104,7 @@ def test_the_bank_gets_a_new_certificate_and_revocations_without_an_export(clust
     assert "confirmed by SBI" in cluster.run("certs", "rotate", "SBI", "gateway", "--revoke").stderr
     issued, served = serial(cluster, "SBI")
     assert before != issued == served
-    wait_until(lambda: len(cluster.nodes()["SBI"]["certificate"]["revoked"]) == 2, "SBI reports both")
+    wait_until(lambda: len(cluster.nodes()["SBI"].certificate["revoked"]) == 2, "SBI reports both")
     assert "Paid" in cluster.shell("charlie", "pay bob@HDFC 10 from SBI")
 
 

@@ -30,11 +30,11 @@ def cluster(tmp_path_factory):
 
 
 def pids(cluster):
-    return {name: node["pid"] for name, node in cluster.nodes().items()}
+    return {name: node.pid for name, node in cluster.nodes().items()}
 
 
 def pay_once_all_are_ready(cluster):
-    wait_until(lambda: all(node["is_ready"] for node in cluster.nodes().values()), "all are ready")
+    wait_until(lambda: all(node.is_ready for node in cluster.nodes().values()), "all are ready")
     assert cluster.shell_json("alice", "pay bob@ICICI 1 from HDFC")["payment"]["state"] == "committed"
 
 
@@ -99,7 +99,7 @@ def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster)
     assert "₹5.00" in cluster.run(*balance, password=PASSWORD).stdout
 
     deposit = "account", "deposit", "frank@HDFC", "10", "--id", "slip-1", "--reason", "cash", "-o", "json"
-    os.kill(cluster.nodes()[cluster.leader("gateway")]["pid"], signal.SIGKILL)
+    os.kill(cluster.nodes()[cluster.leader("gateway")].pid, signal.SIGKILL)
     results = [json.loads(cluster.run(*deposit).stdout) for _ in range(2)]
     assert [(each["outcome"], each["replayed"]) for each in results] == [
         ("committed", False),
@@ -117,8 +117,8 @@ def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster)
 def test_without_the_database_nodes_are_unready_and_none_is_restarted(cluster):
     before = pids(cluster)
     cluster.run("chaos", "pause", "postgres", "--hold")
-    wait_until(lambda: not any(node["is_ready"] for node in cluster.nodes().values()), "none is ready")
-    assert all(node["is_responding"] and node["reason"] for node in list(cluster.nodes().values())[:-1])
+    wait_until(lambda: not any(node.is_ready for node in cluster.nodes().values()), "none is ready")
+    assert all(node.is_responding and node.reason for node in list(cluster.nodes().values())[:-1])
     # This leaves stopped backends behind, which keep a new server from starting.
     os.kill(before["postgres"], signal.SIGKILL)
     pay_once_all_are_ready(cluster)
@@ -130,6 +130,6 @@ def test_down_stops_the_database_last_and_wipe_deletes_it(cluster):
     cluster.run("down")
     events = map(json.loads, cluster.run("events", "-o", "json").stdout.splitlines())
     *_, last = (event for event in events if event["event"] == "terminated")
-    assert (last["node"], last["text"], server.is_running()) == ("postgres", "exit code 0", False)
+    assert (last["node"], last["reason_code"], server.is_running()) == ("postgres", "exited", False)
     cluster.run("down", "--wipe", "--yes")
     assert not cluster.config.folder.state.exists()

@@ -158,7 +158,7 @@ def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_drop
     with held_at(cluster.config.folder.failpoint_file("gateway"), "gateway.decision.after-commit") as is_reached:
         button(olga, "Accept").click()
         wait_until(is_reached, "the commit of the deposit")
-        os.kill(cluster.nodes()[leader]["pid"], signal.SIGKILL)
+        os.kill(cluster.nodes()[leader].pid, signal.SIGKILL)
     expect(olga.locator("#answer")).to_contain_text("Not confirmed")
     wait_until(lambda: olga.goto(first_link).status == 404, "the new leader")
     expect(olga.locator(".notice")).to_contain_text("The change has taken effect, so do not propose it again")

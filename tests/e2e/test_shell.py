@@ -179,7 +179,7 @@ def test_pending_payments_survive_kill_9_of_shell_and_gateway_and_are_sent_once_
             )
     sent, first, cancelled, second = (item.request.payment_id for item in outbox.waiting("charlie"))
     cluster.run("chaos", "kill", "gateway")
-    wait_until(lambda: all(node["is_ready"] for node in cluster.nodes().values()), "all nodes ready")
+    wait_until(lambda: all(node.is_ready for node in cluster.nodes().values()), "all nodes ready")
     lines = f"outbox cancel {sent}\noutbox cancel {cancelled}\noutbox send\nhistory -n 3\n"
     args = "shell", "-u", "charlie", "--keep-going", "-o", "json"
     done = cluster.run(*args, stdin=lines, password="charlie123", expect=1)

@@ -170,7 +170,7 @@ def test_watch_with_a_key_outlasts_a_killed_gateway(cluster):
         try:
             wait_until(lambda: log.read_text().count("WatchEvents") > streams, "the stream")
             cluster.run("chaos", "kill", "gateway")
-            wait_until(lambda: all(node["is_ready"] for node in cluster.nodes().values()), "all nodes ready")
+            wait_until(lambda: all(node.is_ready for node in cluster.nodes().values()), "all nodes ready")
             cluster.shell("bob", "pay alice@ICICI 1 from HDFC memo watched")
             assert any("watched" in line for line in process.stdout)
             process.send_signal(signal.SIGINT)

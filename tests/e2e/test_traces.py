@@ -228,7 +228,7 @@ def test_a_bank_that_hangs_has_an_error_and_then_aborts(receiver, tmp_path):
             config.write("\nliveness: {hung_after: 1m}\n")
         endpoint = f"http://127.0.0.1:{receiver.server_port}/v1/traces"
         cluster.run("up", OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=endpoint, OTEL_BSP_SCHEDULE_DELAY="20")
-        bank = psutil.Process(cluster.nodes()["ICICI"]["pid"])
+        bank = psutil.Process(cluster.nodes()["ICICI"].pid)
         with (
             Client(f"localhost:{cluster.gateway_port}", tmp_path / "certs", "shell") as client,
             current_span() as trace_id,
@@ -270,7 +270,7 @@ def test_a_collector_that_never_answers_harms_neither_payments_nor_the_shutdown(
         with silent.accept()[0]:
             cluster.run("down")
     events = map(json.loads, (tmp_path / "logs/supervisor.log").read_text().splitlines())
-    assert {each["text"] for each in events if each["event"] == "terminated"} == {"exit code 0"}
+    assert {each["reason_code"] for each in events if each["event"] == "terminated"} == {"exited"}
 
 
 def test_nodes_and_clients_do_not_import_opentelemetry():

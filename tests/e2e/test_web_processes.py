@@ -35,7 +35,7 @@ def cluster(tmp_path_factory):
         with socket.create_server(("127.0.0.1", int(cluster.ports["5443"]))):
             cluster.first_up = cluster.run("up", expect=None)
             cluster.first_payment = cluster.shell("alice", "pay bob@HDFC 1 from ICICI")
-        wait_until(lambda: cluster.nodes()["api"]["is_ready"], "the API has its port")
+        wait_until(lambda: cluster.nodes()["api"].is_ready, "the API has its port")
         yield cluster
 
 
@@ -86,10 +86,10 @@ def test_a_failed_reload_is_a_warning(cluster):
     content = path.read_bytes()
     path.write_text("damaged")
     try:
-        wait_until(lambda: "api.crt" in str(cluster.nodes()["api"]["warnings"]), "the API warns")
+        wait_until(lambda: "api.crt" in str(cluster.nodes()["api"].warnings), "the API warns")
     finally:
         path.write_bytes(content)
-    wait_until(lambda: not cluster.nodes()["api"]["warnings"], "the warning is gone")
+    wait_until(lambda: not cluster.nodes()["api"].warnings, "the warning is gone")
 
 
 def test_a_revoked_api_cannot_forward_until_it_has_a_new_certificate(cluster):
@@ -111,8 +111,8 @@ def test_both_follow_a_rotation_of_the_authority_without_a_restart(cluster):
         row["name"]: row for row in json.loads(cluster.run("certs", "ls", "-o", "json").stdout)["certificates"]
     }
     for name in "api", "console":
-        assert rows[name]["served_serial"] == rows[name]["serial"] != before[name]["certificate"]["serial"]
-        assert cluster.nodes()[name]["pid"] == before[name]["pid"]
+        assert rows[name]["served_serial"] == rows[name]["serial"] != before[name].certificate["serial"]
+        assert cluster.nodes()[name].pid == before[name].pid
 
 
 def test_processes_whose_certificates_expire_say_so_and_recover_without_a_restart(cluster, monkeypatch):
@@ -122,7 +122,7 @@ def test_processes_whose_certificates_expire_say_so_and_recover_without_a_restar
         certificates.issue_leaf(leaf, load_authority(config.folder))
 
     def all_expired():
-        return all("expired" in each["reason"] and not each["is_ready"] for each in cluster.nodes().values())
+        return all("expired" in each.reason and not each.is_ready for each in cluster.nodes().values())
 
     wait_until(all_expired, "every process names the cause")
     hung_at_s = time.monotonic() + config.liveness.hung_after + config.liveness.interval
@@ -138,6 +138,6 @@ def test_processes_whose_certificates_expire_say_so_and_recover_without_a_restar
     )
     assert all_expired()
     cluster.run("certs", "renew")
-    wait_until(lambda: all(each["is_ready"] for each in cluster.nodes().values()), "all serve again")
-    assert [each["pid"] for each in cluster.nodes().values()] == [each["pid"] for each in before.values()]
+    wait_until(lambda: all(each.is_ready for each in cluster.nodes().values()), "all serve again")
+    assert [each.pid for each in cluster.nodes().values()] == [each.pid for each in before.values()]
     cluster.shell("alice", "pay bob@HDFC 2 from ICICI")

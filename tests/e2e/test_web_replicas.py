@@ -44,7 +44,7 @@ def cluster(tmp_path_factory):
         path.write_text(yaml.safe_dump(settings))
         cluster.config = load_config(path)
         cluster.printed = cluster.run("up").stderr
-        cluster.urls = {name: node["url"] for name, node in cluster.nodes().items()}
+        cluster.urls = {name: node.url for name, node in cluster.nodes().items()}
         yield cluster
 
 
@@ -61,9 +61,9 @@ def roles(cluster):
     """Return the replica of the API that sends and the other one, once both serve."""
 
     def find():
-        nodes = [each for each in cluster.nodes().values() if each["node"] == "api" and each["is_ready"]]
-        nodes.sort(key=lambda node: not node["replica"]["is_leader"])
-        return nodes if [each["replica"]["is_leader"] for each in nodes] == [True, False] else None
+        nodes = [each for each in cluster.nodes().values() if each.node == "api" and each.is_ready]
+        nodes.sort(key=lambda node: not node.replica["is_leader"])
+        return nodes if [each.replica["is_leader"] for each in nodes] == [True, False] else None
 
     while not (found := find()):
         wait_until(find, "one sender and one follower")
@@ -75,17 +75,17 @@ def bob(cluster):
     """Log in at the sender, and make all further requests at the other replica."""
     sender, follower = roles(cluster)
     with Customer(cluster, "bob") as bob:
-        bob.base_url = sender["url"]
+        bob.base_url = sender.url
         assert bob.log_in()
-        bob.base_url = follower["url"]
+        bob.base_url = follower.url
         yield bob
         for endpoint in bob.call("GET", ENDPOINTS)["data"]:
             assert bob.delete(f"{ENDPOINTS}/{endpoint['id']}").status_code == 204
 
 
 def wait_for_restart(cluster, node):
-    wait_until(lambda: cluster.nodes()[node["name"]]["pid"] not in (None, node["pid"]), "the restart")
-    return cluster.nodes()[node["name"]]["pid"]
+    wait_until(lambda: cluster.nodes()[node.name].pid not in (None, node.pid), "the restart")
+    return cluster.nodes()[node.name].pid
 
 
 def test_every_replica_answers_to_the_name_of_the_load_balancer(cluster, bob):
@@ -115,16 +115,16 @@ def test_another_replica_sends_what_a_lost_sender_had_begun_and_what_follows(clu
     receiver.respond = lambda _: answer.wait() and (204, {})
     await_payments(endpoint, receiver.file, [unanswered := pay()])
     if fault == "kill":
-        os.kill(sender["pid"], signal.SIGKILL)
+        os.kill(sender.pid, signal.SIGKILL)
         os.kill(wait_for_restart(cluster, sender), signal.SIGSTOP)  # or it might win the lease itself
     else:
-        assert sender["name"] in cluster.run("chaos", "pause", "api", "--hold").stderr
+        assert sender.name in cluster.run("chaos", "pause", "api", "--hold").stderr
     answer.set()
     later = pay()
     assert {each["payment_id"] for each in bob.attempts(endpoint, 2)} == {unanswered, later}
-    os.kill(cluster.nodes()[sender["name"]]["pid"], signal.SIGCONT)
-    cluster.run("chaos", "resume", sender["name"])
-    assert roles(cluster)[0]["name"] == follower["name"]
+    os.kill(cluster.nodes()[sender.name].pid, signal.SIGCONT)
+    cluster.run("chaos", "resume", sender.name)
+    assert roles(cluster)[0].name == follower.name
     await_payments(endpoint, receiver.file, [last := pay()])
     sent = sorted(each["data"]["id"] for each in verified(endpoint, receiver.file))
     assert sent == sorted([unanswered, unanswered, later, last])
@@ -141,7 +141,7 @@ def test_a_backup_from_another_host_has_the_webhooks_although_a_replica_is_froze
     try:
         done = call(elsewhere, "backup", "saved")
         assert done.returncode == 0, done.stderr
-        wait_until(lambda: not cluster.nodes()["api-1"]["is_ready"], "a failed health check")
+        wait_until(lambda: not cluster.nodes()["api-1"].is_ready, "a failed health check")
         assert "api-1: is not serving, so api has one" in cluster.run("status", expect=NEEDS_ATTENTION).stdout
     finally:
         cluster.run("chaos", "resume", "api")
@@ -208,9 +208,9 @@ def test_the_audit_log_has_the_records_of_every_replica_of_the_gateway(cluster):
 
 
 def test_commands_know_the_replicas(cluster):
-    before = {each["name"]: each["pid"] for each in roles(cluster)}
+    before = {each.name: each.pid for each in roles(cluster)}
     cluster.run("restart", "api")
-    assert all(each["pid"] != before[each["name"]] for each in roles(cluster))
+    assert all(each.pid != before[each.name] for each in roles(cluster))
     assert "such as console-1" in cluster.run("chaos", "kill", "console", expect=1).stderr
     logged = cluster.run("logs", "console", "--grep", "started", "-o", "json").stdout
     assert len(logged.splitlines()) == 2

@@ -104,7 +104,7 @@ def await_payments(endpoint, file, ids):
 
 
 def kill(cluster, name):
-    os.kill(cluster.nodes()[name]["pid"], signal.SIGKILL)
+    os.kill(cluster.nodes()[name].pid, signal.SIGKILL)
 
 
 def test_a_new_endpoint_gets_the_later_events_of_the_feed(bob, pay, receiver):

@@ -187,8 +187,8 @@ def test_the_history_survives_the_recovery_of_the_gateway(cluster):
 @on_postgresql
 def test_the_history_survives_a_migration_and_then_a_failover_of_every_node(cluster):
     def leaders():
-        replicas = [process for process in cluster.nodes().values() if process["replica"]]
-        return {process["name"]: process["pid"] for process in replicas if process["replica"]["is_leader"]}
+        replicas = [process for process in cluster.nodes().values() if process.replica]
+        return {process.name: process.pid for process in replicas if process.replica["is_leader"]}
 
     with cluster.settings() as settings:
         for node in (settings["gateway"], *settings["banks"].values()):

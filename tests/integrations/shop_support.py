@@ -290,12 +290,12 @@ class ShopCluster(RunningCluster):
         with held_at(self._handle.folder.failpoint_file(node), failpoint) as is_reached:
             yield
             wait_until(is_reached, f"{node} reaches {failpoint}")
-            killed_pid = self.nodes()[node]["pid"]
+            killed_pid = self.nodes()[node].pid
             self._handle.control("kill", node)
 
         def is_restored() -> bool:
             nodes = self.nodes()
-            return nodes[node]["pid"] != killed_pid and all(status["is_ready"] for status in nodes.values())
+            return nodes[node].pid != killed_pid and all(status.is_ready for status in nodes.values())
 
         wait_until(is_restored, f"the cluster serves again after {node} was killed")
 

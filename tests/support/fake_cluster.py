@@ -12,8 +12,9 @@ import psutil
 from orchestrator.config.lock import owner_pid
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.supervisor.control import Node, fetch_nodes, is_responding, require_nodes, send_command
+from orchestrator.supervisor.control import fetch_nodes, is_responding, require_nodes, send_command
 from orchestrator.supervisor.down import stop_cluster
+from orchestrator.supervisor.node_status import NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.timing import wait_until
@@ -51,10 +52,10 @@ class FakeCluster:
             stdin.write(self.plan.to_json())
         return daemon
 
-    def up(self) -> dict[str, Node]:
+    def up(self) -> dict[str, NodeStatus]:
         """Start a daemon, and return the nodes when all local ones are ready."""
         self.start()
-        return self.wait(lambda nodes: all(n["is_ready"] or n["state"] == "REMOTE" for n in nodes.values()))
+        return self.wait(lambda nodes: all(n.is_ready or n.state == "REMOTE" for n in nodes.values()))
 
     def down(self) -> None:
         assert stop_cluster(self.folder)
@@ -63,13 +64,13 @@ class FakeCluster:
     def send(self, do: str, **fields: object) -> dict:
         return send_command(self.socket, {"do": do, **fields}, timeout_s=TIMEOUT_S)
 
-    def nodes(self) -> dict[str, Node]:
+    def nodes(self) -> dict[str, NodeStatus]:
         return _by_name(fetch_nodes(self.socket))
 
     def pids(self) -> dict[str, int | None]:
-        return {name: node["pid"] for name, node in self.nodes().items()}
+        return {name: node.pid for name, node in self.nodes().items()}
 
-    def wait(self, condition: Callable[[dict[str, Node]], object]) -> dict[str, Node]:
+    def wait(self, condition: Callable[[dict[str, NodeStatus]], object]) -> dict[str, NodeStatus]:
         """Return the nodes by name once ``condition`` holds for them."""
         wait_until(lambda: is_responding(self.socket), "the daemon responds")
         return _by_name(require_nodes(self.socket, lambda nodes: condition(_by_name(nodes))))
@@ -99,5 +100,5 @@ def _node_spec(name: str, flags: list[str] | None) -> NodeSpec:
     return NodeSpec(name, "gateway" if name == "gateway" else "bank", address, command, listen=address)
 
 
-def _by_name(nodes) -> dict[str, Node]:
-    return {node["name"]: node for node in nodes}
+def _by_name(nodes) -> dict[str, NodeStatus]:
+    return {node.name: node for node in nodes}

@@ -39,5 +39,5 @@ class ReplicatedCluster(RunningCluster):
 
     def leader(self, node: str) -> str | None:
         """Return the replica that leads ``node``, such as ``HDFC-2``, as of the last health check."""
-        replicas = [each for each in self.nodes().values() if each["node"] == node and each["replica"]]
-        return next((each["name"] for each in replicas if each["replica"]["is_leader"]), None)
+        replicas = [each for each in self.nodes().values() if each.node == node and each.replica]
+        return next((each.name for each in replicas if each.replica["is_leader"]), None)

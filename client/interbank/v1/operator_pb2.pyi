@@ -149,6 +149,7 @@ class GetStatusResponse(google.protobuf.message.Message):
     LAST_BACKUP_AT_FIELD_NUMBER: builtins.int
     CLOCK_ERROR_S_FIELD_NUMBER: builtins.int
     COMMIT_LOG_LAG_MS_FIELD_NUMBER: builtins.int
+    CODED_WARNINGS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the node."""
     role: builtins.str
@@ -207,7 +208,9 @@ class GetStatusResponse(google.protobuf.message.Message):
 
     @property
     def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """Descriptions of problems that an operator should fix, even though the node is still serving requests."""
+        """Descriptions of problems that an operator should fix, even though the node is still serving requests. The
+        wording can change in any release, so programs should read `coded_warnings` instead.
+        """
 
     @property
     def rejections(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Rejections]:
@@ -224,6 +227,10 @@ class GetStatusResponse(google.protobuf.message.Message):
         """The time at which this replica last received `RecordBackup`, or 1 January 1970 if it never has. Only the
         gateway sets it.
         """
+
+    @property
+    def coded_warnings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___CodedWarning]:
+        """The problems in `warnings`, each with a stable code. Nodes of release 1.2 do not set it."""
 
     def __init__(
         self,
@@ -250,12 +257,41 @@ class GetStatusResponse(google.protobuf.message.Message):
         last_backup_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         clock_error_s: builtins.float = ...,
         commit_log_lag_ms: builtins.int = ...,
+        coded_warnings: collections.abc.Iterable[Global___CodedWarning] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "last_backup_at", b"last_backup_at", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "clock_error_s", b"clock_error_s", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "clock_error_s", b"clock_error_s", "coded_warnings", b"coded_warnings", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
 
 Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse
+
+@typing.final
+class CodedWarning(google.protobuf.message.Message):
+    """A problem that an operator should fix."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: builtins.int
+    TEXT_FIELD_NUMBER: builtins.int
+    SUBJECT_FIELD_NUMBER: builtins.int
+    code: builtins.str
+    """The stable code of the problem, such as `commit_log_behind`. Later releases can add codes, so treat an
+    unfamiliar code as a problem that needs attention.
+    """
+    text: builtins.str
+    """The human-readable description of the problem."""
+    subject: builtins.str
+    """The name of the bank or the client that the problem concerns. It is empty if there is none."""
+    def __init__(
+        self,
+        *,
+        code: builtins.str = ...,
+        text: builtins.str = ...,
+        subject: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "subject", b"subject", "text", b"text"]) -> None: ...
+
+Global___CodedWarning: typing_extensions.TypeAlias = CodedWarning
 
 @typing.final
 class ReplicaStatus(google.protobuf.message.Message):
@@ -436,6 +472,7 @@ class GatewayStatus(google.protobuf.message.Message):
     OPENING_BANKS_FIELD_NUMBER: builtins.int
     SECOND_APPROVER_FIELD_NUMBER: builtins.int
     WAITING_PROPOSALS_FIELD_NUMBER: builtins.int
+    BALANCE_CHECK_DETAILS_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     """The gateway's current epoch. The epoch is a counter that increases each time the gateway starts or a new
     leader takes over.
@@ -476,6 +513,10 @@ class GatewayStatus(google.protobuf.message.Message):
     """True if changes that operators make at the web console need approval by a second operator."""
     waiting_proposals: builtins.int
     """The number of proposed changes that are waiting for a second operator."""
+    balance_check_details: builtins.str
+    """The totals or the differences that the most recent balance check found, as human-readable text. Unlike
+    `balance_check`, it does not include the verdict.
+    """
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankConnectionStatus]:
         """The state of the gateway's connection to each bank."""
@@ -535,8 +576,9 @@ class GatewayStatus(google.protobuf.message.Message):
         opening_banks: collections.abc.Iterable[builtins.str] | None = ...,
         second_approver: builtins.bool = ...,
         waiting_proposals: builtins.int = ...,
+        balance_check_details: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_details", b"balance_check_details", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
 
 Global___GatewayStatus: typing_extensions.TypeAlias = GatewayStatus
 

@@ -2,10 +2,11 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from interbank.v1 import operator_pb2 as pb
+from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.clocks import describe_offset
 from nodes.core.models import Reason
 from nodes.gateway.engine import PaymentEngine
@@ -31,15 +32,18 @@ class GatewayStatusReporter:
             status.is_ready, status.not_ready_reason = False, "refusing clients until its clock is corrected"
         for bank, offset_us in sorted(verdict.wrong_banks.items()):
             offset = describe_offset(offset_us)
-            status.warnings.append(
+            add_warning(
+                status,
+                WarningCode.BANK_CLOCK_WRONG,
                 f"the gateway refuses payments with {bank}, whose clock is {offset}"
                 if verdict.is_confirmed
                 else f"the gateway refuses payments, because the clock of {bank} is {offset} and no other bank"
-                " confirms that the gateway's clock is correct: check the clocks of both hosts"
+                " confirms that the gateway's clock is correct: check the clocks of both hosts",
+                bank,
             )
         status.commits = statistics.commits
         status.certificate.has_stale_streams = any(each.has_stale_stream for each in connections)
-        status.warnings.extend(self._warnings())
+        self._describe_conflicts(status)
         gateway = status.gateway
         gateway.epoch = self.engine.epoch
         gateway.committed, gateway.declined = statistics.committed, statistics.declined
@@ -50,6 +54,7 @@ class GatewayStatusReporter:
         gateway.durations_sum_us = statistics.durations.sum_us
         if check := self.balance_monitor.latest:
             gateway.balance_check, gateway.balance_check_failed = check.summary, check.has_failed
+            gateway.balance_check_details = check.details
             gateway.balance_check_age_ms = int((time.monotonic() - check.at_s) * 1000)
         gateway.balance_check_error = self.balance_monitor.error
         for connection in connections:
@@ -62,14 +67,18 @@ class GatewayStatusReporter:
         gateway.diverged_banks.extend(each.name for each in connections if each.divergence)
         self.describe_access(status)
 
-    def _warnings(self) -> Iterator[str]:
+    def _describe_conflicts(self, status: pb.GetStatusResponse) -> None:
         coordinator, connections = self.engine.coordinator, self.engine.banks.connections.values()
-        yield from sorted({each.divergence for each in connections if each.divergence})
+        for divergence in sorted({each.divergence for each in connections if each.divergence}):
+            add_warning(status, WarningCode.DATABASE_DIVERGED, divergence)
         # Transactions that await a heuristic decision are reported by `cluster indoubt`.
         conflicts = Counter(bank for bank in coordinator.contradicted.values() if bank is not None)
         for bank, count in sorted(conflicts.items()):
-            yield (
+            add_warning(
+                status,
+                WarningCode.DECISIONS_MISSING,
                 f"{bank} reports committed payments on which the gateway has no decision ({count} in total), so"
                 " their payers receive no outcome: run `cluster audit` to list them; once the bank's ledger is"
-                " correct, run `cluster restart gateway` so that they can be retried"
+                " correct, run `cluster restart gateway` so that they can be retried",
+                bank,
             )

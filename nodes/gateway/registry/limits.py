@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 
 from interbank.money import format_amount
 from interbank.v1 import operator_pb2 as pb
+from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.limits import CAP_WARNING, Limiter, UserLimits
 from nodes.core.registry import Bank, User
 from nodes.core.roles import Role
@@ -57,10 +58,13 @@ class ConfiguredLimits:
             used_minor = limiter.net_debit_minor(bank)
             gateway.net_debit_caps.add(name=bank, limit_minor=cap_minor, used_minor=used_minor)
             if used_minor >= cap_minor * CAP_WARNING:
-                status.warnings.append(
+                add_warning(
+                    status,
+                    WarningCode.CAP_NEARLY_REACHED,
                     f"{bank} has {format_amount(max(0, cap_minor - used_minor), currency)} left of its net debit"
                     " cap, and its payments to other banks will be declined once the cap is reached: settle its"
-                    " debts, or raise net_debit_cap"
+                    " debts, or raise net_debit_cap",
+                    bank,
                 )
         if time.monotonic() >= self._rank_at_s:
             shares = dict(self._daily_shares(limiter))

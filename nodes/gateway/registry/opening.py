@@ -19,6 +19,7 @@ from hashlib import sha256
 from msgspec.structs import replace
 
 from nodes.common.clock import clock
+from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Answer, Decided, IdempotencyConflict, Request
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Reason, Transaction
@@ -81,13 +82,15 @@ class AccountOpener:
         pending = sum(count for bank, count in self._pending.items() if connected.get(bank))
         return max(0, pending - sum(bool(connected.get(bank)) for _, bank in self._refused))
 
-    def warnings(self) -> Iterator[str]:
+    def warnings(self) -> Iterator[NodeWarning]:
         """Yield a warning for each problem that prevents accounts from being opened."""
         for bank, count in sorted(self._pending.items()):
             if not self._engine.coordinator.connected.get(bank):
-                yield f"{bank} will open its new accounts ({count:,} pending) once it has connected"
+                text = f"{bank} will open its new accounts ({count:,} pending) once it has connected"
+                yield NodeWarning(WarningCode.ACCOUNTS_PENDING, text, bank)
         for (user, bank), (_, reason) in list(self._refused.items())[:_WARNINGS_MAX]:
-            yield f"{bank} refuses to open the account of {user}: {_REFUSALS[reason]}"
+            text = f"{bank} refuses to open the account of {user}: {_REFUSALS[reason]}"
+            yield NodeWarning(WarningCode.ACCOUNT_REFUSED, text, bank)
 
     async def run(self) -> None:
         """Open pending accounts as their banks become available, until cancelled."""

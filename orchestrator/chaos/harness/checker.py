@@ -8,7 +8,6 @@ The checks of a running cluster are meant to be used between two faults. They re
 """
 
 import json
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -44,16 +43,17 @@ from orchestrator.chaos.harness.workload import (
 )
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.ops.audit import make_receipt, read_stopped
+from orchestrator.output.codes import EventCode, ReasonCode
 from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.waiting import poll, while_shrinking
 
 _MAX_FINDINGS = 20
-_EXIT_EVENTS = ("backoff", "fatal", "proxy-exited")
+_EXIT_EVENTS = EventCode.BACKOFF, EventCode.FATAL, EventCode.PROXY_EXITED
 """The supervisor's events about a process that ended without a request to."""
 _GATEWAYS_KINDS = Kind.EXPIRY, Kind.SETTLEMENT, Kind.OPEN, Kind.REQUEST_EXPIRY, Kind.TERMINATION
 """No client requests these."""
-_INJECTED_EXIT = re.compile("killed by chaos|killed by signal (9|15)|exit code 75|.*disk I/O error")
+_INJECTED_EXITS = ReasonCode.KILLED_BY_CHAOS, ReasonCode.KILLED, ReasonCode.TEMPORARY_FAILURE
 
 
 class Verdict(NamedTuple):
@@ -311,9 +311,9 @@ def check_exits(events: Sequence[Mapping[str, str]]) -> Verdict:
     crashes = (
         f"{event['node'] or 'supervisor'}: {event['text']}"
         for event in events
-        if event["event"] in _EXIT_EVENTS and not _INJECTED_EXIT.match(event["text"])
+        if event["event"] in _EXIT_EVENTS and event.get("reason_code") not in _INJECTED_EXITS
     )
-    starts = sum(event["event"] == "started" for event in events)
+    starts = sum(event["event"] == EventCode.STARTED for event in events)
     return verdict("crashes", "no process failed except by an injected fault", starts, crashes)
 
 

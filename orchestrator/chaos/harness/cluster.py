@@ -37,7 +37,6 @@ from orchestrator.ops.status import describe_nodes
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import CLIENT, GATEWAY
 from orchestrator.supervisor.control import (
-    Node,
     Nodes,
     SupervisorNotRunning,
     SupervisorTimeout,
@@ -50,6 +49,7 @@ from orchestrator.supervisor.control import (
     send_command,
 )
 from orchestrator.supervisor.down import stop_cluster
+from orchestrator.supervisor.node_status import NodeStatus
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import Lifeline, module_command
 from orchestrator.supervisor.up import join_or_start, prepare
@@ -136,16 +136,16 @@ class ClusterHandle:
                 raise CommandError(f"`cluster up` failed: {done.stderr.strip()}")
 
         def is_settled(nodes: Nodes) -> bool:
-            return all_ready(nodes) or any(node["state"] == "FATAL" for node in nodes)
+            return all_ready(nodes) or any(node.state == "FATAL" for node in nodes)
 
         for node in self._wait_for_nodes(is_settled):
-            if node["state"] == "FATAL":
-                self.run("restart", node["name"], check=False, env=env)
+            if node.state == "FATAL":
+                self.run("restart", node.name, check=False, env=env)
         self._wait_for_nodes(all_ready)
 
-    def nodes(self) -> dict[str, Node]:
+    def nodes(self) -> dict[str, NodeStatus]:
         """Return the status of every node by name, whether or not the cluster is running."""
-        return {node["name"]: node for node in describe_nodes(self.folder)}
+        return {node.name: node for node in describe_nodes(self.folder)}
 
     def leader(self, node: str) -> str:
         """Return the name of a node's leading replica, or of its only process. Raises `CommandError`."""
@@ -174,9 +174,9 @@ class ClusterHandle:
         """
         first_starts: dict[str, int] = {}
 
-        def is_starting(node: Node) -> bool:
-            restarts = node["starts"] - first_starts.setdefault(node["name"], node["starts"])
-            return bool(node["state"] == "STARTING" and restarts <= _MAX_RESTARTS)
+        def is_starting(node: NodeStatus) -> bool:
+            restarts = node.starts - first_starts.setdefault(node.name, node.starts)
+            return node.state == "STARTING" and restarts <= _MAX_RESTARTS
 
         def has_progressed() -> bool:
             with suppress(SupervisorNotRunning, SupervisorTimeout):

@@ -10,6 +10,7 @@ from orchestrator.chaos.failpoints import FAILPOINTS, Crash, get_failpoint, inje
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
+from tests.unit.orchestrator.described import node
 
 ROOT = Path(__file__).parents[4]
 
@@ -87,7 +88,7 @@ def test_an_impossible_crash_is_rejected_with_the_possible_ones(tmp_path, proces
 
 @pytest.mark.parametrize(("action", "is_recovered"), [("raise", True), ("full", False)])
 def test_a_node_may_survive_an_exception_but_not_a_disk_error(tmp_path, monkeypatch, action, is_recovered):
-    monkeypatch.setattr(failpoints, "fetch_nodes", lambda _: [{"node": "gateway", "starts": 1}])
+    monkeypatch.setattr(failpoints, "fetch_nodes", lambda _: [node("gateway", starts=1)])
     monkeypatch.setattr(failpoints, "fired_at_s", lambda _: 1.0)
     monkeypatch.setattr(failpoints, "poll", lambda probe, *_, **__: probe())
     crash = Crash("gateway", get_failpoint("gateway.decision.before-write"), action)

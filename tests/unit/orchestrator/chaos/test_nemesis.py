@@ -15,6 +15,7 @@ from orchestrator.chaos.harness.workload import History
 from orchestrator.chaos.nemesis import KINDS, LINK_KINDS, NODE_KINDS, FaultStep, Nemesis, Schedule
 from orchestrator.output.errors import CommandError
 from tests.support.timing import wait_until
+from tests.unit.orchestrator.described import node
 
 BANKS = ("HDFC", "SBI")
 
@@ -85,7 +86,7 @@ class FakeCluster:
         self.grants_leases = True
 
     def nodes(self):
-        return {"gateway": {"pid": self.pid}, "HDFC": {"pid": self.pid}, "SBI": {"pid": None}}
+        return {"gateway": node(pid=self.pid), "HDFC": node(pid=self.pid), "SBI": node(pid=None)}
 
     def leader(self, node):
         return node

@@ -1,7 +1,8 @@
 import pytest
 
 from orchestrator.console.monitor import Fault, History, Sample
-from orchestrator.supervisor.node import Health
+from orchestrator.output.codes import ReasonCode
+from orchestrator.supervisor.node_status import Health
 from orchestrator.supervisor.plan import NodeSpec
 
 
@@ -9,7 +10,7 @@ def process(name, state="RUNNING", **health):
     node = name.partition("-")[0]
     spec = NodeSpec(name, "gateway" if node == "gateway" else "bank", "localhost:1", [], replica_of=node)
     is_up = state == "RUNNING"
-    return Health(**{"is_responding": is_up, "is_ready": is_up, **health}).describe(spec) | {"state": state}
+    return Health(**{"is_responding": is_up, "is_ready": is_up, **health}).describe(spec, state)
 
 
 def gateway(at, name="gateway", fast=0, slow=0, **counters):
@@ -47,7 +48,7 @@ def test_a_pause_a_kill_and_the_restart_are_one_fault_and_the_first_start_is_non
     states = (
         process("SBI", "STARTING"),
         process("SBI"),
-        process("SBI", reason="paused by chaos"),
+        process("SBI", reason_code=ReasonCode.PAUSED),
         process("SBI", "BACKOFF"),
         process("SBI", is_ready=False),
         process("SBI"),

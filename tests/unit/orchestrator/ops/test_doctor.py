@@ -175,7 +175,7 @@ def test_whatever_fails_the_status_fails_the_doctor(folder, monkeypatch):
     nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
     monkeypatch.setattr(checks, "describe_nodes", lambda _: nodes)
     assert problems(folder) == []
-    nodes[0]["counters"] = {"balance_check": "FAILED: HDFC and SBI differ", "balance_check_failed": True}
+    nodes[0].counters.update(balance_check="FAILED: HDFC and SBI differ", balance_check_failed=True)
     [result] = problems(folder)
     assert (result.status, "HDFC and SBI differ" in result.detail) == ("fail", True)
 

@@ -1,5 +1,7 @@
 """Changes to cluster.yaml since `up`: each node that differs is named, with what to do."""
 
+from dataclasses import replace
+
 import pytest
 
 from orchestrator.config.cluster_yaml import load_config
@@ -54,6 +56,6 @@ def test_a_bank_that_runs_here_but_is_declared_remote_is_named(tmp_path):
     config = load_config(tmp_path / "cluster.yaml")
     gateway = {"name": "gateway", "address": config.gateway.address, "state": "RUNNING"}
     sbi = {"name": "SBI", "address": "localhost:1002"}
-    assert list(check_drift(config, [gateway, {**sbi, "state": "REMOTE"}])) == []
+    assert list(check_drift(config, [gateway, replace(sbi, state="REMOTE")])) == []
     [line] = check_drift(config, [gateway, {**sbi, "state": "BACKOFF"}])
     assert line == f"SBI runs here, which does not match cluster.yaml: {RESTART}"

@@ -12,11 +12,14 @@ from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
 from nodes.core.models import Kind, Outcome, Reason
 from orchestrator.ops.explain import (
     Evidence,
+    Step,
     TimelineEvent,
     audit_log_events,
     conclude,
     make_timeline,
+    read_node_events,
 )
+from orchestrator.supervisor.events import EventRecorder
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 REQUEST = PaymentOrder(ID, "alice@ICICI", "bob@HDFC", 100_000, "INR")
@@ -204,3 +207,22 @@ def test_archives_whose_names_come_from_a_wrong_clock_are_read(tmp_path):
 def test_all_archives_are_read_if_the_near_ones_have_no_request(tmp_path):
     write_archives(tmp_path, {1: [request_line("1")], 99: [], 101: []})
     assert len(audit_log_events(tmp_path, ID, "alice", [(START_NS + 100 * HOUR_NS) // 1000])) == 1
+
+
+@pytest.mark.parametrize(
+    ("code", "reason_code", "step"),
+    [
+        ("terminated", "exited", Step.STOPPED),
+        ("terminated", "killed", Step.CRASHED),
+        ("backoff", "exited", Step.OTHER),
+        ("started", "", Step.RESTARTED),
+        ("ready", "", Step.READY),
+        ("paused", "", Step.PAUSED),
+        ("resumed", "", Step.RESUMED),
+    ],
+)
+def test_a_supervisors_event_is_classified_by_its_codes(tmp_path, code, reason_code, step):
+    recorder = EventRecorder(tmp_path / "supervisor.log")
+    recorder.write("HDFC", code, "any text", reason_code)
+    recorder.close()
+    assert [found.step for found in read_node_events(tmp_path)] == [step]

@@ -19,6 +19,7 @@ from orchestrator.ops import metrics
 from orchestrator.ops.status import status_rows
 from orchestrator.supervisor.control import SupervisorTimeout
 from orchestrator.supervisor.health_check import _status_from_proto
+from orchestrator.supervisor.node_status import Health
 from tests.support.tools import require_programs
 from tests.unit.orchestrator.described import node, stopped
 
@@ -33,6 +34,7 @@ GATEWAY = GetStatusResponse(
         "caller_expiries": {"client/till": 80_000},
     },
     warnings=["users.json is invalid"],
+    commit_log_lag_ms=1_500,
     disk_free_bytes=300,
     disk_size_bytes=1_000,
     last_backup_at={"seconds": 70_000},
@@ -68,9 +70,9 @@ OWN_LEDGER = GetStatusResponse(
 def supervised(name, status, **fields):
     """Return the supervisor's report on a process that has this status."""
     owner, role = name.partition("-")[0], "gateway" if name.startswith("gateway") else "bank"
-    health = _status_from_proto(status, role)["health"]
-    ends_at = health["certificate"]["ends_at"]
-    return node(name, node=owner, role=role, certificate_ends_at=ends_at, **health, **fields)
+    health = Health.from_check(_status_from_proto(status, role))
+    ends_at = health.certificate["ends_at"]
+    return node(name, node=owner, role=role, certificate_ends_at=ends_at, **vars(health) | fields)
 
 
 @pytest.fixture
@@ -102,7 +104,7 @@ def test_the_leader_reports_payments_durations_and_money(scrape):
         "disk_free_bytes": 300,
         "disk_size_bytes": 1_000,
         "last_backup_seconds": 70_000,
-        "commit_log_lag_seconds": 0,
+        "commit_log_lag_seconds": 1.5,
         "gateway_epoch": 4,
         "gateway_bank_connected HDFC": 1,
         "gateway_bank_connected SBI": 0,
@@ -185,7 +187,7 @@ def test_the_state_of_an_own_ledger_reaches_the_metrics_and_the_status(scrape):
     assert 'interbank_own_ledger_outbox_seconds{node="COOP"} 2.5' in scrape(bank)
     assert 'interbank_own_ledger_failing{node="COOP"} 1.0' in scrape(bank)
     assert status_rows([bank])[0]["info"] == "own ledger failing, outbox 3 (oldest 2.5 s), 1 unapplied"
-    assert "\x1b" not in bank["counters"]["own_ledger"]["error"]
+    assert "\x1b" not in bank.counters["own_ledger"]["error"]
 
 
 def test_promtool_finds_nothing_wrong_with_the_metrics(scrape):

@@ -1,21 +1,30 @@
 """The status table and its exit code, for every state of a node."""
 
+import json
 import sys
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import click
 import pytest
 
+from interbank.v1.operator_pb2 import GetStatusResponse
+from nodes.common.warning_codes import NodeWarning, WarningCode
 from orchestrator.ops.status import (
     exit_code,
     exit_code_of_start,
+    find_warnings,
     hint,
     leaders,
     list_warnings,
+    print_status,
     render_status,
     status_rows,
     summarize,
 )
+from orchestrator.supervisor.health_check import _status_from_proto
+from orchestrator.supervisor.node_status import Health, NodeStatus
+from orchestrator.supervisor.plan import NodeSpec
 from tests.unit.orchestrator.described import node, stopped
 
 NOW = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC)
@@ -30,6 +39,14 @@ class FrozenDatetime(datetime):
 @pytest.fixture
 def frozen_time(monkeypatch):
     monkeypatch.setattr("orchestrator.ops.status.datetime", FrozenDatetime)
+
+
+def warned(code, subject=""):
+    return {"warnings": [NodeWarning(WarningCode(code), "any text", subject)]}
+
+
+def codes(nodes):
+    return [(name, warning.code) for name, warning in find_warnings(nodes)]
 
 
 def info(**fields):
@@ -150,8 +167,8 @@ def test_the_exit_code_is_the_sum_of_all_problems(gateway, bank, code):
 @pytest.mark.parametrize(
     ("gateway", "bank", "code"),
     [
-        ({"warnings": ["users.json:3: is wrong"]}, {}, 16),
-        ({}, {"warnings": ["HDFC.db was removed"], **DOWN}, 18),
+        (warned("apply_rejected"), {}, 16),
+        ({}, warned("file_unusable") | DOWN, 18),
         ({"counters": {"balance_check_error": "SBI is unavailable"}}, {}, 16),
         ({"counters": {"balance_check_error": "SBI is unavailable"}, "started_at": SOON}, {}, 0),
         ({"counters": {"balance_check_error": "SBI is unavailable"}}, DOWN, 2),
@@ -201,9 +218,7 @@ def test_a_remote_bank_is_reported_before_its_certificate_expires():
         return node(certificate_ends_at=(datetime.now(UTC) + timedelta(days=days, hours=1)).isoformat(), **fields)
 
     late = ends_in(28, state="REMOTE", pid=None)
-    assert list_warnings([late]) == [
-        "HDFC: its certificate expires in 28 days and has not been renewed yet: run `cluster certs renew`"
-    ]
+    assert codes([late]) == [("HDFC", "renewal_overdue")]
     assert (exit_code([late]), hint([node("gateway"), late])) == (16, "cluster certs renew")
     assert not list_warnings([ends_in(5), ends_in(31, state="REMOTE", pid=None)])
 
@@ -215,9 +230,7 @@ def test_a_remote_bank_that_was_unavailable_when_the_gateways_key_was_revoked_is
 
     gateway = knows("gateway", {"gateway": 20, "client/till": 30})
     behind = knows("HDFC", {"gateway": 10}, state="REMOTE", pid=None)
-    assert list_warnings([gateway, behind]) == [
-        "HDFC: it still accepts a revoked certificate of the gateway or an operator: run `cluster certs renew`"
-    ]
+    assert codes([gateway, behind]) == [("HDFC", "revocations_outdated")]
     assert (exit_code([gateway, behind]), hint([gateway, behind])) == (16, "cluster certs renew")
     assert not list_warnings([gateway, knows("HDFC", {"gateway": 20}, state="REMOTE", pid=None)])
 
@@ -276,7 +289,7 @@ def test_the_summary_counts_serving_nodes_and_transactions_in_doubt():
         ({"is_ready": False} | OLD, "cluster events -f"),
         ({"is_ready": False}, "cluster events -f"),
         ({"is_ready": False, "state": "FATAL"}, "cluster up"),
-        ({"is_ready": False, "warnings": ["its certificate was revoked"]}, "cluster certs rotate HDFC"),
+        ({"is_ready": False, **warned("certificate_revoked")}, "cluster certs rotate HDFC"),
         ({"is_ready": False, "is_responding": False, "state": "REMOTE"}, "cluster export HDFC"),
         ({"is_ready": False, "state": "REMOTE"}, "cluster events -f"),
     ],
@@ -288,7 +301,7 @@ def test_the_hint_is_the_command_that_helps(fields, command):
 
 def replica(number, *, leads=False, **fields):
     place = {"is_leader": leads, "leader_address": ""}
-    return {**node("gateway", replica=place, **fields), "name": f"gateway-{number}"}
+    return replace(node("gateway", replica=place, **fields), name=f"gateway-{number}")
 
 
 def test_a_node_with_one_serving_replica_needs_attention_but_is_not_down():
@@ -303,13 +316,13 @@ def test_a_ready_follower_does_not_hide_a_leader_that_cannot_serve():
 def test_the_counters_are_the_leaders_not_the_last_ones_of_a_frozen_leader():
     frozen = replica(2, is_responding=False, is_ready=False, counters={"balance_check": "WRONG"})
     leader = replica(1, leads=True, counters={"balance_check": "balanced"})
-    frozen["replica"] = None
+    frozen = replace(frozen, replica=None)
     assert "money balanced" in summarize([frozen, leader, replica(3)])
 
 
 def test_a_replica_whose_token_key_differs_from_the_leaders_is_named():
-    [warning] = list_warnings([replica(1, certificate={"token_key": "1"}), replica(2, leads=True), replica(3)])
-    assert warning.startswith("gateway-1: its token.key differs from the token.key of gateway-2")
+    nodes = [replica(1, certificate={"token_key": "1"}), replica(2, leads=True), replica(3)]
+    assert codes(nodes) == [("gateway-1", "token_key_differs")]
 
 
 @pytest.mark.parametrize(
@@ -343,9 +356,7 @@ def linked(*, is_connected, connected_at=0.0):
 def test_a_bank_to_which_the_gateway_has_no_connection_is_down_although_it_serves(is_connected):
     nodes = linked(is_connected=is_connected, connected_at=90.0)
     assert exit_code(nodes) == 2
-    assert list_warnings(nodes) == [
-        "gateway: has no connection to HDFC at localhost:60051, so payments to and from HDFC fail"
-    ]
+    assert codes(nodes) == [("gateway", "bank_disconnected")]
     assert summarize(nodes).startswith("2 of 2 serving | cannot pay HDFC")
 
 
@@ -355,13 +366,60 @@ def test_a_link_is_not_broken_if_it_is_connected_or_newer_than_the_gateways_repo
     assert (exit_code(nodes), list_warnings(nodes)) == (0, [])
 
 
-def test_a_start_succeeds_while_the_commit_log_catches_up_but_not_if_it_cannot_be_written():
-    behind = [node("gateway", warnings=["its commit log has been catching up for 14 s, and has reached ..."])]
-    assert (exit_code(behind), exit_code_of_start(behind, [])) == (16, 0)
-    failed = [
-        node("gateway", warnings=["the disk is full; the commit log is missing the changes of the last 14 s"])
+@pytest.mark.parametrize("code", WarningCode)
+def test_every_warning_fails_status_and_all_but_a_log_that_is_behind_fail_a_start(code):
+    nodes = [node("gateway", **warned(code, "HDFC"))]
+    assert exit_code(nodes) == 16
+    assert exit_code_of_start(nodes, ["SBI"]) == (
+        0 if code in ("commit_log_behind", "transaction_log_behind") else 16
+    )
+
+
+@pytest.mark.parametrize(("warning", "code"), [("accounts_pending", 0), ("account_refused", 16)])
+def test_a_start_does_not_wait_for_a_remote_bank_to_open_its_accounts(warning, code):
+    assert exit_code_of_start([node("gateway", **warned(warning, "SBI"))], ["SBI"]) == code
+
+
+def test_a_warning_from_a_supervisor_of_release_1_2_is_shown_and_fails_a_start():
+    text = "its commit log has been catching up for 14 s"
+    report = node("gateway").to_json() | {"warnings": [text], "apply_error": ""}
+    del report["reason_code"]
+    nodes = [NodeStatus.from_json(report)]
+    assert (list_warnings(nodes), exit_code_of_start(nodes, [])) == ([f"gateway: {text}"], 16)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "code"),
+    [
+        ([node("api", role="api", is_ready=False)], "web_not_serving"),
+        ([replica(1, is_ready=False), replica(2, leads=True)], "replica_not_serving"),
+        ([node("gateway", counters={"balance_check_error": "any text"})], "balance_check_overdue"),
+    ],
+)
+def test_a_warning_that_no_process_reports_itself_has_a_code(nodes, code):
+    assert codes(nodes) == [(nodes[0].name, code)]
+
+
+def test_the_json_output_has_each_warning_as_text_and_with_its_code(capsys):
+    print_status([node("gateway", reason_code="not_ready", **warned("accounts_pending", "SBI"))], "json", 16)
+    document = json.loads(capsys.readouterr().out)
+    assert document["coded_warnings"] == [
+        {"name": "gateway", "code": "accounts_pending", "text": "any text", "subject": "SBI"}
     ]
-    assert exit_code_of_start(failed, []) == 16
+    assert (document["warnings"], document["nodes"][0]["warnings"]) == (["gateway: any text"], ["any text"])
+    assert document["nodes"][0]["reason_code"] == "not_ready"
+
+
+def test_what_a_deployed_console_does_not_report_is_unknown_and_not_zero():
+    health = Health.from_check(_status_from_proto(GetStatusResponse(is_ready=True), "console"))
+    console = health.describe(NodeSpec("console", "console", "localhost:1", []), "DEPLOYED")
+    assert (status_rows([console])[0]["cert"], hint([console])) == ("unknown", "cluster audit")
+    assert {console.disk_free_bytes, console.clock_error_s, console.restarts, console.rss_bytes} == {None}
+
+
+def test_a_gateway_that_was_never_backed_up_has_no_backup_date():
+    status = GetStatusResponse(last_backup_at={"seconds": 0})
+    assert Health.from_check(_status_from_proto(status, "gateway")).last_backup_at is None
 
 
 @pytest.mark.parametrize(("connected_at", "code"), [(100.0, 0), (90.0, 0), (89.0, 4), (0.0, 4)])

@@ -14,6 +14,7 @@ from orchestrator.pki.authority import is_rotating, load_authority, load_trusted
 from orchestrator.pki.certificates import diagnose_leaf, ensure_certificates, list_certificates, list_leaves
 from orchestrator.pki.revocation import resolve_identity, revoke_all
 from orchestrator.pki.rotation import (
+    NodeReport,
     Rollout,
     revoke_older,
     rotate_authority,
@@ -261,7 +262,7 @@ def test_a_crash_during_a_token_key_rotation_keeps_every_token_valid(folder, cra
 
 def rollout_with(folder, monkeypatch, nodes, served):
     monkeypatch.setattr(rotation, "served_serial", lambda *_: served)
-    reports = [{"address": "localhost:1", "pid": 7, "certificate": {}} | node for node in nodes]
+    reports = [NodeReport(**{"address": "localhost:1", "pid": 7, "certificate": {}} | node) for node in nodes]
     return Rollout(load_config(folder.config), lambda: reports, timeout_s=0.0)
 
 

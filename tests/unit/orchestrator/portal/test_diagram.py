@@ -8,7 +8,7 @@ from orchestrator.portal.diagram import make_diagram
 from tests.unit.orchestrator.ops.test_explain import HELD, POSTED, bank, trace
 
 CRASHED, RESTARTED, PAUSED, RESUMED = Step.CRASHED, Step.RESTARTED, Step.PAUSED, Step.RESUMED
-READY = Step.OTHER
+READY = Step.READY
 
 
 @pytest.mark.parametrize(
@@ -35,9 +35,7 @@ READY = Step.OTHER
 )
 def test_only_the_outages_during_a_payment_are_drawn(state, faults, labels, outages):
     """The payment lasts from second 10 to second 13."""
-    events = [
-        TimelineEvent(second * 1_000_000, node, "ready" * (step is READY), step) for second, node, step in faults
-    ]
+    events = [TimelineEvent(second * 1_000_000, node, "", step) for second, node, step in faults]
     banks = [bank("HDFC", state, at_us=13_000_000)]
     diagram = make_diagram(Evidence(trace=trace(Outcome.COMMITTED), banks=banks, node_events=events))
     assert [f"{row.node}: {row.label}" for row in diagram.rows if row.color in ("fault", "violet")] == labels

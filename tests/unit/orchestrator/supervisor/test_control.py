@@ -16,6 +16,7 @@ from orchestrator import waiting
 from orchestrator.supervisor import control
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout, send_command
 from orchestrator.supervisor.control_server import serve_control_socket
+from tests.unit.orchestrator.described import node
 
 
 @pytest.fixture
@@ -112,7 +113,7 @@ def test_a_wait_can_outlast_the_progress_of_a_slow_start(path, monkeypatch, exte
     def heartbeats(*_, **__):
         while True:
             clock.now_s += 1
-            yield {"nodes": [{"is_progressing": clock.now_s <= 100}]}
+            yield {"nodes": [node(is_progressing=clock.now_s <= 100).to_json()]}
 
     monkeypatch.setattr(control, "time", clock)
     monkeypatch.setattr(waiting, "time", clock)

@@ -28,7 +28,7 @@ def test_sigterm_stops_the_gateway_then_the_banks_and_leaves_nothing_behind(make
     long_path = tmp_path / ("long" * 20) / ("path" * 20)  # more than a socket address holds
     long_path.mkdir(parents=True)
     cluster = make_cluster(long_path)
-    assert cluster.up()["gateway"]["counters"] == {"committed": 3, "declined": 1}
+    assert cluster.up()["gateway"].counters == {"committed": 3, "declined": 1}
     if hasattr(os, "pidfd_open"):  # Without it, as in conda-forge's Python, threads wait for the children.
         assert cluster.daemon().num_threads() == 1
     children = cluster.daemon().children(recursive=True)
@@ -59,8 +59,8 @@ def test_nodes_are_added_while_the_others_keep_running(make_cluster):
     pids = cluster.pids()
     for name in ("gateway", "SBI", "AXIS"):
         cluster.send("add", spec=asdict(cluster.specs[name]))
-    nodes = cluster.wait(lambda nodes: nodes["SBI"]["is_ready"] and "no response" in nodes["AXIS"]["reason"])
-    assert [node["state"] for node in nodes.values()] == ["RUNNING", "RUNNING", "RUNNING", "REMOTE"]
+    nodes = cluster.wait(lambda nodes: nodes["SBI"].is_ready and nodes["AXIS"].reason_code == "no_response")
+    assert [node.state for node in nodes.values()] == ["RUNNING", "RUNNING", "RUNNING", "REMOTE"]
     assert pids.items() <= cluster.pids().items()
 
 
@@ -68,25 +68,26 @@ def test_a_remote_node_is_checked_but_never_controlled(make_cluster):
     cluster = make_cluster(SBI=[])
     *local, sbi = cluster.plan.nodes
     cluster.plan = replace(cluster.plan, nodes=[*local, replace(sbi, command=[])])
-    assert cluster.up()["SBI"]["pid"] is None
+    assert cluster.up()["SBI"].pid is None
     with subprocess.Popen(
         [*sbi.command, "--instance", "x", "--lifeline-fd", "0"], stdin=subprocess.PIPE
     ) as remote:
-        cluster.wait(lambda nodes: nodes["SBI"]["is_ready"])
+        cluster.wait(lambda nodes: nodes["SBI"].is_ready)
         for request in ("restart", "kill", "pause", "resume"):
             with pytest.raises(CommandError, match=f"SBI runs elsewhere, at {sbi.address}"):
                 cluster.send(request, node="SBI")
         cluster.down()
         assert remote.poll() is None
-    assert next(event for event in cluster.events() if event[0] == "SBI") == ("SBI", "ready", "serving")
+    assert next(event for node, event, _ in cluster.events() if node == "SBI") == "ready"
 
 
-def test_a_crash_loop_ends_in_fatal_with_the_last_output(make_cluster):
+def test_a_crash_loop_ends_in_fatal_with_the_nodes_own_reason_and_not_its_last_output(make_cluster):
     cluster = make_cluster(HDFC=["--exit", "3"])
     cluster.start()
-    node = cluster.wait(lambda nodes: nodes["HDFC"]["state"] == "FATAL")["HDFC"]
-    assert node["reason"] == "gave up after 5 starts in 10 s: exit code 3: cannot continue"
-    assert (node["starts"], node["last_lines"]) == (5, ["loading", "cannot continue"])
+    node = cluster.wait(lambda nodes: nodes["HDFC"].state == "FATAL")["HDFC"]
+    assert node.reason_code == "start_limit_reached"
+    assert node.reason.endswith("cannot continue")
+    assert (node.starts, node.last_lines) == (5, ["cannot continue", "closing"])
 
 
 def test_nothing_is_started_during_a_shutdown(make_cluster):
@@ -102,17 +103,17 @@ def test_nothing_is_started_during_a_shutdown(make_cluster):
 
 def test_a_timed_pause_ends_on_time_or_with_its_client_or_its_process(make_cluster):
     cluster = make_cluster()
-    pid = cluster.up()["HDFC"]["pid"]
+    pid = cluster.up()["HDFC"].pid
     pause = {"do": "pause", "node": "HDFC", "for_s": 600}
     assert list(stream_command(cluster.socket, {**pause, "for_s": 0.1})) == [{"done": True}]
 
     client = stream_command(cluster.socket, pause)
     next(client)
-    assert cluster.nodes()["HDFC"]["reason"] == "paused and held by chaos"
+    assert cluster.nodes()["HDFC"].is_paused
     with pytest.raises(CommandError, match="HDFC is already paused"):
         cluster.send(**pause)
     client.close()
-    assert cluster.wait(lambda nodes: not nodes["HDFC"]["reason"])["HDFC"]["pid"] == pid
+    assert cluster.wait(lambda nodes: not nodes["HDFC"].reason)["HDFC"].pid == pid
 
     client = stream_command(cluster.socket, pause, timeout_s=TIMEOUT_S)
     next(client)
@@ -127,11 +128,11 @@ def test_a_paused_node_is_restarted_as_hung_unless_it_is_held(make_cluster):
     cluster.send("pause", node="gateway")
     pids = cluster.pids()
     # By the time the gateway is killed, HDFC has been unresponsive for at least as long.
-    nodes = cluster.wait(lambda nodes: nodes["gateway"]["pid"] not in (None, pids["gateway"]))
-    assert (nodes["HDFC"]["pid"], nodes["HDFC"]["reason"]) == (pids["HDFC"], "paused and held by chaos")
+    nodes = cluster.wait(lambda nodes: nodes["gateway"].pid not in (None, pids["gateway"]))
+    assert (nodes["HDFC"].pid, nodes["HDFC"].is_paused) == (pids["HDFC"], True)
     assert ("gateway", "killed", "hung: no response for 0.5 s") in cluster.events()
     assert cluster.send("heal", id="*") == {"healed": ["pause HDFC"]}
-    cluster.wait(lambda nodes: nodes["HDFC"]["is_ready"])
+    cluster.wait(lambda nodes: nodes["HDFC"].is_ready)
 
 
 def test_no_process_outlives_a_killed_daemon(make_cluster):

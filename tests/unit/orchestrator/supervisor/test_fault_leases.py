@@ -99,7 +99,7 @@ def test_a_fault_survives_the_proxy_but_not_its_client_and_the_proxy_not_the_dae
     wait_until(lambda: is_open("HDFC->gateway"), "the proxy listens")
     client = stream_command(cluster.socket, {"do": "inject", "fault": CUT, "for_s": 60})
     next(client)
-    assert [fault["id"] for fault in cluster.nodes()["HDFC"]["faults"]] == ["f1"]
+    assert [fault["id"] for fault in cluster.nodes()["HDFC"].faults] == ["f1"]
     proxy().kill()
     wait_until(lambda: cluster.events("proxy-exited") and is_open("client->gateway"), "another proxy listens")
     assert not is_open("HDFC->gateway")

@@ -157,7 +157,9 @@ async def test_text_from_a_bank_is_escaped_and_shortened(bank, checker):
     bank.response = pb.GetStatusResponse(not_ready_reason=text, version=text, warnings=["\x1b[2J"] * 50_000)
     checker.watch(bank.port)
     result = await checker.result("responder")
-    assert "\x1b" not in "".join([result["reason"], result["version"], *result["warnings"]])
+    assert "\x1b" not in "".join(
+        [result["reason"], result["version"], *(warning["text"] for warning in result["warnings"])]
+    )
     assert len(json.dumps(result)) < 20_000
     bank.response = text[:4000]
     assert (await checker.result("error"))["error"].startswith("UNKNOWN: \\x1b[2J")

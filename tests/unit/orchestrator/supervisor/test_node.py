@@ -22,7 +22,7 @@ POLICY = RestartPolicy(backoff_s=0.001, max_backoff_s=0.001, start_limit=3)
 
 
 class FakeProcess:
-    pid, cpu_s, is_sleeping = 7, 0.0, True
+    pid, cpu_s, is_sleeping, exit_reason = 7, 0.0, True, ""
 
     def __init__(self):
         self.signals = []
@@ -54,7 +54,7 @@ class Rig:
         monkeypatch.setattr(node_module, "ChildProcess", self._spawn)
         monkeypatch.setattr(node_module, "_now_s", lambda: asyncio.get_running_loop().time() + self.skipped_s)
         plan = Plan(str(root), [SPEC], POLICY, [], [])
-        self.node = ManagedNode(SPEC, plan, self, lambda _, event, __: self.events.append(event), -1)
+        self.node = ManagedNode(SPEC, plan, self, lambda _, event, *__: self.events.append(event), -1)
 
     def _spawn(self, command, **_):
         if self.spawn_errors:
@@ -109,8 +109,22 @@ async def test_failed_checks_of_a_dead_process_do_not_count_against_its_successo
 
 async def test_a_response_from_another_process_is_not_trusted(rig):
     rig.respond("another instance")
-    assert "another process responds" in rig.node.describe()["reason"]
+    assert rig.node.describe().reason_code == "wrong_process"
     assert not rig.node.is_ready
+
+
+@pytest.mark.parametrize(
+    ("result", "code"),
+    [
+        ({"health": {"is_ready": True}}, ""),
+        ({"health": {"is_ready": False}}, "not_ready"),
+        ({"error": "any text", "waited_s": 0.0}, "no_response"),
+        ({"error": "any text", "is_certificate_error": True}, "certificate_error"),
+    ],
+)
+async def test_each_result_of_a_health_check_has_its_reason_code(rig, result, code):
+    rig.node.on_health_check({"instance": rig.instance, "responder": rig.instance, **result})
+    assert rig.node.describe().reason_code == code
 
 
 async def test_each_change_of_readiness_is_recorded_once(rig):
@@ -118,7 +132,7 @@ async def test_each_change_of_readiness_is_recorded_once(rig):
     rig.respond()
     rig.respond()
     assert rig.events == ["started", "running", "ready", "not-ready", "ready"]
-    assert rig.node.describe()["version"] == "0.1.0"
+    assert rig.node.describe().version == "0.1.0"
 
 
 async def test_a_busy_node_has_longer_to_respond(rig):
@@ -178,7 +192,7 @@ async def test_a_start_counts_as_progress_unless_it_follows_a_crash(monkeypatch,
     rig.node.start()
     for expected in True, False:
         rig.time_out(0.01, cpu_share=1.0)
-        assert rig.node.describe()["is_progressing"] == expected
+        assert rig.node.describe().is_progressing == expected
         await rig.crash()
 
 
@@ -196,22 +210,22 @@ async def test_a_node_that_responds_while_it_builds_an_index_makes_progress(
         rig.skipped_s += 10
         rig.processes[-1].cpu_s += 10 * cpu_share
         rig.node.sample()
-    assert rig.node.describe()["is_progressing"] == expected
+    assert rig.node.describe().is_progressing == expected
 
 
 async def test_only_the_injected_kill_is_attributed_to_chaos(rig):
     rig.node.kill()
     await rig.crash(-9)
-    assert rig.node.describe()["reason"] == "killed by chaos"
+    assert rig.node.describe().reason_code == "killed_by_chaos"
     rig.processes[1].exit(-9)
-    assert (rig.node.describe()["reason"], rig.instance) == ("killed by signal 9", None)
+    assert (rig.node.describe().reason_code, rig.instance) == ("killed", None)
 
 
 async def test_a_lack_of_memory_or_disk_never_makes_a_node_fatal(rig):
     numbers = errno.ENOMEM, errno.EAGAIN, errno.ENOSPC, errno.EIO, errno.EROFS
     rig.spawn_errors = [OSError(number, os.strerror(number)) for number in numbers]
     await rig.crash()
-    assert (rig.spawn_errors, rig.node.describe()["restarts"]) == ([], 6)
+    assert (rig.spawn_errors, rig.node.describe().restarts) == ([], 6)
 
 
 async def test_a_held_node_can_count_as_hung_only_after_it_is_resumed(rig):
@@ -232,12 +246,12 @@ async def test_the_start_time_follows_a_change_of_the_clock(rig, monkeypatch):
     """Otherwise a node that started while the clock was ahead would look new, and its holds never stuck."""
     now_s = time.time() - 6 * 3600
     monkeypatch.setattr(time, "time", lambda: now_s)
-    assert datetime.fromisoformat(rig.node.describe()["started_at"]).timestamp() == pytest.approx(now_s, abs=600)
+    assert datetime.fromisoformat(rig.node.describe().started_at).timestamp() == pytest.approx(now_s, abs=600)
 
 
 def test_a_remote_node_is_recorded_only_when_its_readiness_changes():
     events = []
-    node = RemoteNode(SPEC, None, lambda _, event, __: events.append(event))
+    node = RemoteNode(SPEC, None, lambda _, event, *__: events.append(event))
     passed, failed = {"health": {"is_ready": True}}, {"error": "timed out"}
     for result in (passed, passed, failed, failed, passed):
         node.on_health_check(result)

@@ -14,7 +14,7 @@ from tests.support.timing import until, wait_until
 
 pytestmark = pytest.mark.cluster
 
-SLEEP = ["sleep", "600"]
+SLEEP = ["sh", "-c", "exec sleep 600"]
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ async def test_the_process_group_ends_with_its_leader(spawn):
     wait_until(lambda: not is_alive(grandchild), "the grandchild has exited")
 
 
-async def test_a_child_inherits_only_its_lifeline_and_no_password(spawn, lifeline, monkeypatch):
+async def test_a_child_inherits_only_its_two_pipes_and_no_password(spawn, lifeline, monkeypatch):
     monkeypatch.setenv("CLUSTER_PASSWORD", "alice123")
     with open(os.devnull) as secret:  # noqa: ASYNC230, PTH123
         os.set_inheritable(secret.fileno(), True)
@@ -83,7 +83,7 @@ async def test_a_child_inherits_only_its_lifeline_and_no_password(spawn, lifelin
     await exit_code(process)
     descriptors, password = process.last_lines(2)
     # The fifth descriptor is that of the listing itself.
-    assert (len(descriptors.split()), str(lifeline.read_fd) in descriptors.split(), password) == (5, True, "None")
+    assert (len(descriptors.split()), str(lifeline.read_fd) in descriptors.split(), password) == (6, True, "None")
 
 
 def test_a_spawn_does_not_recreate_a_cluster_folder_that_was_moved(lifeline, tmp_path):
@@ -94,7 +94,7 @@ def test_a_spawn_does_not_recreate_a_cluster_folder_that_was_moved(lifeline, tmp
 
 async def test_the_last_lines_are_those_of_this_run(spawn, output):
     output.write_text("of an earlier run\n")
-    process = spawn(["seq", "3"])
+    process = spawn(["sh", "-c", "seq 3"])
     await exit_code(process)
     assert (process.last_lines(2), process.last_lines(9)) == (["2", "3"], ["1", "2", "3"])
     assert output.read_text().startswith("of an earlier run")
@@ -119,7 +119,7 @@ def test_a_trimmed_file_keeps_its_last_lines_and_its_writer(output):
 async def run_helper(command, logs, initial_messages=()):
     """Run a helper until it has exited twice, and return its messages and the reasons for its exits."""
     messages, exits = [], []
-    helper = HelperProcess("helper", command, logs, lambda: initial_messages)
+    helper = HelperProcess("proxy", command, logs, lambda: initial_messages)
     task = asyncio.create_task(helper.run(messages.append, lambda *event: exits.append(event[2])))
     await until(lambda: len(exits) >= 2)
     task.cancel()

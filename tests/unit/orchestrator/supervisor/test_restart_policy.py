@@ -401,39 +401,48 @@ def test_the_backoff_doubles_up_to_its_cap_and_half_of_it_is_random(failures, ji
 
 
 @pytest.mark.parametrize(
-    ("event", "reason"),
+    ("event", "code"),
     [
-        (Exited(-9), "killed by signal 9"),
-        (Exited(1), "exit code 1"),
-        (Exited(75, "port 60051 is in use"), "exit code 75: port 60051 is in use"),
-        (Exited(0), "exit code 0"),
-        (Exited(None, "no memory"), "cannot be started: no memory"),
-        (Exited(-9, is_chaos=True), "killed by chaos"),
-        (Exited(78, "certs/ca/ca.crt is missing"), "exit code 78: certs/ca/ca.crt is missing"),
+        (Exited(-9), "killed"),
+        (Exited(-15), "killed"),
+        (Exited(-11), "crashed"),
+        (Exited(1), "crashed"),
+        (Exited(75, "port 60051 is in use"), "temporary_failure"),
+        (Exited(0), "exited"),
+        (Exited(None, "no memory"), "spawn_failed"),
+        (Exited(-9, is_chaos=True), "killed_by_chaos"),
+        (Exited(78, "certs/ca/ca.crt is missing"), "config_error"),
     ],
 )
-def test_the_reason_for_an_exit_is_kept(event, reason):
+def test_the_reason_for_an_exit_is_kept(event, code):
     started = play("0 start STARTING spawn")
     exited, _ = step(started, event, POLICY, 1.0, JITTER)
-    assert exited.reason == reason
+    assert exited.reason.code == code
+    assert event.message in exited.reason.text
 
 
 def test_a_hung_node_is_reported_as_hung_and_not_as_killed():
     hung = play("0 start STARTING spawn\n1 passed RUNNING\n2 failed RUNNING\n7 failed RUNNING kill")
     exited, _ = step(hung, Exited(-9), POLICY, 7.1, JITTER)
-    assert exited.reason == "hung: no response for 5 s"
+    assert exited.reason.code == "hung"
     started, _ = step(exited, TimerExpired(), POLICY, 8.0, JITTER)
     again, _ = step(started, Exited(3), POLICY, 8.1, JITTER)
-    assert again.reason == "exit code 3"
+    assert again.reason.code == "crashed"
+
+
+def test_a_node_that_never_responded_is_not_reported_as_hung():
+    silent = play("0 start STARTING spawn\n1 failed STARTING\n31 failed STARTING kill")
+    assert step(silent, Exited(-9), POLICY, 31.1, JITTER)[0].reason.code == "start_timed_out"
 
 
 def test_giving_up_names_the_last_failure():
     given_up = play(SCENARIOS["a node is given up after five starts in ten seconds"])
-    assert given_up.reason == "gave up after 5 starts in 10 s: exit code 1"
+    assert given_up.reason == ("start_limit_reached", "gave up after 5 starts in 10 s: exit code 1")
 
 
 def test_a_commanded_restart_leaves_no_reason():
-    assert play(SCENARIOS["a start while stopping is a restart: it spawns once the node has exited"]).reason == ""
+    restarted = play(SCENARIOS["a start while stopping is a restart: it spawns once the node has exited"])
+    assert restarted.reason == ("", "")
 
 
 def test_commanded_restarts_are_not_counted():

@@ -155,12 +155,12 @@ def test_a_fatal_node_fails_a_restart_with_its_output_and_the_next_up_starts_it(
     prepare(config)
     cluster.up()
     broken.touch()
-    with pytest.raises(CommandError, match="HDFC is FATAL, not serving: exit code 78: cannot continue"):
+    with pytest.raises(CommandError, match=r"HDFC.*FATAL.*cannot continue"):
         list(restart_nodes(cluster.folder, "HDFC", TIMEOUT_S))
-    assert capsys.readouterr().err.endswith("  loading\n")
+    assert capsys.readouterr().err.endswith("  closing\n")
     broken.unlink()
     nodes, is_new = bring_up(config, TIMEOUT_S)
-    assert ([each["is_ready"] for each in nodes], is_new) == ([True, True], False)
+    assert ([each.is_ready for each in nodes], is_new) == ([True, True], False)
 
 
 def test_a_rolling_restart_takes_the_local_banks_first(make_cluster):
@@ -168,8 +168,8 @@ def test_a_rolling_restart_takes_the_local_banks_first(make_cluster):
     cluster.write_config()
     before = cluster.up()
     restarted = list(restart_nodes(cluster.folder, None, TIMEOUT_S))
-    assert [each["name"] for each in restarted] == ["HDFC", "gateway"]
-    assert all(each["is_ready"] and each["pid"] != before[each["name"]]["pid"] for each in restarted)
+    assert [each.name for each in restarted] == ["HDFC", "gateway"]
+    assert all(each.is_ready and each.pid != before[each.name].pid for each in restarted)
 
 
 def test_a_restart_fails_if_another_node_is_no_longer_ready(make_cluster, tmp_path, monkeypatch):
@@ -179,7 +179,7 @@ def test_a_restart_fails_if_another_node_is_no_longer_ready(make_cluster, tmp_pa
     restart = restart_nodes(cluster.folder, "gateway", TIMEOUT_S)
     next(restart)
     (tmp_path / "disconnected").touch()
-    cluster.wait(lambda nodes: nodes["HDFC"]["reason"] == "warming up")
+    cluster.wait(lambda nodes: nodes["HDFC"].reason == "warming up")
     monkeypatch.setattr(control, "wait_for_nodes", lambda path, *_, **__: control.fetch_nodes(path))
     with pytest.raises(CommandError, match=r"still not serving after 60 s: HDFC \(warming up\)"):
         next(restart)
@@ -190,7 +190,7 @@ def test_the_gateway_is_restarted_although_users_json_is_invalid(make_cluster):
     cluster.write_config()
     cluster.up()
     (cluster.folder.root / "users.json").write_text('{"users": [,]}')
-    assert next(restart_nodes(cluster.folder, "gateway", TIMEOUT_S))["is_ready"]
+    assert next(restart_nodes(cluster.folder, "gateway", TIMEOUT_S)).is_ready
 
 
 def test_no_node_is_restarted_or_added_after_the_program_has_changed(cluster, tmp_path, monkeypatch):

@@ -184,21 +184,22 @@ def test_a_run_fails_if_none_of_its_faults_could_be_injected(scheduled, skipped,
 
 
 @pytest.mark.parametrize(
-    ("event", "text", "is_passed"),
+    ("event", "code", "is_passed"),
     [
-        ("backoff", "killed by chaos; next start in 0.1 s", True),
-        ("backoff", "exit code 70: fatal: IOError: disk I/O error; next start in 0.2 s", True),
-        ("backoff", "exit code 75: port 60051 is in use; next start in 5.0 s", True),
-        ("backoff", "hung: no response for 30 s; next start in 0.1 s", False),
-        ("backoff", "exit code 70: fatal: KeyError: 7; next start in 0.1 s", False),
-        ("backoff", "killed by signal 11; next start in 0.1 s", False),
-        ("backoff", "exit code 0; next start in 0.1 s", False),
-        ("fatal", "exit code 78: its database is corrupt", False),
-        ("terminated", "exit code 1", True),
+        ("backoff", "killed_by_chaos", True),
+        ("backoff", "killed", True),
+        ("backoff", "temporary_failure", True),
+        ("backoff", "hung", False),
+        ("backoff", "crashed", False),
+        ("backoff", "exited", False),
+        ("fatal", "config_error", False),
+        ("proxy-exited", None, False),
+        ("terminated", "crashed", True),
     ],
 )
-def test_a_process_that_failed_by_itself_is_found_although_it_recovered(event, text, is_passed):
-    assert checker.check_exits([{"node": "HDFC", "event": event, "text": text}]).is_passed == is_passed
+def test_a_process_that_failed_by_itself_is_found_although_it_recovered(event, code, is_passed):
+    events = [{"node": "HDFC", "event": event, "reason_code": code, "text": ""}]
+    assert checker.check_exits(events).is_passed == is_passed
 
 
 def test_a_verdict_lists_the_first_findings_and_counts_the_others():

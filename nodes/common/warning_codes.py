@@ -1,0 +1,80 @@
+"""The codes of the warnings in a node's status. docs/reference/status-codes.md explains each code.
+
+Programs decide by a warning's code. Its text is only for people, and may be reworded in any release.
+"""
+
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from typing import TYPE_CHECKING, Self
+
+if TYPE_CHECKING:  # `cluster status` and the supervisor import this module, and do not load protobuf.
+    from interbank.v1.operator_pb2 import GetStatusResponse
+
+
+class WarningCode(StrEnum):
+    """A condition that needs an operator's attention. The values are public, so never rename a member."""
+
+    UNKNOWN = auto()
+    # Reported by any process.
+    FILE_UNUSABLE = auto()
+    LOG_UNWRITABLE = auto()
+    CLOCK_WRONG = auto()
+    CERTIFICATE_REVOKED = auto()
+    CERTIFICATE_INVALID = auto()
+    DISK_NEARLY_FULL = auto()
+    DATABASE_UNAVAILABLE = auto()
+    STATEMENT_REFUSED = auto()
+    # Reported by the gateway.
+    AUTHORITY_EXPIRING = auto()
+    CLIENT_CERTIFICATE_EXPIRING = auto()
+    BANK_CLOCK_WRONG = auto()
+    DATABASE_DIVERGED = auto()
+    DECISIONS_MISSING = auto()
+    NOT_APPLIED = auto()
+    ACCOUNTS_PENDING = auto()
+    ACCOUNT_REFUSED = auto()
+    CAP_NEARLY_REACHED = auto()
+    COMMIT_LOG_BEHIND = auto()
+    COMMIT_LOG_UNWRITABLE = auto()
+    TRANSACTION_LOG_BEHIND = auto()
+    TRANSACTION_LOG_UNWRITABLE = auto()
+    # Reported by a bank.
+    LEDGER_STOPPED = auto()
+    LEDGER_FAILING = auto()
+    LEDGER_BEHIND = auto()
+    # Added by the orchestrator.
+    APPLY_REJECTED = auto()
+    BANK_DISCONNECTED = auto()
+    WEB_NOT_SERVING = auto()
+    REPLICA_NOT_SERVING = auto()
+    TOKEN_KEY_DIFFERS = auto()
+    BALANCE_CHECK_OVERDUE = auto()
+    RENEWAL_OVERDUE = auto()
+    REVOCATIONS_OUTDATED = auto()
+
+    @classmethod
+    def _missing_(cls, _: object) -> Self:
+        """Treat the code of a later release as `UNKNOWN`, which no command ever ignores."""
+        return cls("unknown")
+
+
+@dataclass(frozen=True, slots=True)
+class NodeWarning:
+    """One warning. ``subject`` is the bank or the client that it concerns, or is empty if there is none."""
+
+    code: WarningCode
+    text: str
+    subject: str = ""
+
+
+def add_warning(status: "GetStatusResponse", code: WarningCode, text: str, subject: str = "") -> None:
+    """Add a warning to ``status``, both with its code and as the plain text that clients of 1.2 read."""
+    status.coded_warnings.add(code=code, text=text, subject=subject)
+    status.warnings.append(text)
+
+
+def read_warnings(status: "GetStatusResponse") -> list[NodeWarning]:
+    """Return all warnings in ``status``. A node of release 1.2 sends no codes, so its warnings are `UNKNOWN`."""
+    coded = [NodeWarning(WarningCode(sent.code), sent.text, sent.subject) for sent in status.coded_warnings]
+    texts = {warning.text for warning in coded}
+    return coded + [NodeWarning(WarningCode.UNKNOWN, text) for text in status.warnings if text not in texts]

@@ -1,0 +1,60 @@
+"""The codes of the supervisor's events and reasons. docs/reference/status-codes.md explains each code.
+
+Programs decide by these codes, and never by the accompanying text. The values are public, so never change one.
+"""
+
+from enum import StrEnum, auto
+
+
+class ReasonCode(StrEnum):
+    """Why a process is not serving."""
+
+    NONE = ""
+    # The process is running, or runs on another host.
+    NOT_CHECKED = auto()
+    NOT_READY = auto()
+    OPENING_ACCOUNTS = auto()
+    NO_RESPONSE = auto()
+    CERTIFICATE_ERROR = auto()
+    WRONG_PROCESS = auto()
+    PAUSED = auto()
+    # The process has exited.
+    EXITED = auto()
+    CONFIG_ERROR = auto()
+    TEMPORARY_FAILURE = auto()
+    CRASHED = auto()
+    KILLED = auto()
+    KILLED_BY_CHAOS = auto()
+    HUNG = auto()
+    START_TIMED_OUT = auto()
+    SPAWN_FAILED = auto()
+    START_LIMIT_REACHED = auto()
+
+
+class EventCode(StrEnum):
+    """The type of an event in the supervisor's log."""
+
+    STARTED = "started"
+    TERMINATED = "terminated"
+    RUNNING = "running"
+    STOPPING = "stopping"
+    STOPPED = "stopped"
+    BACKOFF = "backoff"
+    FATAL = "fatal"
+    READY = "ready"
+    NOT_READY = "not-ready"
+    KILLED = "killed"
+    CHAOS = "chaos"
+    PAUSED = "paused"
+    RESUMED = "resumed"
+    FAULT_INJECTED = "fault-injected"
+    FAULT_HEALED = "fault-healed"
+    SUPERVISOR_STARTED = "supervisor-started"
+    SUPERVISOR_STOPPED = "supervisor-stopped"
+    PARENT_EXITED = "parent-exited"
+    HEALTH_CHECKER_EXITED = "health-checker-exited"
+    PROXY_EXITED = "proxy-exited"
+    FILE_RECREATED = "file-recreated"
+    APPLIED = "applied"
+    NOT_APPLIED = "not-applied"
+    CERTIFICATE_RENEWAL = "certificate-renewal"

@@ -1,0 +1,199 @@
+"""The status of one process, as the supervisor reports it and `cluster status` prints it.
+
+`Health` is what a health check learns from the process, and `NodeStatus` adds what the supervisor knows. Both are
+sent between processes as JSON objects with the same field names. The nested parts contain only the keys that the
+process reported, and operator.proto describes their values.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from typing import TYPE_CHECKING, Any, NotRequired, Self, TypedDict
+
+from nodes.common.warning_codes import NodeWarning, WarningCode
+from orchestrator.output.codes import ReasonCode
+
+if TYPE_CHECKING:
+    from orchestrator.supervisor.plan import NodeSpec
+
+
+class CertificateReport(TypedDict, total=False):
+    """The fields of ``CertificateStatus``. Dates are in RFC 3339 format, or None if they were not reported."""
+
+    serial: str
+    ends_at: str | None
+    authority_ends_at: str | None
+    caller_expiries: dict[str, int]
+    authorities: list[str]
+    revoked: dict[str, int]
+    token_key: str
+    has_stale_streams: bool
+
+
+class _Replica(TypedDict):
+    is_leader: bool
+    leader_address: str
+    leases_taken: int
+
+
+class _BankConnection(TypedDict):
+    name: str
+    is_connected: bool
+    clock_error_s: NotRequired[float]
+
+
+class _LimitUse(TypedDict):
+    name: str
+    limit_minor: int
+    used_minor: int
+
+
+class _Rejections(TypedDict):
+    identity: str
+    limit: str
+    count: int
+
+
+class OwnLedgerCounters(TypedDict):
+    """The fields of ``OwnLedgerStatus``."""
+
+    outbox: int
+    oldest_ms: int
+    error: str
+    stopped: str
+    redirected: int
+
+
+class Counters(TypedDict, total=False):
+    """The fields of ``GatewayStatus`` or ``BankStatus`` that the orchestrator reads. A follower reports none."""
+
+    currency: str
+    # The gateway.
+    epoch: int
+    committed: int
+    declined: int
+    durations: list[int]
+    banks: list[_BankConnection]
+    diverged_banks: list[str]
+    opening_banks: list[str]
+    balance_check: str
+    balance_check_details: str
+    balance_check_failed: bool
+    balance_check_age_ms: int
+    balance_check_error: str
+    net_debit_caps: list[_LimitUse]
+    daily_limits: list[_LimitUse]
+    rejections: list[_Rejections]
+    second_approver: bool
+    waiting_proposals: int
+    # A bank.
+    in_doubt: int
+    oldest_in_doubt_ms: int
+    net_due_minor: int
+    own_ledger: OwnLedgerCounters
+
+
+@dataclass(frozen=True, kw_only=True)
+class Health:
+    """The result of a process's last health check. A value that the process did not report is None."""
+
+    is_responding: bool = False
+    is_ready: bool = False
+    reason_code: ReasonCode = ReasonCode.NONE
+    reason: str = ""
+    """Why the process is not ready, as text for people."""
+    version: str = ""
+    counters: Counters = field(default_factory=Counters)
+    certificate: CertificateReport = field(default_factory=CertificateReport)
+    warnings: Sequence[NodeWarning] = ()
+    replica: _Replica | None = None
+    """None unless the node's database is PostgreSQL."""
+    disk_free_bytes: int | None = None
+    disk_size_bytes: int | None = None
+    clock_error_s: float | None = None
+    commit_log_lag_ms: int | None = None
+    last_backup_at: str | None = None
+    checked_at: float = 0.0
+    """When the process reported this, as Unix time, or 0 if it has not responded."""
+    connected_at: float = 0.0
+    """For a bank, the Unix time since which it has always reported a connected gateway, or 0 if unknown."""
+
+    @classmethod
+    def from_json(cls, message: Mapping[str, Any]) -> Self:
+        """Reverse `to_json`.
+
+        This also reads the report of a supervisor of release 1.2, whose warnings are plain text, because such a
+        supervisor keeps running after an upgrade until `cluster down` stops it.
+        """
+        values = {known.name: message[known.name] for known in fields(cls) if known.name in message}
+        values["reason_code"] = ReasonCode(message.get("reason_code", ""))
+        values["warnings"] = [
+            NodeWarning(WarningCode.UNKNOWN, warning)
+            if isinstance(warning, str)
+            else NodeWarning(WarningCode(warning["code"]), warning["text"], warning["subject"])
+            for warning in message.get("warnings", ())
+        ]
+        return cls(**values)
+
+    @classmethod
+    def from_check(cls, result: Mapping[str, Any]) -> Self:
+        """Convert a result of the health checker, which has either the key ``health`` or the key ``error``."""
+        if "error" in result:
+            return cls(reason_code=ReasonCode.NO_RESPONSE, reason=f"no response: {result['error']}")
+        code = ReasonCode.NONE if result["health"]["is_ready"] else ReasonCode.NOT_READY
+        return cls.from_json({**result["health"], "is_responding": True, "reason_code": code})
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields as a JSON object."""
+        return vars(self) | {"warnings": [asdict(warning) for warning in self.warnings]}
+
+    def has_warning(self, code: WarningCode) -> bool:
+        """Return whether one of the warnings has this code."""
+        return any(warning.code is code for warning in self.warnings)
+
+    def describe(self, spec: "NodeSpec", state: str) -> "NodeStatus":
+        """Return the status of the node ``spec``, without the details of a local process."""
+        return NodeStatus(
+            **vars(self),
+            name=spec.name,
+            node=spec.node,
+            role=spec.role,
+            state=state,
+            address=spec.address,
+            listen=spec.listen,
+            url=spec.url,
+            certificate_ends_at=self.certificate.get("ends_at") or spec.certificate_ends_at,
+            restarts=0 if spec.command else None,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeStatus(Health):
+    """The status of one process. `NodeSpec` describes the fields that identify the process."""
+
+    name: str
+    node: str
+    role: str
+    state: str
+    """A `ProcessState`, or ``REMOTE`` or ``DEPLOYED`` for a process that no supervisor on this host runs."""
+    address: str
+    listen: str = ""
+    url: str = ""
+    certificate_ends_at: str = ""
+    is_progressing: bool = False
+    """Whether the process is starting, and is using the CPU to do so."""
+    pid: int | None = None
+    started_at: str | None = None
+    starts: int = 0
+    restarts: int | None = None
+    next_start_in_s: float | None = None
+    cpu_percent: float | None = None
+    rss_bytes: int | None = None
+    last_lines: Sequence[str] = ()
+    """The last output of a process that has failed."""
+    faults: Sequence[Mapping[str, Any]] = ()
+    """The injected faults that affect the process, as `FaultLeases.describe` returns them."""
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether a chaos command has paused the process."""
+        return self.reason_code is ReasonCode.PAUSED
