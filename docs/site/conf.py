@@ -16,7 +16,7 @@ import interbank
 ROOT = Path(__file__).parents[2]
 
 # The package imports its classes on first use, and autodoc documents only those that are already there.
-for name in set(interbank.__all__) - {"PaymentRequest"}:  # a deprecated alias
+for name in interbank.__all__:
     setattr(interbank, name, getattr(interbank, name))
 
 project = "Secure Distributed Payment Gateway"

@@ -1,14 +1,14 @@
 """Forwards payments to the gateway in batches, and writes a line to the request log for each payment.
 
 Batches travel over one stream, in the same way as calls that a gateway follower forwards to its leader. The first
-payment opens the stream. While no stream is open, for example because the gateway runs release 1.0, each payment
-is sent as a separate call.
+payment opens the stream. While no stream is open, each payment is sent as a separate call.
 """
 
 import asyncio
 import contextvars
 import math
 import time
+from contextlib import suppress
 from typing import cast
 
 import grpc
@@ -30,9 +30,6 @@ from nodes.security.tls import Peer, read_der_peer
 from nodes.telemetry.logs import EventLog
 
 _REOPEN_INTERVAL_S = 1.0
-_DENIED_INTERVAL_S = 600.0
-"""How long to wait before reopening a stream that was denied. A gateway replica of release 1.0 always denies the
-stream, and writes each denial to its audit log."""
 _NO_CERTIFICATE = Peer("", None, "", -math.inf)
 
 
@@ -104,18 +101,13 @@ class PaymentForwarder:
         return None
 
     async def _run_stream(self) -> None:
-        try:
-            with self._gateway.connect() as stubs:
-                batcher = CallBatcher(stubs.channel)
-                if await asyncio.wait_for(batcher.open(), deadlines.batch_stream_s):
-                    if self._stream is not None:
-                        self._stream[1].close()
-                    self._stream = stubs, batcher
-                    await batcher.run()
-        except errors.PermissionDenied:
-            self._reopen_at_s = time.monotonic() + _DENIED_INTERVAL_S
-        except (errors.ClientError, TimeoutError):
-            pass
+        with suppress(errors.ClientError, TimeoutError), self._gateway.connect() as stubs:
+            batcher = CallBatcher(stubs.channel)
+            if await asyncio.wait_for(batcher.open(), deadlines.batch_stream_s):
+                if self._stream is not None:
+                    self._stream[1].close()
+                self._stream = stubs, batcher
+                await batcher.run()
 
 
 def _to_grpc_error(encoded: bytes) -> grpc.aio.AioRpcError:

@@ -15,7 +15,6 @@ import shutil
 from collections.abc import AsyncIterator, Sequence
 from contextlib import nullcontext, suppress
 from hashlib import sha256
-from http import HTTPStatus
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from zoneinfo import ZoneInfo
@@ -108,7 +107,7 @@ def take_backup(config: ClusterConfig, target: Path, previous: Backup | None = N
 def announce_backup(config: ClusterConfig) -> None:
     """Notify a running gateway that a backup has completed, so that monitoring can track the backup's age."""
     if _is_running(config):
-        # The backup is good even if the gateway is of an earlier version, or has just gone down.
+        # The backup is good even if the gateway has just gone down.
         with suppress(ClientError), connect_gateway(config) as gateway:
             gateway.record_backup()
 
@@ -205,8 +204,6 @@ async def _fetch_webhooks(config: ClusterConfig) -> AsyncIterator[DumpPage]:
     """Yield the pages of `nodes.http_api.backup`. Raises `Unavailable` unless all have arrived."""
     tls, decoder = load_operator_tls(config.folder), msgspec.json.Decoder(DumpPage | str | None)
     async with request_api(config, tls, "GET", "/operator/webhooks", _PAGE_TIMEOUT_S) as response:
-        if response.status_code == HTTPStatus.NOT_FOUND:
-            raise Unavailable("the HTTP API runs an earlier release and must be upgraded first")
         if not response.is_success:
             raise Unavailable(f"the HTTP API refused the operator's certificate (HTTP {response.status_code})")
         unparsed = b""

@@ -28,7 +28,6 @@ _SERVICE = pb.DESCRIPTOR.services_by_name["CertificateService"]
 _DEADLINES = Deadlines()
 """These do not grow with the payment timeout, so that the process being revoked cannot delay a revocation long."""
 _DETAILS_MAX = 300
-_OLD_RELEASE = "it runs an older release: upgrade it, and export it again"
 
 
 class CallFailed(Exception):
@@ -96,8 +95,7 @@ class CertificateClient:
             try:
                 return bytes(call(request, timeout=_DEADLINES.attempt_s))
             except grpc.RpcError as error:
-                is_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
-                raise _failure(_OLD_RELEASE if is_old else error.details() or error.code().name) from None
+                raise _failure(error.details() or error.code().name) from None
 
     def _post(self, method: str, request: bytes) -> bytes:
         tls = self._tls
@@ -114,8 +112,7 @@ class CertificateClient:
                 )
             if response.is_success:
                 return response.content
-            is_old = response.status_code in (httpx.codes.NOT_FOUND, httpx.codes.MISDIRECTED_REQUEST)
-            raise _failure(_OLD_RELEASE if is_old else str(response.json()["detail"]))
+            raise _failure(str(response.json()["detail"]))
         except httpx.HTTPError as error:
             raise _failure(str(error) or type(error).__name__) from None
         except (ValueError, LookupError, TypeError):

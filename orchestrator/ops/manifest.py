@@ -2,8 +2,7 @@
 
 A full backup contains a database for each node. An incremental backup contains only the records added since its
 *previous* backup, which it identifies by the checksum of that backup's manifest. A *chain* consists of a full
-backup and a sequence of incremental backups, each based on the one before. Backups made by releases 1.0 and 1.1
-have no manifest.
+backup and a sequence of incremental backups, each based on the one before.
 """
 
 import os
@@ -116,10 +115,7 @@ def find_newest(path: Path) -> Backup:
         return _read(path, _TAKE_FULL)
     if newest := max(_backups_in(path), key=lambda backup: backup.manifest.created_at_us, default=None):
         return newest
-    raise CommandError(
-        f"{path} contains no backup on which to base an incremental backup (backups made by releases 1.0 and 1.1"
-        f" cannot be used): {_TAKE_FULL}"
-    )
+    raise CommandError(f"{path} contains no backup on which to base an incremental backup: {_TAKE_FULL}")
 
 
 def find_chain(path: Path) -> list[Backup]:

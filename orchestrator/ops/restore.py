@@ -230,7 +230,7 @@ def _clear(staging: ClusterFolder) -> None:
 
 
 def _stage_unverified(backup: ClusterFolder, staging: ClusterFolder, config: ClusterConfig) -> Contents:
-    """Copy and audit a backup of an earlier release, or the folder of a stopped cluster."""
+    """Copy and audit a directory that has no manifest, such as the directory of a stopped cluster."""
     paths = [*backup.state.glob("*.db"), *backup.state.glob("*.db-wal")]
     with Progress("copying the backup", sum(path.stat().st_size for path in paths)) as progress:
         for path in paths:

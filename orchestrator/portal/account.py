@@ -266,8 +266,8 @@ async def statement(
         if period.output == "xml":
             return await download(parts, Camt053Encoder(period.version), "application/xml", headers)
         shown: dict[StatementSummary, tuple[Movement, ...]] = {}
-        async for part in parts:  # An older gateway ignores the limit.
-            shown[part.summary] = (shown.get(part.summary, ()) + part.movements)[:_STATEMENT_ROWS_MAX]
+        async for part in parts:
+            shown[part.summary] = shown.get(part.summary, ()) + part.movements
     except (InvalidArgument, ResourceExhausted, Unavailable) as error:
         return page(request, "account_statement.html.j2", to_problem(error).status, error=error.message, **context)
     return page(request, "account_statement.html.j2", statements=shown.items(), **context)

@@ -118,8 +118,7 @@ def _kind_for(page: str) -> _Kind:
 
 
 def _statement(kind: _Kind, content: str) -> bytes:
-    # The kind is signed, so a renamed cookie is invalid. Release 1.1 signed "session TOKEN" for both kinds,
-    # so its cookies must not match either.
+    # The kind is signed, so a renamed cookie is invalid.
     return f"{kind} cookie {content}".encode()
 
 

@@ -23,6 +23,15 @@ def test_the_http_api_breaks_no_client_of_a_release(recording, document):
     assert breaking_changes(recorded, document) == []
 
 
+@pytest.mark.parametrize("is_deprecated", [False, True])
+def test_only_a_deprecated_operation_or_schema_may_be_removed(document, is_deprecated):
+    old = copy.deepcopy(document)
+    old["paths"]["/v1/old"] = {"get": {"responses": {}, "deprecated": is_deprecated}}
+    old["components"]["schemas"]["Old"] = TEXT | {"deprecated": is_deprecated}
+    removed = ["GET /v1/old was removed", "schema Old was removed"]
+    assert breaking_changes(old, document) == ([] if is_deprecated else removed)
+
+
 def add_field(schema, *, required):
     schema["properties"]["new"] = TEXT
     schema["required"] += ["new"] * required
@@ -40,7 +49,6 @@ def shapes_of(operation):
     ("path", "change", "expected"),
     [
         (PAY[:2], lambda each: each.pop("post"), "POST /v1/payments was removed"),
-        (REQUEST[:2], lambda schemas: schemas.pop("PaymentRequest"), "schema PaymentRequest was removed"),
         (PAY, lambda each: each.pop("parameters"), "header parameter Idempotency-Key was removed"),
         (PAY, lambda each: add_parameter(each, required=True), "query parameter new is now required"),
         (PAY, lambda each: add_parameter(each, required=False), None),

@@ -4,8 +4,7 @@ import type { components, paths, webhooks } from "./api.js";
 
 const api = createClient<paths>();
 const header = { "Idempotency-Key": "order-1042" };
-// The deprecated name of PaymentOrder must remain usable.
-const order: components["schemas"]["PaymentRequest"] = { payer_account: "alice@ICICI", payee_account: "bob@HDFC", amount_minor: "100", currency: "INR" };
+const order: components["schemas"]["PaymentOrder"] = { payer_account: "alice@ICICI", payee_account: "bob@HDFC", amount_minor: "100", currency: "INR" };
 
 await api.POST("/v1/sessions", { body: { user: "alice", password: "alice123" } });
 // @ts-expect-error: the password is required

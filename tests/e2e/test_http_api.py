@@ -869,9 +869,9 @@ def test_the_documents_describe_every_operation_with_its_real_errors(alice):
         assert f'<section id="{operation["operationId"]}">' in page
         errors = [each for status, each in operation["responses"].items() if status >= "400"]
         assert {media for each in errors for media in each["content"]} == {"application/problem+json"}
-    assert set(re.findall(r'#/components/schemas/([^"]+)', json.dumps(document))) == {
-        name for name, schema in document["components"]["schemas"].items() if not schema.get("deprecated")
-    }
+    assert set(re.findall(r'#/components/schemas/([^"]+)', json.dumps(document))) == set(
+        document["components"]["schemas"]
+    )
     assert set(re.findall(r'href="#([^"]+)', page)) <= set(re.findall(r'id="([^"]+)', page))
     assert not re.search(r'&lt;code|<script|style=|(src|href)="(https?:)?//', page)
     assert [problem(alice.get("/v2"))[0], problem(alice.put("/v1/payments"))[0]] == [404, 405]

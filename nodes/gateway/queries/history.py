@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from interbank.names import (
     format_transaction_id,
-    is_payment_id,
     normalize_account,
     normalize_user,
     parse_transaction_id,
@@ -28,7 +27,6 @@ from interbank.v1 import payment_pb2 as pb
 from nodes.core.kinds import FILTERABLE, LISTED, TRAITS
 from nodes.core.mandates import mandate_of
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
-from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import ReadState
 from nodes.gateway.codecs.checkout import parse_mandate_id
 from nodes.gateway.engine import PaymentEngine
@@ -154,9 +152,6 @@ async def parse_page_token(store: GatewayStore, page_token: str, user: str) -> i
     if not page_token:
         return _SEQUENCE_MAX
     key = parse_transaction_id(page_token.partition(_FILTER_MARK)[0])
-    initiator, _, payment_id = page_token.partition("/")  # the format of releases 1.0 and 1.1
-    if is_payment_id(payment_id):
-        key = parse_payment_id(payment_id), initiator
     if key and (decision := (await store.load_decisions([key])).get(key)) and decision.is_visible_to(user):
         return decision.sequence
     raise _invalid_token("page_token")

@@ -1,4 +1,4 @@
-"""The sections about operations: starts, upgrades, disk space, audits, backups, recoveries and migration."""
+"""The sections about operations: starts, disk space, audits, backups, recoveries and migration."""
 
 import shutil
 import time
@@ -25,8 +25,6 @@ from tests.benchmarks.growth.shop import (
 from tests.support.cluster_files import compressed_size, lose_database
 
 START = "Start of the cluster"
-UPGRADE = "First start after an upgrade from release 1.1"
-COMMIT_LOG_CATCH_UP = "Background writing of the commit log after that upgrade"
 AUDIT, AUDIT_OF_FILES = "Full audit of the running cluster", "Full audit of the database files"
 INCREMENTAL_AUDIT = "Incremental audit after 1% more payments"
 BACKUP, INCREMENTAL_BACKUP = "Full backup of the running cluster", "Incremental backup after 1% more payments"
@@ -44,11 +42,6 @@ BACKUP_DISK = "Full backup"
 
 _MEMORY_TARGET_MB, _INCREMENT_TARGET = 400, 0.1
 _AUDITED_PAYMENTS = 2000
-_EMPTY_DERIVED_TABLES = (
-    "DELETE FROM search_index; DELETE FROM ended_request;"
-    " DELETE FROM turnover; UPDATE turnover_progress SET sequence = 0"
-)
-"""Leaves the gateway's database as its migrations from release 1.1 do."""
 
 
 def duration_title(operation: str) -> str:
@@ -97,19 +90,6 @@ def measure_start(history: History, _: Settings) -> Iterator[Figure]:
         yield Figure(
             duration_title("Start without the log files and the commit log"), history.payments, shop.start()
         )
-
-
-def measure_upgrade(history: History, _: Settings) -> Iterator[Figure]:
-    """Remove what release 1.1 did not have, and time how long the gateway takes to build it."""
-    with history.copy() as shop:
-        shop.execute(GATEWAY, _EMPTY_DERIVED_TABLES)
-        for location in shop.config.commit_logs():
-            location.delete_heads()
-            shutil.rmtree(location.folder)
-        yield Figure(duration_title(UPGRADE), history.payments, shop.start())
-        started_s = time.monotonic()
-        shop.wait_for_commit_log()
-        yield Figure(duration_title(COMMIT_LOG_CATCH_UP), history.payments, time.monotonic() - started_s)
 
 
 # -- disk -----------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from typing import Any
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
-from interbank.names import payment_id_from_key
+from interbank.names import format_transaction_id, payment_id_from_key, transaction_id_from_key
 from interbank.v1 import admin_pb2
 from interbank.v1 import checkout_pb2 as pb
 from nodes.core.mandates import charge_of, format_mandate_id, revocation_of, termination_of
@@ -82,7 +82,7 @@ def _create(rng: random.Random) -> Message:
 
 
 def _list_requests(rng: random.Random) -> Message:
-    token = rng.choice(["", f"alice/{request_id(rng)}"])
+    token = rng.choice(["", transaction_id_from_key(request_id(rng), "alice")])
     status = rng.choice(pb.PaymentRequestStatus.values())
     return pb.ListPaymentRequestsRequest(page_size=2, page_token=token, user="alice", status=status)
 
@@ -110,7 +110,7 @@ def _charge(rng: random.Random) -> Message:
 
 
 def _list_mandates(rng: random.Random) -> Message:
-    token = rng.choice(["", f"bob/{format_payment_id(_RECEIVED.payment_id)}"])
+    token = rng.choice(["", format_transaction_id(_RECEIVED.payment_id, "bob")])
     return pb.ListMandatesRequest(page_size=1, page_token=token, user="alice")
 
 

@@ -492,9 +492,3 @@ def test_an_unanswered_query_for_the_limit_does_not_make_an_item_count_as_sent(o
     save(outbox)
     assert deliver(outbox, GatewayWithKey(left=[OutcomeUnknown("late")]), patience_s=0.0) == []
     assert states(outbox) == [OutboxState.NEVER_SENT]
-
-
-def test_items_are_sent_to_an_older_gateway_that_does_not_report_the_limit(outbox):
-    save(outbox)
-    deliver(outbox, GatewayWithKey(COMMITTED, left=[None]))
-    assert states(outbox) == [OutboxState.COMMITTED]

@@ -8,6 +8,7 @@ from uuid import UUID, uuid4
 import grpc
 import pytest
 
+from interbank.names import transaction_id_from_key
 from interbank.v1 import bank_pb2
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.account_pb2 import ListAccountsRequest
@@ -96,7 +97,9 @@ async def test_pages_list_the_users_payments_without_declined_incoming_ones(serv
 
 async def test_a_page_token_must_name_one_of_the_users_payments(service):
     with pytest.raises(InvalidArgument, match="page_token"):
-        await service.ListPayments(pb.ListPaymentsRequest(page_token=f"bob/{UUID(int=2)}"), None)
+        await service.ListPayments(
+            pb.ListPaymentsRequest(page_token=transaction_id_from_key(UUID(int=2), "bob")), None
+        )
 
 
 @pytest.mark.parametrize("number", [2, 5], ids=["between others", "declined incoming"])

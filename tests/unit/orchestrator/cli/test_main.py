@@ -54,7 +54,6 @@ def test_help_imports_only_click_and_the_list_of_commands():
     loaded = set(output.stderr.split())
     ours = {
         "interbank",  # for its version
-        "interbank.deprecation",
         "nodes",
         "nodes.common",
         "nodes.common.startup",

@@ -79,7 +79,7 @@ def test_a_backup_with_a_damaged_store_is_not_restored(folder, contents, run):
     saved = folder.root / "saved/state/api.db"
     saved.write_bytes(saved.read_bytes()[:8192].ljust(saved.stat().st_size, b"x"))
     assert "api.db was changed after the backup" in run("restore", "saved", "--uncertain-access=keep").stderr
-    (folder.root / "saved" / MANIFEST).unlink()  # As in a backup of release 1.1.
+    (folder.root / "saved" / MANIFEST).unlink()  # As in a copy of a stopped cluster.
     assert "api.db is corrupt" in run("restore", "saved", "--uncertain-access=keep").stderr
     assert at_store(folder, read) == contents
 
