@@ -22,9 +22,8 @@ applies these rules:
     confirmed    a single bank disagrees                 that bank's clock is wrong
     ===========  ======================================  ====================================================
 
-A bank does not count against the gateway if a jump of the bank's own clock explains the difference. A bank that
-runs release 1.0 or 1.1 does not report its time, and counts as agreeing. If a cluster has only one bank, that bank
-alone can outvote an unconfirmed clock.
+A bank does not count against the gateway if a jump of the bank's own clock explains the difference. If a cluster
+has only one bank, that bank alone can outvote an unconfirmed clock.
 
 Sources: CockroachDB's maximum offset; TigerBeetle's cluster clock, for the intervals and the monotonic clock.
 """
@@ -100,11 +99,8 @@ class ClockCheck:
 
     def __init__(self, max_offset_us: int) -> None:
         self.max_offset_us = max_offset_us
-        self.banks: dict[str, Sample | None] = {}
-        """At the gateway's leader, the newest sample from each connected bank.
-
-        The value is None if the bank does not report its time.
-        """
+        self.banks: dict[str, Sample] = {}
+        """At the gateway's leader, the newest sample from each connected bank."""
         self.bank_count = 0
         """The number of banks in the cluster."""
         self.awaited_count = 0
@@ -142,9 +138,7 @@ class ClockCheck:
             return Verdict(True, jump_us)
         if self._origin_us is not None:
             self._confirm(origin_us)  # This keeps up with NTP's small corrections.
-        differing = {
-            bank: sample for bank, sample in self.banks.items() if sample and not self._agrees(sample, origin_us)
-        }
+        differing = {bank: sample for bank, sample in self.banks.items() if not self._agrees(sample, origin_us)}
         self._count_banks(differing, origin_us)
         if self._outvoted_by and not self._agrees(self._outvoted_by[0], origin_us):
             sample, witnesses = self._outvoted_by
@@ -152,13 +146,10 @@ class ClockCheck:
         wrong_banks = {bank: sample.lead_us(origin_us) for bank, sample in differing.items()}
         return Verdict(self._origin_us is not None, wrong_banks=wrong_banks)
 
-    def compare_with_gateway(self, sample: Sample | None, now: Reading) -> None:
-        """Compare this process's clock with a sample from a gateway that trusts its own clock.
-
-        ``sample`` is None if the gateway does not report its time.
-        """
+    def compare_with_gateway(self, sample: Sample, now: Reading) -> None:
+        """Compare this process's clock with a sample from a gateway that trusts its own clock."""
         origin_us = now.wall_us - now.monotonic_us
-        if sample is None or self._agrees(sample, origin_us):
+        if self._agrees(sample, origin_us):
             self._confirm(origin_us)
         elif self._origin_us is None or not self._agrees(sample, self._origin_us):
             self._origin_us, self._outvoted_by = None, (sample, ("the gateway",))
@@ -188,10 +179,7 @@ class ClockCheck:
         assert self._origin_us is not None
         if self._jumped_at_us is None:
             self._jumped_at_us = now.monotonic_us
-        samples = [sample for sample in self.banks.values() if sample]
-        if not samples:
-            # Accept the jump, because banks that do not report their time could never confirm it.
-            return bool(self.banks)
+        samples = self.banks.values()
         # Ignore samples from before the jump. If one of them matches the new time, that bank's clock was wrong
         # when it was sampled.
         recent = [sample for sample in samples if sample.asked_at_us >= self._jumped_at_us]

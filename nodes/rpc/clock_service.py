@@ -74,15 +74,9 @@ class GatewayClockClient:
 
     async def _compare(self, stub: "clock_pb2_grpc.ClockServiceAsyncStub") -> None:
         asked_at_us = clock.monotonic_us()
-        try:
-            response = await stub.GetTime(pb.GetTimeRequest(), timeout=deadlines.peer_call_s)
-        except grpc.aio.AioRpcError as error:
-            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                raise
-            clock.evidence.compare_with_gateway(None, clock.read())  # a gateway of release 1.0 or 1.1
-        else:
-            if response.is_trusted:
-                clock.evidence.compare_with_gateway(sample_from_proto(response, asked_at_us), clock.read())
+        response = await stub.GetTime(pb.GetTimeRequest(), timeout=deadlines.peer_call_s)
+        if response.is_trusted:
+            clock.evidence.compare_with_gateway(sample_from_proto(response, asked_at_us), clock.read())
 
     async def _pause(self) -> None:
         is_wrong = bool(clock.judge().offset_us)

@@ -22,6 +22,7 @@ from interbank.v1 import (
     registry_pb2,
     settlement_pb2,
 )
+from nodes.rpc.clock_service import describe_time
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
@@ -247,7 +248,7 @@ class Eavesdropper(bank_pb2_grpc.BankServiceServicer):
         self.received, self.prepares = b"", 0
 
     def CompareHeads(self, request, context):
-        return bank_pb2.CompareHeadsResponse()
+        return bank_pb2.CompareHeadsResponse(time=describe_time())
 
     def GetBalances(self, request, context):
         self._keep(request, context)

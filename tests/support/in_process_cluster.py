@@ -14,7 +14,7 @@ from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Answer, Request
 from nodes.core.heuristic import AttemptState, Resolution, heuristic_decision
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Consent, Period, Transaction
+from nodes.core.models import Consent, Transaction
 from nodes.core.records import ClientReceipt
 from nodes.gateway import batch as gateway_batch
 from nodes.storage import database_at
@@ -51,7 +51,7 @@ class InProcessCluster:
             complete(
                 bank_batch.open_accounts(bank, dict.fromkeys(("alice", "bob"), OPENING_MINOR), "INR", now_us=1)
             )
-            self.gateway.coordinator.connect(name, [], {}, frozenset(Period))
+            self.gateway.coordinator.connect(name, [], {})
         self.gateway.coordinator.take_effects()
         self.now_us = 10_000_000
         self.clock_lag_us = dict.fromkeys(BANKS, 0)

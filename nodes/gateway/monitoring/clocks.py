@@ -17,8 +17,7 @@ async def compare_clocks(engine: PaymentEngine) -> None:
             await clock.wait_for_next_comparison()
             engine.judge_clocks()
             for name, connection in engine.banks.connections.items():
-                # A bank that sent no time in its handshake has no ClockService.
-                if clock.evidence.banks.get(name) and (name not in calls or calls[name].done()):
+                if name in clock.evidence.banks and (name not in calls or calls[name].done()):
                     calls[name] = asyncio.create_task(_compare(engine, connection))
     finally:
         await cancel_all(*calls.values())

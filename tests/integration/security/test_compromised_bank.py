@@ -11,6 +11,7 @@ from interbank.tls import dial, load_tls
 from interbank.v1 import admin_pb2, bank_pb2, bank_pb2_grpc, payment_pb2, registry_pb2, registry_pb2_grpc
 from nodes.core.registry import Bank
 from nodes.core.roles import Role
+from nodes.rpc.clock_service import describe_time
 from orchestrator.config.ports import reserve_port
 from tests.integration.security.target import CODE, run_target
 from tests.support.prepares import acknowledge
@@ -41,7 +42,7 @@ class CompromisedBank(bank_pb2_grpc.BankServiceServicer):
         self.totals = bank_pb2.GetTotalsResponse(bank=BANK)
 
     async def CompareHeads(self, request, context):
-        return bank_pb2.CompareHeadsResponse()
+        return bank_pb2.CompareHeadsResponse(time=describe_time())
 
     async def GetBalances(self, request, context):
         return self.balances

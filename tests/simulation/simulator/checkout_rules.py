@@ -22,7 +22,6 @@ MANDATE_USES = Kind.CHARGE, *MANDATE_ENDINGS
 GATEWAY_ONLY = Kind.REQUEST, *UNPAID, Kind.REVOCATION
 UTC_OFFSETS_S = {"UTC": 0, "Asia/Kolkata": 19_800, "America/Bogota": -18_000}
 """Time zones that had no daylight saving time in the 1970s, when a schedule takes place."""
-PERIODS_OF_1_1 = Period.DAY, Period.WEEK, Period.MONTH
 _ANCHORED = Period.ANCHORED_WEEK, Period.ANCHORED_MONTH, Period.ANCHORED_QUARTER, Period.ANCHORED_YEAR
 _DAY_S = 86_400
 _THURSDAY = 3
@@ -139,11 +138,6 @@ def has_true_start(approval: Transaction, accepted_at_us: int) -> bool:
     """Return whether any mandate that a transaction grants starts when it must: on acceptance, if anchored."""
     terms = approval.mandate_terms
     return terms is None or terms.starts_at_us == (accepted_at_us if terms.period in _ANCHORED else 0)
-
-
-def has_newer_period(approval: Transaction) -> bool:
-    """Return whether a transaction grants a mandate that a bank of release 1.1 cannot decode."""
-    return approval.mandate_terms is not None and approval.mandate_terms.period not in PERIODS_OF_1_1
 
 
 def list_unterminated(committed: Sequence[Transaction]) -> list[Transaction]:

@@ -72,7 +72,11 @@ PARTICIPANT_ROWS = (
 )
 OUTCOME_ROWS = (
     *(f"committed: {kind.name.lower()}" for kind in Kind),
-    *(f"declined: {reason.name.lower()}" for reason in Reason if reason),
+    *(
+        f"declined: {reason.name.lower()}"
+        for reason in Reason
+        if reason and reason is not Reason.PERIOD_NOT_SUPPORTED
+    ),
 )
 CHECKOUT_ROWS = (
     *(f"waits: {kind}" for kind in ("payment", "authorization", "mandate", "charge")),

@@ -36,7 +36,6 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.wire.codec import head_from_proto
-from tests.simulation.simulator import checkout_rules
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.clocks import ClockChecks
 from tests.simulation.simulator.network import API_KEY_LIMITS_MINOR, BANKS, CALLERS, CUSTOMERS, GATEWAY, Message
@@ -98,12 +97,7 @@ class Engine(PaymentEngine):
         """Receives the result of a step, and passes it to `dispatch`."""
 
     def bank_connected(self, bank: str, opening: pb.TransactResponse) -> None:
-        """Handle a new stream, whose handshake has brought the bank's time. Some come from release 1.1."""
-        if self._world.has_checkout and self._world.happens("older bank", 0.1):
-            opening.ClearField("known_periods")
-        if not opening.known_periods:
-            self._gateway.rule_checks.older_banks.add(bank)
-        self._gateway.known_periods[bank] = {*opening.known_periods}
+        """Handle a new stream, whose handshake has brought the bank's time."""
         if self._world.clocks.has_faults:
             self._world.clocks.ask(self._gateway, bank)
         super().bank_connected(bank, opening)
@@ -189,8 +183,6 @@ class Gateway(Process):
             port: Any = SimpleNamespace(name=bank, send=partial(self._send_batch, bank), disconnect=lambda _: None)
             port.attempted = _ATTEMPTED
             engine.banks.add(port)
-        self.known_periods: dict[str, set[int]] = {}
-        """What each bank has listed on its newest stream."""
         self.sampled_errors_us: dict[str, int] = {}
         """How wrong the clock of each connected bank was when the gateway last asked for its time."""
         self.has_heard_two_banks = False
@@ -456,10 +448,6 @@ class Gateway(Process):
 
     def _send_batch(self, bank: str, batch: Batch) -> None:
         self._stream_checks.check_batch(bank, batch)
-        for prepare in batch.prepares:
-            is_genuine = prepare.transaction.key in self.coordinator.in_flight
-            if is_genuine and checkout_rules.has_newer_period(prepare.transaction):
-                require(bool(self.known_periods[bank]), f"I26 {bank} is sent only periods that it knows", prepare)
         if batch.barrier is not None:
             number = self.coordinator.epoch, batch.barrier.snapshot_number
             self._world.observer.snapshots.record_barrier(number, batch.head)

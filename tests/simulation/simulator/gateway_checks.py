@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
 
-_OWN_REASONS = Reason.BANK_LIMIT_EXCEEDED, Reason.MANDATE_REVOKED, Reason.PERIOD_NOT_SUPPORTED
+_OWN_REASONS = Reason.BANK_LIMIT_EXCEEDED, Reason.MANDATE_REVOKED
 """The gateway may give these for a transaction that it has started. rule_checks.py checks that they are true."""
 
 
@@ -255,8 +255,8 @@ class GatewayBatchChecks(NamedTuple):
             observer.voted_at_us.get((bank, attempt), 0)
             for bank in (transaction.payer_bank, transaction.payee_bank)
         )
-        if decision.reason in (Reason.MANDATE_REVOKED, Reason.PERIOD_NOT_SUPPORTED):
-            # In the same batch, a vote may follow the revocation or the new stream that caused the decline.
+        if decision.reason is Reason.MANDATE_REVOKED:
+            # In the same batch, a vote may follow the revocation that caused the decline.
             arrived = tuple(at_us if recorded else 0 for at_us, recorded in zip(arrived, times, strict=True))
         require(times == arrived, "I9 each decision records when its votes arrived", (decision, arrived))
 

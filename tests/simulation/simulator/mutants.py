@@ -674,8 +674,6 @@ MUTANTS = [
     Mutant("renews a quarter or a year every month", mandates, "period_of", "months % length_months", "0"),
     Mutant("aligns an anchored period to the calendar", mandates, "period_of", "terms.period in _ANCHORED", "False"),
     Mutant("takes the retry of an anchored grant for another one", coordinator, "_check_idempotency", ", starts_at_us=start_us", ""),
-    Mutant("sends a bank a period that it does not know", Coordinator, "_start", "if pending.transaction.mandate_terms and", "if False and"),
-    Mutant("resends a period to a bank that no longer knows it", Coordinator, "connect", "self._decline_unknown_periods(bank)", "pass"),
     Mutant("starts a period a millisecond early", mandates, "_local_day", "at_us // 1_000_000", "(at_us + 1000) // 1_000_000"),
     Mutant("takes the retry of a charge in the next period for another one", coordinator, "_check_idempotency", "if retry.kind is first.kind is Kind.CHARGE:", "if False:"),
     Mutant("lets another user charge", followups, "_check_mandate_use", "if transaction.initiator != merchant:", "if False:"),

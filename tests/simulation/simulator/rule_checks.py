@@ -50,8 +50,6 @@ class GatewayRuleChecks:
 
     def __init__(self, coordinator: Coordinator, world: "World") -> None:
         self.started: dict[IdempotencyKey, Transaction] = {}
-        self.older_banks: set[str] = set()
-        """The banks that have opened a stream as release 1.1 would, at any time in this epoch."""
         self._coordinator = coordinator
         self._world = world
         self._log: list[Decision] = []
@@ -91,9 +89,6 @@ class GatewayRuleChecks:
                 self._check_veto(decision)
                 self._check_cap(decision)
                 self._check_revoked(decision)
-                if decision.reason is Reason.PERIOD_NOT_SUPPORTED:
-                    is_true = decision.reason in self._find_objections(decision)
-                    require(is_true, "I10 the gateway declines only with a true reason", decision)
             elif decision.transaction.kind in checkout_rules.GATEWAY_ONLY:
                 self._check_without_banks(decision, effects)
             elif decision.reason is not Reason.BANK_UNAVAILABLE:
@@ -207,8 +202,6 @@ class GatewayRuleChecks:
         transaction, moment = decision.transaction, decision.sequence - 1
         asked = replace(rules.as_requested(transaction), reference=transaction.reference)
         found = rules.find_objections(asked, self._list_committed(moment), self._now_us)
-        if checkout_rules.has_newer_period(transaction) and self.older_banks.intersection(transaction.banks):
-            found.add(Reason.PERIOD_NOT_SUPPORTED)
         return found | self._find_exceeded(transaction, moment, transaction.amount_minor)
 
     def _check_start(self, transaction: Transaction, moments: range) -> None:

@@ -16,7 +16,6 @@ import grpc
 from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
-from interbank.v1 import checkout_pb2
 from nodes.core.models import AttemptKey, DecisionMessage
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.stream import BankStream, Batch
@@ -225,9 +224,7 @@ class BareConnection:
     def connect(self, in_doubt: list[AttemptKey]) -> None:
         """Tell the engine that the bank has listed them."""
         self.is_connected = True
-        opening = pb.TransactResponse(
-            in_doubt=map(key_to_proto, in_doubt), known_periods=checkout_pb2.Period.values()
-        )
+        opening = pb.TransactResponse(in_doubt=map(key_to_proto, in_doubt))
         self._engine.bank_connected(self._bank, opening)
 
     def transmit(self, batch: Batch) -> None:

@@ -30,14 +30,14 @@ class Process:
         return self.check.judge(self.read())
 
     def hear(self, *offsets_s, have_jumped=False):
-        """Receive the time of some banks, or None from an old bank, and return the verdict."""
+        """Receive the time of some banks, and return the verdict."""
         self.judge()
         for name, offset_s in zip(NAMES, offsets_s, strict=False):
-            self.check.banks[name] = None if offset_s is None else self.sample(offset_s, offset_s * have_jumped)
+            self.check.banks[name] = self.sample(offset_s, offset_s * have_jumped)
         return self.judge()
 
     def hear_gateway(self, offset_s):
-        self.check.compare_with_gateway(None if offset_s is None else self.sample(offset_s), self.read())
+        self.check.compare_with_gateway(self.sample(offset_s), self.read())
         return self.judge()
 
     def admits(self, offset_s):
@@ -68,8 +68,6 @@ def summarize(verdict):
         (2, (DAY,), "unconfirmed HDFC"),
         (2, (-HOUR, -HOUR), "wrong"),
         (1, (DAY,), "wrong"),
-        (3, (None,), "trusted"),
-        (2, (None, DAY), "trusted ICICI"),
         (2, (0, 2**40), "trusted ICICI"),
     ],
 )
@@ -101,17 +99,15 @@ def test_the_first_bank_to_respond_cannot_confirm_a_clock_that_it_shares_with_th
         (DAY, (DAY,), "trusted"),
         (DAY, (DAY, DAY, 0), "trusted SBI"),
         (DAY, (DAY, -HOUR), "trusted ICICI"),
-        (DAY, (None, 0), "wrong"),
-        (DAY, (None, None), "trusted"),
     ],
 )
 def test_a_running_gateway_needs_two_banks_to_be_outvoted_and_their_agreement_to_jump(own, banks, expected):
     gateway = Process(bank_count=len(banks))
-    assert gateway.hear(*[None if offset_s is None else 0 for offset_s in banks]).is_trusted
+    assert gateway.hear(*[0] * len(banks)).is_trusted
     gateway.offset_s = own
     assert summarize(gateway.hear(*banks)) == expected
     gateway.offset_s = 0
-    assert summarize(gateway.hear(*[None if offset_s is None else 0 for offset_s in banks])) == "trusted"
+    assert summarize(gateway.hear(*[0] * len(banks))) == "trusted"
 
 
 def test_a_jump_changes_the_verdict_at_once_and_never_changes_the_time():
@@ -157,12 +153,11 @@ def test_another_process_uses_the_true_time_until_its_clock_is_corrected(starts_
     assert process.hear_gateway(0).is_trusted
 
 
-@pytest.mark.parametrize("gateway_s", [DAY, None])
-def test_another_process_accepts_a_jump_if_the_gateway_agrees_or_sends_no_time(gateway_s):
+def test_another_process_accepts_a_jump_if_the_gateway_agrees():
     process = Process()
     process.hear_gateway(0)
     process.offset_s = DAY
-    assert (process.hear_gateway(gateway_s).is_trusted, process.error_s) == (True, DAY)
+    assert (process.hear_gateway(DAY).is_trusted, process.error_s) == (True, DAY)
 
 
 @pytest.mark.parametrize(("offset_s", "expected"), [(0, True), (-35, True), (35, False), (-HOUR, False)])

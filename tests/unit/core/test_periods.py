@@ -10,12 +10,11 @@ from msgspec.structs import replace
 from nodes.audit import followups as audit
 from nodes.core import mandates
 from nodes.core.consent import fingerprint
-from nodes.core.coordinator import IdempotencyConflict, Request
+from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import Consent, Kind, MandateTerms, Period, Prepare, Reason, Transaction
 from nodes.core.passkeys import digest_transaction
 from nodes.core.payment_requests import approval_of, request_paid_by
 from nodes.core.validation import ProtocolError, validate_prepares
-from nodes.gateway.batch import Begin, Connected
 from nodes.wire.codec import prepares_from_proto, prepares_to_proto
 from tests.support.checkout import TERMS, approval, charge, grant, reason_of, request, time_us
 from tests.support.every_kind import new_id
@@ -221,25 +220,3 @@ def test_a_calendar_mandate_keeps_its_encoding_its_digests_and_its_allowance():
         "b7bd6e277e867fc5",
         "d7e602b699ebfdf7",
     )
-
-
-@pytest.mark.parametrize("bank", ["ICICI", "HDFC"])
-@pytest.mark.parametrize("period", [Period.YEAR, Period.ANCHORED_MONTH])
-def test_a_bank_is_sent_no_period_that_it_does_not_know_and_the_request_stays_open(cluster, bank, period):
-    cluster.submit(asked := request(5, replace(TERMS, period=period)))
-    cluster.process_batch([Connected(bank, [])])
-    effects = cluster.process_batch([Begin([Request(approval(asked), None)])])
-    assert [decision.reason for decision in effects.decisions.values()] == [Reason.PERIOD_NOT_SUPPORTED]
-    assert not any(effects.prepares.values())
-    grant(cluster, replace(TERMS, period=Period.MONTH))
-    cluster.process_batch([Connected(bank, [], frozenset(Period))])
-    assert reason_of(cluster.submit(approval(asked, now_us=cluster.now_us))) is OK
-
-
-def test_approvals_in_flight_are_not_sent_again_to_an_older_replica_that_takes_over(cluster):
-    cluster.submit(asked := request(5, MONTHLY))
-    started, waiting = (Request(approval(asked), None) for _ in range(2))
-    effects = cluster.process_batch([Begin([started, waiting]), Connected("HDFC", [])])
-    assert [decision.reason for decision in effects.decisions.values()] == [Reason.PERIOD_NOT_SUPPORTED] * 2
-    assert effects.prepares["HDFC"] == []
-    assert [message.commit for message in effects.decision_messages["ICICI"]] == [False]

@@ -2,10 +2,9 @@
 
 from msgspec.structs import replace
 
-from interbank.v1 import bank_pb2
 from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
 from nodes.core.mandates import charge_of, revocation_of
-from nodes.core.models import Kind, MandateTerms, Period, Transaction
+from nodes.core.models import Kind, Transaction
 from nodes.core.payment_requests import cancellation_of
 from tests.simulation.simulator.gateway import TIMEOUT_MS, Gateway
 from tests.simulation.simulator.network import GATEWAY, NEW_USER
@@ -283,14 +282,6 @@ def refunded_charges_and_charges_in_doubt_count_towards_the_allowance(cluster: C
     cluster.complete(as_requested(_charge(cluster, grant, 60)))
     for _ in range(2):
         cluster.forge(_charge(cluster, grant, 30), has_consent=True)
-
-
-@catches("resends a period to a bank that no longer knows it", is_mixed=True, has_checkout=True)
-def an_older_bank_that_reconnects_is_not_sent_the_grant_in_flight(cluster: Cluster) -> None:
-    terms = MandateTerms(60, 100, Period.ANCHORED_MONTH, "UTC")
-    cluster.request(cluster.approval(cluster.commit(cluster.payment_request(mandate_terms=terms))))
-    cluster.intercept("receive", "HDFC")
-    cluster.operate(lambda gateway: gateway.engine.bank_connected("HDFC", bank_pb2.TransactResponse()))
 
 
 @catches("expires a request during its approval", is_mixed=True, has_checkout=True)

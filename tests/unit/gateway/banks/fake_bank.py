@@ -5,6 +5,7 @@ import asyncio
 import grpc
 
 from interbank.v1 import bank_pb2 as pb
+from nodes.rpc.clock_service import describe_time
 
 
 class FakeChannel:
@@ -15,7 +16,7 @@ class FakeChannel:
         self.requests = []
         self.calls = []
         self.responses = {
-            "CompareHeads": pb.CompareHeadsResponse(),
+            "CompareHeads": pb.CompareHeadsResponse(time=describe_time()),
             "GetBalances": pb.GetBalancesResponse(),
             "GetTransactions": pb.GetTransactionsResponse(),
         }

@@ -19,6 +19,7 @@ from nodes.gateway.banks import connection as connection_module
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.stream import Batch
+from nodes.rpc.clock_service import describe_time
 from tests.support.logs import SILENT
 from tests.support.timing import run_ready_tasks, until
 from tests.unit.gateway.banks.fake_bank import FakeChannel
@@ -34,7 +35,7 @@ class Peer:
     def __init__(self, state):
         self.channels = []
         self.events = []
-        self.handshake = pb.CompareHeadsResponse()
+        self.handshake = pb.CompareHeadsResponse(time=describe_time())
         self.divergence = DivergenceCheck()
         self._state = state
         self.connection = BankConnection("HDFC", self._open_channel, self, SILENT, token_keys=list)
@@ -100,10 +101,18 @@ async def test_an_unreachable_bank_is_dialed_until_it_is_back(peer):
     await until(lambda: len(peer.channels) > 100)
     assert (peer.connection.attempted.is_set(), peer.connection.last_error) == (True, "refused")
     assert all(channel.is_closed for channel in peer.channels[:-1])
-    peer.handshake = pb.CompareHeadsResponse()
+    peer.handshake = pb.CompareHeadsResponse(time=describe_time())
     await until(lambda: peer.channels[-1].is_streaming)
     await peer.accept(len(peer.channels))
     assert (peer.connection.is_connected, peer.connection.last_error) == (True, "")
+
+
+async def test_a_bank_that_does_not_report_its_time_gets_no_stream(peer):
+    (await peer.opening(1)).hang_up()
+    peer.handshake = pb.CompareHeadsResponse()
+    await until(lambda: len(peer.channels) > 3)
+    assert not any(channel.is_streaming for channel in peer.channels[1:])
+    assert "1.2" in peer.connection.last_error
 
 
 async def test_a_registration_cuts_the_backoff_short_but_not_the_minimum_interval(peer, monkeypatch):
@@ -209,7 +218,7 @@ async def test_a_revocation_ends_a_handshake_that_the_bank_leaves_unanswered(pee
     peer.handshake = asyncio.Future()
     old.hang_up()
     await until(lambda: len(peer.channels) == 2 and peer.channels[1].calls)
-    peer.handshake = pb.CompareHeadsResponse()
+    peer.handshake = pb.CompareHeadsResponse(time=describe_time())
     peer.connection.renew(within_s=0)
     await peer.accept(3)
     assert (peer.channels[1].is_closed, peer.connection.is_connected) == (True, True)

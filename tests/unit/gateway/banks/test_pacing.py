@@ -23,7 +23,6 @@ class Bank(FakeChannel):
     def __init__(self, loop):
         super().__init__()
         self.round_trip_s, self.commit_s = 0.08, 0.002
-        self.reports_processing = True
         self.latencies_s = []
         """For each payment, the time from its batch until its acknowledgement."""
         self.in_flight = []
@@ -43,7 +42,7 @@ class Bank(FakeChannel):
     def _acknowledge(self, request):
         self._acked_number = request.number
         self.latencies_s += [self._loop.time() - self._queued_at_s.pop(0) for _ in request.prepares.payment_ids]
-        processing_us = int(self.commit_s * 1e6) if self.reports_processing else 0
+        processing_us = int(self.commit_s * 1e6)
         self.respond(pb.TransactResponse(acked_number=request.number, processing_us=processing_us))
 
     def pay(self, count, every_s):
@@ -72,9 +71,7 @@ def bank(monkeypatch):
     loop.close()
 
 
-@pytest.mark.parametrize("reports_processing", [True, False], ids=["current bank", "bank of release 1.1"])
-def test_a_second_prepare_is_sent_before_the_first_is_acknowledged(bank, reports_processing):
-    bank.reports_processing = reports_processing
+def test_a_second_prepare_is_sent_before_the_first_is_acknowledged(bank):
     bank.pay(1, every_s=0)
     bank.pay(2, every_s=0.01)
     assert bank.in_flight == [0, 1]
@@ -98,9 +95,7 @@ def test_requests_to_a_nearby_bank_are_not_pipelined(bank, round_trip_s, commit_
     assert max(bank.in_flight) == 0
 
 
-@pytest.mark.parametrize("reports_processing", [True, False], ids=["current bank", "bank of release 1.1"])
-def test_no_queue_builds_up_at_a_bank_that_becomes_slow(bank, reports_processing):
-    bank.reports_processing = reports_processing
+def test_no_queue_builds_up_at_a_bank_that_becomes_slow(bank):
     bank.pay(200, every_s=0.002)
     bank.commit_s = 0.02
     bank.pay(5000, every_s=0.002)

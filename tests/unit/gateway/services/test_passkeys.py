@@ -269,19 +269,13 @@ async def test_a_confirmation_grants_only_the_mandate_that_was_signed(switch):
 
 async def test_a_confirmed_mandate_starts_at_the_time_that_its_banks_are_told(switch):
     anchored = checkout_pb2.PERIOD_ANCHORED_YEAR
-    switch.gateway.engine.coordinator.connect("HDFC", [], {}, [anchored])
+    switch.gateway.engine.coordinator.connect("HDFC", [], {})
     link, (alice, device) = await switch.ask(mandate=TERMS | {"period": anchored}), await switch.add_first()
     order = approval(link, grants_mandate=True, known_periods=[anchored])
     signed = device.sign(await switch.challenge(alice, "Approve", **order))
     assert (await switch.call(alice, "Approve", signed, **order)).payment.outcome == COMMITTED
     [mandate] = (await switch.call(alice, "ListMandates")).mandates
     assert mandate.terms.starts_at.ToMicroseconds() == switch.consents[-1].accepted_at_us
-
-
-async def test_a_merchant_whose_bank_does_not_know_a_period_is_told_so_before_any_payer(switch):
-    switch.gateway.engine.coordinator.connect("HDFC", [], {})
-    with pytest.raises(InvalidArgument, match="must be day, week or month until HDFC has been upgraded"):
-        await switch.ask(mandate=TERMS | {"period": checkout_pb2.PERIOD_YEAR})
 
 
 async def test_a_confirmation_is_good_once_for_one_session_and_for_five_minutes(switch):
