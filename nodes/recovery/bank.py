@@ -14,7 +14,6 @@ crashes between these two steps, the gateway rejects the bank until the same com
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
 from itertools import chain
 from typing import NamedTuple
 
@@ -45,7 +44,7 @@ from nodes.core.registry import check_users, current_users
 from nodes.recovery.gateway import record_recovery
 from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage.copy import copy_bank, pages
-from nodes.storage.errors import DatabaseError
+from nodes.storage.errors import DatabaseError, SchemaVersionError
 from nodes.storage.interface import BankStore, Database, GatewayStore
 
 _DISCARD_OLD_COPY = (
@@ -155,9 +154,13 @@ async def _require_current_gateway(gateway: GatewayStore, banks: Mapping[str, Da
 async def _last_checkpoint(bank: str, database: Database) -> PeerCheckpoint | None:
     """Return a bank's last checkpoint of the gateway's chain, or None if its database is unreadable."""
     if database.exists():
-        with suppress(DatabaseError):
+        try:
             async with await database.open_bank(bank) as store:
                 return await store.newest_checkpoint(GATEWAY)
+        except SchemaVersionError:
+            raise  # The database is intact, and may contradict the gateway.
+        except DatabaseError:
+            pass
     return None
 
 

@@ -52,7 +52,6 @@ from orchestrator.supervisor.planner import addable_banks, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
 from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.preflight import (
-    check_api_database,
     record_stores,
     require_usable_databases,
     restrict_access,
@@ -163,9 +162,9 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     folder = config.folder
     if config.needs_postgres:
         find_programs()
-    require_usable_databases(config)
+    warnings = require_usable_databases(config)
     require_local_keys(config)
-    for message in (*check_api_database(config), *restrict_access(config)):
+    for message in (*warnings, *restrict_access(config)):
         notify(message)
     read_users(config)
     for member in config.members_of(GATEWAY):

@@ -21,6 +21,7 @@ from interbank.tls import dial_blocking, load_client_tls
 from interbank.v1 import passkey_pb2, passkey_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.manifest import find_newest
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.supervisor.postmaster import find_programs
 from tests.compatibility.openapi import current_document
@@ -182,20 +183,12 @@ def restore(recording: Path, cluster: RunningCluster, postgres: Postgres | None)
 
 
 def unpack_recovery_files(recording: Path, cluster: RunningCluster) -> Path:
-    """Give a cluster that `restore` has prepared the recorded commit log and backups. Return the newest backup.
-
-    Before release 1.2 there was no commit log, and a backup was a copy of the cluster's files.
-    """
+    """Add the recorded commit log and backups to a cluster from `restore`. Return the newest backup."""
     for path in recording.glob("recovery/**/*.gz"):
         target = cluster.folder / path.relative_to(recording / "recovery").with_suffix("")
         target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         target.write_bytes(read(path))
-    if (backup := cluster.folder / "backups/incremental").exists():
-        return backup
-    shutil.copytree(cluster.folder / "state", (backup := cluster.folder / "backups/full") / "state")
-    for name in "cluster.yaml", "users.json":
-        shutil.copy(cluster.folder / name, backup)
-    return backup
+    return find_newest(cluster.folder / "backups").path
 
 
 def read(path: Path) -> bytes:

@@ -4,14 +4,13 @@ import json
 
 import pytest
 
-from tests.compatibility import RECORDINGS
+from tests.compatibility import FROM_1_0, RECORDINGS
 from tests.compatibility.recording import pay, read, restore, unpack_recovery_files
-from tests.compatibility.test_databases import only_fields_of
+from tests.compatibility.test_databases import assert_has_chosen_password, only_fields_of
 from tests.e2e.test_webhooks import Customer
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-WITH_COMMIT_LOG = [recording for recording in RECORDINGS if (recording / "recovery").exists()]
 
 
 def assert_has_recorded_history(cluster, recording):
@@ -23,7 +22,9 @@ def assert_has_recorded_history(cluster, recording):
         for path in "/v1/payments?limit=100", "/v1/balances":
             assert only_fields_of(responses[path], bob.call("GET", path)) == responses[path], path
         assert pay(alice, "rent").headers["Idempotent-Replayed"] == "true"
-    if recording in WITH_COMMIT_LOG:  # Passkeys came with the same release.
+    if recording == FROM_1_0:
+        assert_has_chosen_password(cluster)
+    else:
         users = json.loads(cluster.run("user", "ls", "-o", "json").stdout)["users"]
         assert [user["name"] for user in users if user["passkeys"]] == ["charlie"]
     assert cluster.run("audit").stdout.endswith("all records agree\n")
@@ -36,11 +37,11 @@ def test_a_backup_restores_the_history_after_all_databases_were_lost(recording, 
         backup = unpack_recovery_files(recording, cluster)
         for database in tmp_path.glob("state/*.db"):
             database.unlink()
-        cluster.run("restore", str(backup), *([] if recording in WITH_COMMIT_LOG else ["--uncertain-access=keep"]))
+        cluster.run("restore", str(backup))
         assert_has_recorded_history(cluster, recording)
 
 
-@pytest.mark.parametrize("recording", WITH_COMMIT_LOG, ids=lambda path: path.name)
+@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
 def test_a_commit_log_recovers_the_gateway_exactly(recording, tmp_path):
     with RunningCluster(tmp_path, is_web=True) as cluster:
         restore(recording, cluster, None)
@@ -48,3 +49,11 @@ def test_a_commit_log_recovers_the_gateway_exactly(recording, tmp_path):
         (tmp_path / "state/gateway.db").unlink()
         assert "the result is exact" in cluster.run("recover", "gateway", "--reason", "lost").stderr
         assert_has_recorded_history(cluster, recording)
+
+
+def test_a_lost_ledger_is_recovered_with_the_accounts_that_release_1_0_opened(tmp_path):
+    with RunningCluster(tmp_path, is_web=True) as cluster:
+        restore(FROM_1_0, cluster, None)
+        (tmp_path / "state/ICICI.db").unlink()
+        cluster.run("recover", "ICICI", "--reason", "lost")
+        assert_has_recorded_history(cluster, FROM_1_0)

@@ -12,7 +12,7 @@ import apsw
 from nodes.storage.columns import Row
 from nodes.storage.errors import DatabaseError, DatabaseUnavailable
 from nodes.storage.interface import Executor, Statement
-from nodes.storage.sqlite.database import create_private
+from nodes.storage.sqlite.database import create_private, wal_path
 from nodes.storage.sqlite.schema import check_version, migrate
 
 _BUSY_TIMEOUT_MS = 2000
@@ -52,9 +52,13 @@ class SqliteExecutor(Executor):
     def _open(self) -> apsw.Connection:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         create_private(self._path)
+        has_wal = wal_path(self._path).exists()
         connection = self._connection = apsw.Connection(str(self._path))
         connection.set_busy_timeout(_BUSY_TIMEOUT_MS)
+        # Closing a rejected database must not checkpoint its WAL.
+        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)
         check_version(connection, self._path, "api")
+        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
         connection.pragma("journal_mode", "WAL")
         connection.execute("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA foreign_keys = ON")
         migrate(connection, "api")

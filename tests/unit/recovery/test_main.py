@@ -56,12 +56,12 @@ def test_an_invalid_operator_or_reason_is_a_usage_error(cluster, option):
     assert f"{option.partition('=')[0]} must be" in result.stderr
 
 
-@pytest.mark.parametrize("older", ["gateway", "HDFC"])
+@pytest.mark.parametrize("older", ["gateway", "HDFC", "ICICI"])
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
 def test_an_older_database_is_refused_and_left_unchanged(cluster, tmp_path, node, older):
-    alter(cluster.paths[older], "PRAGMA application_id = 0", "PRAGMA user_version = 11")
+    alter(cluster.paths[older], "PRAGMA user_version = 5")
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    assert f"{older}.db was written by an older version" in recover(cluster, node).stderr
+    assert f"{older}.db was written by a release before 1.2" in recover(cluster, node).stderr
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 

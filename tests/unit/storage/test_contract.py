@@ -5,11 +5,10 @@ To test another kind of store, add it to `KINDS`.
 
 import random
 from collections import defaultdict
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from functools import partial
 from zoneinfo import ZoneInfo
 
-import apsw
 import pytest
 from msgspec.structs import fields, replace
 
@@ -42,10 +41,8 @@ from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain, Tampe
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.interface import Counters
 from nodes.storage.postgres import lease
-from nodes.storage.postgres import schema as postgres_schema
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
-from nodes.storage.sqlite import schema as sqlite_schema
 from nodes.storage.turnover import DAY_US
 from tests.support import checkout
 from tests.support.databases import alter
@@ -859,46 +856,6 @@ async def test_a_staged_database_replaces_the_contents_only_when_asked_to(gatewa
         await gateway.stop()
 
 
-async def create_first_version(node, new_database, tamper, tables):
-    """Return a database that has only the first migration, and those columns of the ``tables`` of ``node``."""
-    await node.stop()
-    old, source = new_database(f"old_{node.name}"), node.database
-    if not old.is_shared:
-        kind = "gateway" if node.name == GATEWAY else "bank"
-        with closing(apsw.Connection(str(old.path))) as connection:
-            connection.execute(sqlite_schema.pending_migrations(connection, kind)[0])
-            connection.execute("ATTACH ? AS new; PRAGMA user_version = 1", (str(source.path),))
-            connection.pragma("application_id", connection.pragma("application_id", schema="new"))
-            names = "SELECT name FROM pragma_table_info(?, 'main')"
-            for table in tables:
-                columns = ", ".join(name for (name,) in connection.execute(names, (table,)))
-                connection.execute(f"DELETE FROM {table}; INSERT INTO {table} SELECT {columns} FROM new.{table}")
-        return old
-    first, common = (postgres_schema.migrations(node.name)[0], postgres_schema._MIGRATIONS / "common.sql")
-    rows = "".join(
-        f"DELETE FROM {table}; INSERT INTO {table}"
-        f" SELECT old.* FROM new.{table} AS row, json_populate_record(NULL::{table}, to_json(row)) AS old;"
-        for table in (*tables, "node")
-    )
-    rebuild = "ALTER SCHEMA interbank RENAME TO new; CREATE SCHEMA interbank AUTHORIZATION node; SET ROLE node;"
-    # The next test that reuses this database renames its schema too.
-    finish = "UPDATE node SET schema_version = 1; RESET ROLE; DROP SCHEMA new CASCADE"
-    tamper(source, f"{rebuild} {common.read_text()} {first.read_text()} {rows} {finish}")
-    return source
-
-
-async def test_a_gateway_of_the_first_version_is_upgraded_with_its_records(gateway, new_database, start, tamper):
-    written = [decision(1), decision(2, Outcome.DECLINED)]
-    await commit_gateway(gateway.store, written)
-    tables = "epoch", "decision", "counters", "chain_entry"
-    node = await start(GATEWAY, await create_first_version(gateway, new_database, tamper, tables))
-    assert await node.store.history_after("alice", 0, 9) == written
-    await commit_gateway(node.store, [decision(3, kind=Kind.OPEN, amount_minor=0, other_initiator=BY_OPERATOR)])
-    with pytest.raises(Exception, match=r"(?i)constraint"):
-        await commit_gateway(node.store, [replace(written[0], sequence=4)])
-    assert await (await node.restart()).counters() == Counters(2, 1)
-
-
 def spread_over_days(count):
     """Return random decisions between two users on five days, with amounts whose sums exceed 64 bits."""
     rng, decisions = random.Random(count), []
@@ -944,36 +901,18 @@ async def test_turnover_is_the_sum_of_the_decisions_after_every_commit_and_resta
         assert turnover.WRONG_TURNOVER in records.file_errors
 
 
-@pytest.mark.parametrize("origin", ["upgrade", "copy"])
-async def test_an_upgraded_or_copied_gateway_has_its_turnover(
-    gateway, new_database, start, tamper, monkeypatch, origin
-):
+async def test_a_copied_gateway_has_its_turnover(gateway, new_database, start, tamper, monkeypatch):
     monkeypatch.setattr(turnover, "BUFFERED_MAX", 10)
     await commit_gateway(gateway.store, decisions := spread_over_days(40))
-    if origin == "upgrade":
-        tables = "epoch", "decision", "counters", "chain_entry"
-        node = await start(GATEWAY, await create_first_version(gateway, new_database, tamper, tables))
-    else:
-        await gateway.stop()
-        node = await start(GATEWAY, new_database("copy"))
-        with gateway.database.read_gateway() as records:
-            await copy_gateway(records, node.store)
+    await gateway.stop()
+    node = await start(GATEWAY, new_database("copy"))
+    with gateway.database.read_gateway() as records:
+        await copy_gateway(records, node.store)
     await assert_turnover(node.store, decisions)
     await node.stop()
     tamper(node.database, "DELETE FROM turnover")
     with node.database.read_gateway() as records:
         assert turnover.WRONG_TURNOVER in records.file_errors
-
-
-async def test_a_ledger_of_the_first_version_is_upgraded_with_its_records(bank, new_database, start, tamper):
-    written = await commit_ledger(bank.store, accounts=RESERVED, holds=[HOLD], entries=[DECLINED])
-    tables = "account", "hold_batch", "journal", "chain_entry"
-    store = (await start("HDFC", await create_first_version(bank, new_database, tamper, tables))).store
-    assert (await store.read_entries(1, END), await store.holds()) == (written, [HOLD])
-    assert await store.load_accounts(["alice"]) == RESERVED[:1]
-    await commit_ledger(store, entries=[replace(PAID, initiator=BY_OPERATOR, kind=Kind.OPEN, amount_minor=0)])
-    with pytest.raises(Exception, match=r"(?i)constraint"):
-        await commit_ledger(store, entries=[DECLINED])
 
 
 def chain_of(records):

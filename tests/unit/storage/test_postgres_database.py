@@ -131,9 +131,10 @@ async def test_an_old_server_is_refused(location, monkeypatch):
     [
         ("cluster_id = 'other'", DatabaseError, "belongs to another cluster"),
         ("schema_version = 99", SchemaVersionError, "newer version"),
+        ("schema_version = 15", SchemaVersionError, "1.2"),
     ],
 )
-async def test_another_clusters_or_a_newer_database_is_left_alone(postgres, gateway, change, kind, message):
+async def test_a_database_of_another_cluster_or_release_is_left_alone(postgres, gateway, change, kind, message):
     location = gateway.location
     async with await gateway.follow(GATEWAY) as earlier:
         postgres.sql(f"UPDATE node SET {change}", location)
@@ -211,10 +212,10 @@ async def test_an_idle_store_of_webhooks_reports_an_error_while_it_lasts(postgre
 
 
 @pytest.mark.parametrize("node", [GATEWAY, "HDFC", API])
-@pytest.mark.parametrize("version", [0, 1, None], ids=["empty", "older", "current"])
+@pytest.mark.parametrize("version", [0, None], ids=["empty", "current"])
 async def test_every_table_can_be_changed_while_it_is_published(postgres, location, node, version):
     tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'interbank'"
-    if files := schema.migrations(node)[:version]:  # as 1.0.0 created it
+    if files := schema.migrations(node)[:version]:
         script = "".join(file.read_text() for file in (schema._MIGRATIONS / "common.sql", *files))
         owner = f"INSERT INTO node VALUES ('{location.cluster_id}', '{node}', {len(files)})"
         postgres.sql(f"SET ROLE node; CREATE SCHEMA interbank; {script}; {owner}", location)

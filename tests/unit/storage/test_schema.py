@@ -122,15 +122,6 @@ async def test_a_failed_migration_undoes_the_ones_before_it(database, add_migrat
     assert contents(tmp_path) == before
 
 
-async def test_a_program_from_before_passkeys_refuses_a_database_that_may_contain_them(database, add_migration):
-    for path in (schema._MIGRATIONS / "gateway").glob("*.sql"):
-        if path.name >= "0015_passkeys":
-            path.unlink()
-    schema._migrations.cache_clear()
-    with pytest.raises(SchemaVersionError, match="a newer version"):
-        await database.open_gateway()
-
-
 async def test_a_gap_in_the_numbers_of_the_migrations_is_refused(database, add_migration):
     add_migration(ADD_COLUMN, skip=1)
     with pytest.raises(DatabaseError, match="must be numbered"):
@@ -144,6 +135,7 @@ async def test_a_gap_in_the_numbers_of_the_migrations_is_refused(database, add_m
         ("PRAGMA user_version = 999", r"a newer version .*schema version 999"),
         ("PRAGMA application_id = 0; PRAGMA user_version = 11", r"an older version .*schema version 11"),
         ("PRAGMA application_id = 0; PRAGMA user_version = 5", r"an older version .*schema version 5"),
+        ("PRAGMA user_version = 5", "a release before 1.2"),
         ("PRAGMA application_id = 0", "an older version"),
     ],
 )

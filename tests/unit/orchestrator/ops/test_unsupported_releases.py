@@ -1,0 +1,62 @@
+"""A database from before release 1.2 is refused, and no file of its cluster changes."""
+
+import asyncio
+import shutil
+from contextlib import aclosing, closing
+
+import apsw
+import pytest
+
+from nodes.storage.errors import SchemaVersionError
+from nodes.storage.webhooks import WebhookStore
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.restore import restore_backup
+from orchestrator.supervisor.up import prepare
+from tests.compatibility import RELEASES
+from tests.compatibility.recording import restore
+from tests.support.running_cluster import RunningCluster
+
+VERSIONS_OF_1_1 = {"gateway": 10, "SBI": 5, "api": 3}
+
+
+@pytest.fixture
+def folder(tmp_path):
+    restore(RELEASES[0], RunningCluster(tmp_path / "cluster", is_web=True), None)
+    return ClusterFolder(tmp_path / "cluster")
+
+
+def mark_as_old(folder, node):
+    """Give a database the version of release 1.1, and a WAL such as a killed process leaves."""
+    with closing(apsw.Connection(str(folder.database(node)))) as connection:
+        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+        connection.pragma("user_version", VERSIONS_OF_1_1[node])
+
+
+def assert_refused(root, action):
+    def read_files():
+        paths = (path for path in root.rglob("*") if path.is_file() and not path.name.endswith(("lock", "-shm")))
+        return {path: path.read_bytes() for path in paths}
+
+    before = read_files()
+    with pytest.raises(SchemaVersionError):
+        action()
+    assert read_files() == before
+
+
+@pytest.mark.parametrize("node", VERSIONS_OF_1_1)
+def test_one_old_database_prevents_a_start_and_a_restore_in_either_direction(folder, tmp_path, node):
+    current = ClusterFolder(shutil.copytree(folder.root, tmp_path / "current"))
+    mark_as_old(folder, node)
+    assert_refused(tmp_path, lambda: prepare(load_config(folder.config)))
+    assert_refused(tmp_path, lambda: restore_backup(current, folder.root, "dave"))
+    assert_refused(tmp_path, lambda: restore_backup(folder, current.root, "dave"))
+
+
+def test_the_http_api_does_not_checkpoint_a_database_that_it_refuses(folder):
+    async def connect():
+        async with aclosing(WebhookStore(folder.database("api"))) as store:
+            await store.connect()
+
+    mark_as_old(folder, "api")
+    assert_refused(folder.root, lambda: asyncio.run(connect()))
