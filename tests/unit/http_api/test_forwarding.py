@@ -12,7 +12,7 @@ from nodes.http_api.forwarding import PaymentForwarder
 from nodes.http_server.gateway import Gateway
 
 
-class OldGateway(payment_pb2_grpc.PaymentServiceServicer, replica_pb2_grpc.ReplicaServiceServicer):
+class GatewayWithoutStream(payment_pb2_grpc.PaymentServiceServicer, replica_pb2_grpc.ReplicaServiceServicer):
     denials = 0
 
     async def Pay(self, request, context):
@@ -24,12 +24,12 @@ class OldGateway(payment_pb2_grpc.PaymentServiceServicer, replica_pb2_grpc.Repli
 
 
 async def test_a_gateway_that_denies_the_stream_gets_single_calls_and_is_not_asked_again_at_once(monkeypatch):
-    old, server = OldGateway(), grpc.aio.server()
-    payment_pb2_grpc.add_PaymentServiceServicer_to_server(old, server)
-    replica_pb2_grpc.add_ReplicaServiceServicer_to_server(old, server)
+    servicer, server = GatewayWithoutStream(), grpc.aio.server()
+    payment_pb2_grpc.add_PaymentServiceServicer_to_server(servicer, server)
+    replica_pb2_grpc.add_ReplicaServiceServicer_to_server(servicer, server)
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     monkeypatch.setattr("nodes.http_server.gateway.dial", lambda *_: grpc.aio.insecure_channel(address))
-    monkeypatch.setattr("nodes.http_api.forwarding._REOPEN_INTERVAL_S", 0)
+    monkeypatch.setattr("nodes.http_api.forwarding._REOPEN_INTERVAL_S", 600)
     tls, caller = Mock(), Mock(certificate=None, metadata=())
     await server.start()
     async with (
@@ -40,4 +40,4 @@ async def test_a_gateway_that_denies_the_stream_gets_single_calls_and_is_not_ask
             assert (await forwarder.pay(pb.PayRequest(), caller)).outcome == pb.OUTCOME_COMMITTED
             await asyncio.gather(*forwarder._tasks)
     await server.stop(None)
-    assert old.denials == 1
+    assert servicer.denials == 1
