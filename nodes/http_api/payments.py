@@ -24,7 +24,7 @@ router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
 
 _ID_OR_KEY = (
     "The `transaction_id` of the transaction or payment request, or the idempotency key with which you created it."
-    " You can also send its `id` (a UUID), unless several transactions that you can see share that UUID."
+    " Its `id` (a UUID) finds only what you created, unless you also specify the payer."
 )
 IdOrKey = Annotated[str, Path(alias="id", description=_ID_OR_KEY, examples=["order-1042"])]
 _Parsed = TypeVar("_Parsed")

@@ -113,7 +113,7 @@ async function work(worker) {
     const { payerAccount, payeeAccount } = original;
     const part = method !== "Void" && below(3) ? 1 + below(original.amountMinor + 100) : undefined;
     const amount = part ?? (method === "Refund" ? original.paid - original.refunded : original.amountMinor);
-    const request = { paymentId, originalId: original.paymentId, amountMinor: part };
+    const request = { paymentId, originalId: original.paymentId, originalPayer: owner(payerAccount), amountMinor: part };
     if (!(await submit(owner(payeeAccount), method, request, objection(method, original, amount)))) continue;
     if (method === "Refund") {
       move(payeeAccount, payerAccount, amount);
@@ -134,8 +134,8 @@ for (const { user, method, request, outcome, reason } of sent) {
   const again = response.payment ?? response;
   assert.deepEqual([again.outcome, again.reason, response.replayed], [outcome, reason, true]);
 }
-for (const { paymentId, payeeAccount, state, paid, refunded, refundIds } of originals) {
-  const { payment } = await call(owner(payeeAccount), "GetPayment", { paymentId });
+for (const { paymentId, payerAccount, payeeAccount, state, paid, refunded, refundIds } of originals) {
+  const { payment } = await call(owner(payeeAccount), "GetPayment", { paymentId, payer: owner(payerAccount) });
   assert.deepEqual(
     [payment.authorizationState, payment.capturedMinor, payment.refundedMinor, payment.refundIds.sort()],
     [`AUTHORIZATION_STATE_${state}`, state === "CAPTURED" ? paid : 0, refunded, refundIds.sort()],

@@ -18,7 +18,6 @@ from fastapi.routing import iter_route_contexts
 from playwright.sync_api import expect
 from pycamt.parser import Camt053Parser
 
-from interbank.names import transaction_id_from_key
 from interbank.v1.admin_pb2 import AddUserRequest
 from nodes.security.passwords import hash_password
 from orchestrator.config.cluster_yaml import load_config
@@ -91,7 +90,7 @@ def other_site():
 def send(api, path, payer, payee, rupees, memo=""):
     accounts = {"payer_account": payer, "payee_account": payee}
     body = accounts | {"amount_minor": f"{rupees}00", "currency": "INR", "memo": memo}
-    return api(payer.partition("@")[0], path, **body)["id"]
+    return api(payer.partition("@")[0], path, **body)["transaction_id"]
 
 
 def outcomes(api, memo, user="alice"):
@@ -274,7 +273,7 @@ def test_the_payee_refunds_a_part_once_and_then_the_rest(cluster, open_page, api
 @pytest.mark.parametrize(("action", "receipt"), [("Capture", "Captured ₹15.00"), ("Void", "Released ₹40.00")])
 def test_the_payee_ends_an_authorization(cluster, open_page, api, action, receipt):
     authorized = send(api, "/authorizations", "alice@HDFC", "bob@HDFC", 40)
-    page = open_page(cluster, "bob", f"/payments/{authorized}?of=alice")
+    page = open_page(cluster, "bob", f"/payments/{authorized}")
     expect(page.locator(".headline .badge")).to_have_text("reserved")
     expect(page.locator("#summary")).to_contain_text("Nothing has been paid yet")
     page.get_by_label("Amount").fill("15")
@@ -285,7 +284,7 @@ def test_the_payee_ends_an_authorization(cluster, open_page, api, action, receip
     expect(page.locator(".headline .badge")).to_have_text("released" if action == "Void" else "partly captured")
     page.goto("/account")
     page.get_by_role("link", name=f"{action} from alice@HDFC").click()
-    expect(page.locator("main")).to_contain_text(transaction_id_from_key(authorized, "alice"))
+    expect(page.locator("main")).to_contain_text(authorized)
 
 
 def test_a_phone_shows_all_of_a_customers_pages_without_scrolling_sideways(cluster, open_page, api):
@@ -349,7 +348,7 @@ def test_a_customer_sees_the_deliveries_of_their_own_webhooks(cluster, open_page
     expect(page.get_by_role("row").filter(has_text="payment.committed")).to_contain_text("delivered 200")
     assert_finished(page)
     page.get_by_role("link", name="payment.committed").click()
-    expect(page).to_have_url(f"/payments/{transaction_id_from_key(paid, 'alice')}")
+    expect(page).to_have_url(f"/payments/{paid}")
     expect(page.get_by_label("Webhook deliveries")).to_contain_text("delivered 200")
     expect(open_page(cluster, "alice", "/account/webhooks").get_by_text("No deliveries")).to_be_visible()
 

@@ -114,7 +114,12 @@ def test_the_opening_of_an_account_is_not_shown_as_paid(cluster, open_page):
 
 
 def test_a_payment_shows_its_commit_its_memo_as_text_and_its_uuid_lists_the_candidates(cluster, open_page, ids):
-    page = open_page(cluster, "dave", f"/payments/{ids.rent}?of=alice", viewport={"width": 380, "height": 800})
+    page = open_page(
+        cluster,
+        "dave",
+        f"/payments/{transaction_id_from_key('rent', 'alice')}",
+        viewport={"width": 380, "height": 800},
+    )
     expect(page.locator("#memo")).to_have_text(MEMO)
     expect(steps(page)).to_contain_text(
         ["client to gateway: payment", "to ICICI: prepare", "HDFC: prepared", "HDFC to gateway: vote yes",
@@ -140,11 +145,12 @@ def test_an_authorization_its_capture_and_its_refund_link_to_each_other(cluster,
 def test_a_customer_sees_only_what_the_gateway_shows_them(cluster, open_page, ids):
     page = open_page(cluster, "", "/login")
     assert page.request.get(f"/payments/{ids.rent}").status == 401
-    page = open_page(cluster, "bob", f"/payments/{ids.rent}")
+    page = open_page(cluster, "bob", f"/payments/{transaction_id_from_key('rent', 'alice')}")
+    assert page.request.get(f"/payments/{ids.rent}").status == 404
     expect(page.get_by_role("button", name="Refund")).to_be_visible()
     assert not re.search("charlie|private|localhost|process|epoch|/settlement|explain", page.inner_html(".live"))
     assert_accessible(page)
-    assert page.request.get(f"/payments/{ids.rent}?of=charlie").status == 404
+    assert page.request.get(f"/payments/{transaction_id_from_key('rent', 'charlie')}").status == 404
     assert [page.request.get(path).status for path in ("/payments", "/payments/live")] == [403, 403]
     page = open_page(cluster, "charlie", f"/payments/{ids.rent}")
     expect(page.locator("#memo")).to_have_text("private")
@@ -155,7 +161,7 @@ def test_a_customer_sees_only_what_the_gateway_shows_them(cluster, open_page, id
 def test_a_customer_does_not_see_why_an_account_was_frozen(cluster, open_page, clients):
     for verb in ("freeze", "unfreeze"):
         cluster.run("account", verb, "charlie@SBI", "--reason", "suspicious")
-    path = f"/payments/{next(clients.charlie.history()).payment_id}"
+    path = f"/payments/{next(clients.charlie.history()).transaction_id}"
     assert "suspicious" in open_page(cluster, "eve", path).content()
     page = open_page(cluster, "charlie", path)
     expect(page.get_by_role("heading", level=1)).to_have_text("unfreeze")
@@ -198,7 +204,7 @@ def test_bad_input_gets_a_clear_error(cluster, open_page):
 def test_a_crash_between_the_decision_and_the_posting_is_drawn_on_its_bank(cluster, open_page, clients):
     with armed(cluster.handle, Crash("HDFC", get_failpoint("bank.decision.received")), DEADLINE_S):
         paid = clients.alice.pay("alice@ICICI", "bob@HDFC", "5.00", "INR")
-        page = open_page(cluster, "bob", f"/payments/{paid.payment_id}")
+        page = open_page(cluster, "bob", f"/payments/{paid.transaction_id}")
         expect(steps(page)).to_contain_text(
             ["HDFC: prepared", "decision: commit", "HDFC: crashed", "HDFC: restarted", "HDFC: posted"]
         )

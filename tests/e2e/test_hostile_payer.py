@@ -111,7 +111,7 @@ def test_the_key_of_an_order_never_finds_a_strangers_payment(cluster, alice, sho
     assert shop.payment(stray.transaction_id).refunded_minor == 0
 
 
-def test_an_older_client_that_sends_the_key_of_its_request_as_a_uuid_is_shown_both_candidates(alice, shop, key):
+def test_a_uuid_with_a_payer_lists_both_the_shops_request_and_that_payers_payment(alice, shop, key):
     request, stray = ask(shop, key), pay_a_little(alice, key)
     for call in (shop.payment, shop.refund):
         with pytest.raises(InvalidArgument) as error:
@@ -119,17 +119,22 @@ def test_an_older_client_that_sends_the_key_of_its_request_as_a_uuid_is_shown_bo
         assert ids_in(error.value.message) == {request.transaction_id, stray.transaction_id}
 
 
-def test_a_bare_uuid_works_until_it_is_ambiguous_and_a_retry_still_works_then(alice, bob, shop, api):
-    first = pay_a_little(alice, shared := str(uuid4()))
-    refund = shop.refund(shared)
-    assert refund.original_transaction_id == api.get(f"/v1/payments/{shared}").json()["transaction_id"]
-    second = pay_a_little(bob, shared, "bob@HDFC")
-    for response in (api.get(f"/v1/payments/{shared}"), post(api, "refunds", original_id=shared)):
-        assert response.status_code == 400
-        assert ids_in(response.json()["detail"]) == {first.transaction_id, second.transaction_id}
-    assert shop.refund(shared, idempotency_key=refund.payment_id).transaction_id == refund.transaction_id
-    assert shop.payment(second.transaction_id).refunded_minor == 0
-    assert alice.payment(shared).transaction_id == first.transaction_id, "she cannot see the other payment"
+def test_a_uuid_finds_a_strangers_payment_only_together_with_its_payer(cluster, alice, shop, api, console):
+    stray = pay_a_little(alice, uuid := str(uuid4()))
+    for call in (shop.payment, shop.refund, shop.capture, shop.void):
+        with pytest.raises(NotFound):
+            call(uuid)
+    for response in (
+        api.get(f"/v1/payments/{uuid}"),
+        post(api, "refunds", original_id=uuid),
+        *(post(api, f"authorizations/{uuid}/{action}") for action in ("capture", "void")),
+        console("shop").get(f"/payments/{uuid}"),
+    ):
+        assert response.status_code == 404
+    for command in ("payment", "refund"):
+        cluster.shell("shop", f"{command} {uuid}", expect=1)
+    assert alice.payment(uuid).transaction_id == stray.transaction_id
+    assert shop.refund(uuid, payer="alice").original_transaction_id == stray.transaction_id
 
 
 def test_an_approval_under_the_id_of_a_capture_leads_to_its_own_voided_authorization(alice, shop, api):
@@ -161,9 +166,9 @@ def test_the_console_refunds_the_payment_on_the_screen(alice, shop, console):
     fields = dict(re.findall(r'<input type="hidden" name="(\w+)" value="(.*?)"', form))
     assert browser.post("/account/transactions", data=fields | {"action": "refund"}).is_success
     assert [shop.payment(it.transaction_id).refunded_minor for it in (purchase, charge)] == [50, 0]
-    listed = browser.get(f"/payments/{charge.payment_id}")
+    listed = console("dave").get(f"/payments/{charge.payment_id}")
     assert (listed.status_code, ids_in(listed.text)) == (400, {purchase.transaction_id, charge.transaction_id})
-    assert charge.transaction_id in browser.get(f"/payments/{charge.payment_id}?of=shop").text
+    assert charge.transaction_id in browser.get(f"/payments/{charge.payment_id}").text
 
 
 def test_another_users_id_looks_like_one_that_does_not_exist(alice, bob, shop, key):

@@ -265,7 +265,7 @@ def test_the_key_and_the_metadata_come_back_only_to_who_set_them(alice, bob, key
     assert (paid["idempotency_key"], paid["metadata"]) == (key if is_kept else paid["id"], {"order": "7"})
     assert alice.get(f"/v1/payments/{paid['id']}").json().items() >= paid.items()
     assert alice.get("/v1/statements?bank=ICICI").json()["data"][0]["movements"][-1]["payment"] == paid
-    seen = bob.get(f"/v1/payments/{paid['id']}").json()
+    seen = bob.get(f"/v1/payments/{paid['transaction_id']}").json()
     assert (seen["idempotency_key"], seen["metadata"]) == (None, {})
     assert problem(pay(alice, key.encode(), metadata={"order": "8"}))[1:] == (
         "idempotency_conflict",
@@ -333,7 +333,10 @@ def test_a_request_with_manual_capture_is_captured_or_voided_by_its_own_id(alice
     assert (request["capture"], held["kind"]) == ("manual", "authorization")
     ended = post(shop, f"payment_requests/{request['id']}/{action}", metadata={"a": "b"}).json()
     assert (ended["original_id"], ended["metadata"]) == (held["id"], {"a": "b"})
-    assert (ended["idempotency_key"], alice.get(f"/v1/payments/{ended['id']}").json()["idempotency_key"]) == (
+    assert (
+        ended["idempotency_key"],
+        alice.get(f"/v1/payments/{ended['transaction_id']}").json()["idempotency_key"],
+    ) == (
         ended["id"],
         None,
     )
@@ -362,7 +365,7 @@ def test_a_mandate_is_charged_until_it_is_revoked_and_each_event_has_its_object(
     charged = charge().json()
     assert charged.items() >= {"payer_account": "alice@ICICI", "mandate_id": mandate_id, "kind": "payment"}.items()
     assert (charged["metadata"], charged["idempotency_key"]) == ({"month": "1"}, charged["id"])
-    assert alice.get(f"/v1/payments/{charged['id']}").json()["idempotency_key"] is None
+    assert alice.get(f"/v1/payments/{charged['transaction_id']}").json()["idempotency_key"] is None
     assert charge(amount_minor="51").json()["payment"]["reason"] == "mandate_charge_limit_exceeded"
     assert problem(charge(bob)) == (404, "not_found", "no", "mandate")
     assert (
@@ -603,7 +606,7 @@ def test_a_request_is_refused_for_its_headers_or_its_size(alice, headers, memo, 
 )
 def test_a_capture_whose_amount_would_be_overlooked_takes_nothing(alice, bob, options):
     key = {"Idempotency-Key": f"overlooked-{len(options)}"}
-    path = f"/v1/authorizations/{alice.post('/v1/authorizations', json=PAYMENT, headers=key).json()['id']}"
+    path = f"/v1/authorizations/{alice.post('/v1/authorizations', json=PAYMENT, headers=key).json()['transaction_id']}"
     assert (
         problem(bob.post(f"{path}/capture", **options | {"headers": key | options.get("headers", {})}))[0] == 400
     )
@@ -659,7 +662,7 @@ def test_a_file_is_paid_once_by_shell_http_and_library_and_its_name_is_kept(clus
     assert "2 payments, ₹3.00 in total" in messages
     again = post_file(alice, content)
     assert (again.status_code, counts(again.json())) == (200, (0, 2, 0, 0))
-    payment = bob.get(f"/v1/payments/{again.json()['outcomes'][1]['id']}").json()
+    payment = bob.get(f"/v1/payments/{again.json()['outcomes'][1]['id']}?payer=alice").json()
     assert (payment["payee_account"], payment["end_to_end_id"]) == ("bob@ICICI", "E1")
 
     async def pay_again():
@@ -706,7 +709,7 @@ def test_a_creditor_reference_reaches_the_payee(alice, bob):
     content = pain001_file("reference", "alice@SBI", [(IBAN, "1")]).replace(b"</Ustrd>", structured)
     single = pay(alice, memo="Salary", creditor_reference="RF18539007547034").json()
     for sent in single, post_file(alice, content).json()["outcomes"][0]:
-        seen = bob.get(f"/v1/payments/{sent['id']}").json()
+        seen = bob.get(f"/v1/payments/{sent['transaction_id']}").json()
         assert (seen["memo"], seen["creditor_reference"]) == ("Salary", "RF18539007547034")
     assert counts(post_file(alice, content).json()) == (0, 1, 0, 0)
 

@@ -114,15 +114,15 @@ def test_every_kind_moves_exactly_its_amount(cluster, payer, payee):
     with moving(*terms, 1000):
         paid = committed(alice.pay(payer, payee, "10", "INR"))
     with moving(*terms, -300):
-        committed(bob.refund(paid.payment_id, "3", "INR"))
+        committed(bob.refund(paid.transaction_id, "3", "INR"))
     with moving(*terms, 0):
         assert alice.pay(payer, payee, "900000", "INR").reason == "insufficient_funds"
     with moving(*terms, 0, reserved_minor=1200):
         captured, voided = (committed(alice.authorize(payer, payee, amount, "INR")) for amount in ("5", "7"))
     with moving(*terms, 200, reserved_minor=-500):
-        committed(bob.capture(captured.payment_id, "2", "INR"))
+        committed(bob.capture(captured.transaction_id, "2", "INR"))
     with moving(*terms, 0, reserved_minor=-700):
-        committed(bob.void(voided.payment_id))
+        committed(bob.void(voided.transaction_id))
     with moving(*terms, 0):  # only once it has expired
         committed(alice.authorize(payer, payee, "9", "INR", duration=timedelta(seconds=2)))
     with moving(*terms, 400):
@@ -157,7 +157,7 @@ def test_a_follower_sends_the_transfers_that_a_killed_leader_has_left(replicated
         held = committed(cluster.alice.authorize(payer, payee, "8", "INR"))
     with moving(cluster, payer, payee, 0, reserved_minor=-800):
         cluster.run("chaos", "pause", "HDFC-ledger", "--hold")
-        committed(cluster.bob.void(held.payment_id))  # It needs no answer of the ledger.
+        committed(cluster.bob.void(held.transaction_id))  # It needs no answer of the ledger.
         leader = cluster.leader("HDFC")
         cluster.run("chaos", "pause", leader, "--hold")
         wait_until(lambda: cluster.leader("HDFC") not in (None, leader), "the takeover")

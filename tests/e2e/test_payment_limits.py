@@ -90,9 +90,9 @@ def test_replays_declines_and_refunds_do_not_count(login):
     paid = shopper.pay("shopper@A", "shop@B", "60", "INR")
     assert pay(shopper, "shopper@A", "60", idempotency_key=paid.payment_id) == ""
     assert pay(shopper, "shopper@A", "40", "nobody@B") == "payee_account_not_found"
-    assert login("shop").refund(paid.payment_id).outcome == "committed"  # does not restore the limit either
+    assert login("shop").refund(paid.transaction_id).outcome == "committed"  # does not restore the limit either
     received = login("shop").pay("shop@B", "shopper@A", "500", "INR")
-    assert shopper.refund(received.payment_id).outcome == "committed"
+    assert shopper.refund(received.transaction_id).outcome == "committed"
     assert [pay(shopper, "shopper@A", amount) for amount in ("40.01", "40", "0.01")] == [
         USER_LIMIT,
         "",
@@ -106,8 +106,8 @@ def test_an_authorization_counts_while_it_is_open_and_then_with_what_was_capture
         reserver.authorize("reserver@A", "shop@B", each, "INR") for each in ("60.01", "60", "40")
     )
     assert (over.reason, pay(reserver, "reserver@A", "0.01")) == (USER_LIMIT, USER_LIMIT)
-    assert shop.capture(captured.payment_id, "50", "INR").outcome == "committed"
-    assert shop.void(voided.payment_id).outcome == "committed"
+    assert shop.capture(captured.transaction_id, "50", "INR").outcome == "committed"
+    assert shop.void(voided.transaction_id).outcome == "committed"
     assert [pay(reserver, "reserver@A", amount) for amount in ("50.01", "50")] == [USER_LIMIT, ""]
 
 
@@ -155,7 +155,7 @@ def test_a_cap_bounds_concurrent_payments_and_lowering_it_stops_only_new_ones(cl
 
     apply("0", 0)
     assert (pay(free, "free@C", "0.01"), pay(free, "free@C", "500", "shop@C")) == (CAP, "")
-    assert shop.capture(authorization.payment_id).outcome == "committed"
+    assert shop.capture(authorization.transaction_id).outcome == "committed"
     assert pay(shop, "shop@B", "100", "free@C") == ""
     assert [pay(free, "free@C", amount) for amount in ("0.02", "0.01")] == [CAP, ""]
     apply("1000", 100000)

@@ -26,14 +26,14 @@ def test_a_payers_key_finds_nothing_for_the_payee_and_a_repeated_refund_returns_
     of_alice, of_charlie = (transaction_id_from_key("shared", user) for user in ("alice", "charlie"))
     refund, shared_uuid = f"refund {of_charlie} id back", payment_id_from_key("shared")
     lines = f"refund {of_alice} id again", f"refund {of_alice}", f"refund {shared_uuid}", "refund shared of alice"
-    code, (first, again, other, nothing_left, ambiguous, unknown, conflict, original) = run_lines(
+    code, (first, again, other, nothing_left, by_uuid, unknown, conflict, original) = run_lines(
         cluster, "bob", refund, refund, *lines, f"refund {of_charlie} 1 id back", "payment back"
     )
     assert code == 3
     assert (first["payment"]["payee_account"], first["payment"]["amount_minor"]) == ("charlie@ICICI", 1000)
     assert again["payment"] == first["payment"] | {"replayed": True}
     assert (other["payment"]["state"], nothing_left["payment"]["reason"]) == ("committed", "exceeds_refundable")
-    assert all(candidate in ambiguous["error"] for candidate in (of_alice, of_charlie))
+    assert f"bob has no payment {shared_uuid}" in by_uuid["error"]
     assert "a key finds only the transactions that you ordered" in unknown["error"]
     assert "idempotency key of another payment" in conflict["error"]
     assert original["payments"][0]["original_transaction_id"] == of_charlie
@@ -57,9 +57,9 @@ async def test_concurrent_refunds_of_the_asyncio_client_return_only_what_it_capt
         await bob.login("bob", "bob123")
         terms = "alice@ICICI", "bob@HDFC", "10", "INR"
         kept, dropped = [await alice.authorize(*terms, duration=timedelta(hours=1)) for _ in range(2)]
-        assert (await bob.void(dropped.payment_id)).outcome == "committed"
-        assert (await bob.capture(kept.payment_id, "7", "INR")).released_minor == 300
-        refunds = await asyncio.gather(*(bob.refund(kept.payment_id, amount_minor=200) for _ in range(6)))
+        assert (await bob.void(dropped.transaction_id)).outcome == "committed"
+        assert (await bob.capture(kept.transaction_id, "7", "INR")).released_minor == 300
+        refunds = await asyncio.gather(*(bob.refund(kept.transaction_id, amount_minor=200) for _ in range(6)))
         assert sum(each.moved_minor for each in refunds) == 600
         assert (await alice.payment(kept.payment_id)).refunded_minor == 600
 

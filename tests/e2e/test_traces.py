@@ -144,8 +144,8 @@ def test_a_payment_through_a_follower_is_one_trace_with_its_phases_in_order(clie
 
 def test_every_kind_that_a_customer_orders_is_traced(clients, receiver):
     alice, bob = clients
-    paid = alice.pay(PAYER, PAYEE, "1.00", "INR").payment_id
-    first, second = (alice.authorize(PAYER, PAYEE, "1.00", "INR").payment_id for _ in range(2))
+    paid = alice.pay(PAYER, PAYEE, "1.00", "INR").transaction_id
+    first, second = (alice.authorize(PAYER, PAYEE, "1.00", "INR").transaction_id for _ in range(2))
     for method, kind, order in [
         ("Authorize", "authorization", lambda: alice.authorize(PAYER, PAYEE, "1.00", "INR")),
         ("Refund", "refund", lambda: bob.refund(paid)),

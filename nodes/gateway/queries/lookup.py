@@ -4,8 +4,9 @@ A caller can refer to a transaction in three ways:
 
 - A transaction ID identifies exactly one transaction.
 - An idempotency key identifies the transaction that the caller ordered with that key, never another user's.
-- A bare payment ID is what clients sent before transaction IDs existed. Any user can order a transaction with any
-  payment ID, so the lookup fails if the caller can see several transactions with that ID.
+- A bare payment ID also identifies only the caller's own transaction, because any user can order a transaction
+  with any payment ID. If the caller specifies the payer too, or is an operator, the ID can match transactions that
+  others ordered, and the lookup fails if it matches several.
 
 A transaction that the caller may not see is treated as if it did not exist.
 
@@ -69,6 +70,10 @@ class Selector(NamedTuple):
         """Return whether this selector can refer to the transaction with the idempotency key ``key``."""
         payment_id, initiator = key
         return payment_id == self.payment_id and self.initiator in ("", initiator)
+
+    def scoped_to(self, user: str) -> "Selector":
+        """Restrict a bare payment ID without a payer to what ``user`` ordered, unless that is `BY_OPERATOR`."""
+        return self if self.initiator or self.payer or user == BY_OPERATOR else self._replace(initiator=user)
 
     def paid_by(self, field: str, payer: str) -> "Selector":
         """Return this selector restricted to ``payer``, the value of the request's ``field``.
@@ -162,6 +167,7 @@ async def find_original(state: GatewayState, kind: Kind, key: IdempotencyKey, se
     """
     _, user = key
 
+    # A retry can find only its recorded original, so the selector is not scoped to the user here.
     def is_named(step: Transaction) -> bool:
         is_selected = any(map(selector.matches, filter(None, [step.key, step.request_key])))
         return is_selected and selector.payer in ("", step.payer)
@@ -204,6 +210,7 @@ async def _find_visible(
     state: GatewayState, selector: Selector, user: str, kinds: frozenset[Kind]
 ) -> list[_Record]:
     """Return the transactions of these kinds and the payment requests that a selector can mean, oldest first."""
+    selector = selector.scoped_to(user)
     decisions = sorted(await state.store.decisions_of(selector.payment_id), key=lambda found: found.sequence)
     records: list[_Record] = [
         decision
@@ -292,7 +299,10 @@ def _unpaid(state: GatewayState, field: str) -> RpcError:
 def _missing(state: GatewayState, selector: Selector, user: str) -> RpcError:
     if not selector.is_key:
         owner = "there is" if user == BY_OPERATOR else f"{user} has"
-        return not_found(state, selector.field, f"{owner} no payment {selector.text}")
+        message = f"{owner} no payment {selector.text}"
+        if selector.scoped_to(user) != selector:
+            message += "; for a transaction that another user ordered, use its transaction ID instead of its UUID"
+        return not_found(state, selector.field, message)
     message = (
         f"{user} has no payment with this idempotency key; a key finds only the transactions that you ordered,"
         f" so for any other transaction use its ID, which begins with {TRANSACTION_ID_PREFIX}"

@@ -69,7 +69,9 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         payment_id = selector.payment_id
         principal = current_caller().principal
         viewer = principal.user if principal and principal.role == Role.CUSTOMER else BY_OPERATOR
-        if not (traces := await self._engine.query(lambda state: _traces(state, selector, viewer))):
+        if not (
+            traces := await self._engine.query(lambda state: _traces(state, selector.scoped_to(viewer), viewer))
+        ):
             if viewer == BY_OPERATOR:
                 raise NotFound(f"no user has a payment {request.payment_id}")
             if (
@@ -87,7 +89,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             lambda connection: connection.get_transactions(payment_id),
         )
         # Read again: a transaction may have been decided while the banks were queried.
-        traces = await self._engine.query(lambda state: _traces(state, selector, viewer))
+        traces = await self._engine.query(lambda state: _traces(state, selector.scoped_to(viewer), viewer))
         for initiator, trace in traces.items():
             reports = _bank_traces(responses, errors, initiator)
             trace.banks.extend(report for report in reports if report.bank in _participants(trace))

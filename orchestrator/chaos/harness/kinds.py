@@ -19,6 +19,7 @@ from typing import Any
 from uuid import UUID
 
 from interbank import Balance, Client, PaymentResult, PaymentView, Unavailable, new_payment_id
+from interbank.names import transaction_id_from_key
 from interbank.v1 import account_pb2, settlement_pb2
 from interbank.v1.payment_pb2 import TransactionKind
 from nodes.core.models import BY_OPERATOR, Decision, Kind
@@ -114,7 +115,8 @@ class ShopWorker(_KindWorker):
         else:
             return
         amount = {"amount_minor": order.amount_minor} if order.amount_minor else {}
-        self._order_as_user(order, getattr(Client, order.kind), original.payment_id, **amount)
+        original_id = transaction_id_from_key(original.payment_id, original.initiator)
+        self._order_as_user(order, getattr(Client, order.kind), original_id, **amount)
 
     def drain(self) -> None:
         """Follow up the rest of the history."""

@@ -99,8 +99,8 @@ def test_a_frozen_account_moves_no_money_but_its_authorizations_end(nodes, admin
         assert change(admin, Kind.WITHDRAWAL, account, 1) is Reason.ACCOUNT_FROZEN
         assert change(admin, Kind.DEPOSIT, account, 1) is Reason.PAYEE_CANNOT_RECEIVE
         assert change(admin, Kind.CLOSE, account) is Reason.ACCOUNT_FROZEN
-        assert call(bob, "Capture", original_id=by_payee).reason == Reason.ACCOUNT_FROZEN
-        assert not call(bob, "Void", original_id=by_payee).reason
+        assert call(bob, "Capture", original_id=by_payee, original_payer="charlie").reason == Reason.ACCOUNT_FROZEN
+        assert not call(bob, "Void", original_id=by_payee, original_payer="charlie").reason
         assert [void(admin, by_operator) for _ in range(2)] == [Reason.NONE, Reason.ALREADY_VOIDED]
         wait_until(lambda: balance(admin, account).reserved_minor == 0, "the expiry")
         assert [each.account for each in admin.list_accounts(status=AccountStatus.FROZEN).accounts] == [account]

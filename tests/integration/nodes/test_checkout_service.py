@@ -167,7 +167,8 @@ def test_a_requests_id_is_not_taken_for_a_strangers_payment_with_that_id(parties
     accounts = {"payer_account": "charlie@ICICI", "payee_account": "bob@HDFC"}
     charlie(stray, payment_id=created.request_id, amount_minor=1, currency="INR", **accounts)
     followup = {"payment_id": new_id(), "original_id": created.request_id}
-    assert "is the ID of 2 transactions" in refusal(bob, method, **followup)
+    assert "is the ID of 2 transactions" in refusal(bob, method, **followup, original_payer="charlie")
+    assert bob(method, **followup | {"payment_id": new_id()}).payment.request_id == created.request_id
     stray_id = transaction_id_from_key(created.request_id, "charlie")
     assert bob(method, **followup | {"original_id": stray_id}).payment.amount_minor == 1
     assert bob(method, **followup).replayed

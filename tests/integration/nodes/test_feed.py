@@ -45,7 +45,7 @@ def test_each_party_has_its_own_events_ids_and_cursors(log_in):
     [paid] = pay(alice)
     alice.pay("alice@ICICI", "bob@HDFC", "9999999", "INR")
     before_refund = list(alice.events(starts[0]))
-    bob.refund(paid)
+    bob.refund(paid, payer="alice")
     hers, his = list(alice.events(starts[0])), list(bob.events(starts[1]))
     assert [event.type for event in hers] == ["payment.committed", "payment.declined", "refund.committed"]
     assert [event.type for event in his] == ["payment.committed", "refund.committed"]
@@ -66,7 +66,7 @@ async def test_both_clients_filter_across_pages_and_while_they_follow(nodes, log
     start = bob.events_page("now").cursor
     wanted = alice.pay("alice@ICICI", "bob@HDFC", "1", "INR", end_to_end_id="INV-17").payment_id
     pay(alice, 2600)
-    refund = bob.refund(wanted).payment_id
+    refund = bob.refund(wanted, payer="alice").payment_id
     first_page = bob.history_page(end_to_end_id="INV-17", kind="payment")
     assert ([each.payment_id for each in first_page.payments], first_page.next_page_token) == ([wanted], "")
     assert [each.payment_id for each in bob.history(end_to_end_id="INV-17", kind="payment")] == [wanted]

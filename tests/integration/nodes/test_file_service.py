@@ -42,7 +42,7 @@ def test_an_end_to_end_id_is_recorded_shown_to_the_payee_and_part_of_a_retry(nod
         [conflict] = alice.pay_many([other])
         assert isinstance(conflict, IdempotencyConflict)
         assert "end_to_end_id differs" in str(conflict)
-        seen = bob.payment(request.payment_id)
+        seen = bob.payment(request.payment_id, payer="alice")
     assert (seen.end_to_end_id, seen.fulfills(request), seen.fulfills(other)) == (reference, True, False)
     assert replace(seen, end_to_end_id="").fulfills(request)  # as after a recovery
     assert read_lines(nodes.folder / "transactions.json")[-1]["end_to_end_id"] == reference

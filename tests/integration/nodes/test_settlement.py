@@ -184,7 +184,9 @@ def test_a_refund_belongs_to_the_window_in_which_it_commits(nodes, admin):
     with nodes.client() as alice, nodes.client("bob") as bob:
         paid = alice.pay("bob@HDFC", 100, timeout=DEADLINE_S)
         first = close(admin)
-        refund = payment_pb2.RefundRequest(payment_id=str(uuid4()), original_id=paid.payment_id, amount_minor=30)
+        refund = payment_pb2.RefundRequest(
+            payment_id=str(uuid4()), original_id=paid.transaction_id, amount_minor=30
+        )
         bob.stub.Refund(refund, metadata=bob.metadata)
     assert debts(close(admin).debts) == {("HDFC", "ICICI"): 30}
     assert debts(first.debts) == {("ICICI", "HDFC"): 100}

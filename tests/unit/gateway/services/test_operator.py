@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
+from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.coordinator import Request
@@ -176,3 +177,16 @@ async def test_only_an_in_doubt_transaction_can_be_resolved(service, gateway, re
 async def test_a_heuristic_decision_requires_an_actor_and_a_reason(service, changes):
     with pytest.raises(InvalidArgument, match=next(iter(changes))):
         await resolve(service, "HDFC", **changes)
+
+
+async def test_a_uuid_traces_only_a_customers_own_transaction_but_all_of_them_for_an_operator(service, gateway):
+    async def trace(name):
+        response = await service.TracePayment(pb.TracePaymentRequest(payment_id=name), None)
+        return sorted(found.initiator for found in response.traces)
+
+    await gateway.record(PAYMENT)
+    await gateway.record(received := replace(PAYMENT, payer="bob", payee="alice"))
+    assert await trace(format_payment_id(PAYMENT.payment_id)) == ["alice", "bob"]
+    set_caller(ALICE)
+    assert await trace(format_payment_id(PAYMENT.payment_id)) == ["alice"]
+    assert await trace(format_transaction_id(*received.key)) == ["bob"]

@@ -13,6 +13,7 @@ from interbank.v1 import bank_pb2
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.account_pb2 import ListAccountsRequest
 from nodes.core.coordinator import Decided, Overloaded, Request
+from nodes.core.followups import refund_of
 from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.services import payments
@@ -102,10 +103,32 @@ async def test_a_page_token_must_name_one_of_the_users_payments(service):
         )
 
 
-@pytest.mark.parametrize("number", [2, 5], ids=["between others", "declined incoming"])
-async def test_other_users_payments_are_not_found(service, number):
+@pytest.mark.parametrize(
+    ("number", "payer"), [(2, "bob"), (5, "dave")], ids=["between others", "declined incoming"]
+)
+async def test_other_users_payments_are_not_found(service, number, payer):
     with pytest.raises(NotFound):
-        await get_payment(service, number)
+        await get_payment(service, number, payer=payer)
+
+
+async def test_a_uuid_finds_a_received_payment_only_together_with_its_payer(service):
+    with pytest.raises(NotFound):
+        await get_payment(service, 4)
+    assert (await get_payment(service, 4, payer="dave")).payee_account == "alice@HDFC"
+
+
+@pytest.mark.parametrize("method", ["Refund", "Capture", "Void"])
+async def test_a_uuid_without_its_payer_starts_no_follow_up_of_a_received_payment(service, method):
+    followup = getattr(pb, f"{method}Request")(payment_id=str(uuid4()), original_id=str(UUID(int=4)))
+    with pytest.raises(NotFound):
+        await getattr(service, method)(followup, None)
+
+
+async def test_a_recorded_refund_is_replayed_even_if_its_retry_omits_the_payer(service, gateway):
+    """Release 1.2 accepted such a request. After an error, its client might refund again under a new key."""
+    await gateway.record(refund_of(payment(4, "dave", "alice"), UUID(int=6).bytes, 1))
+    retry = pb.RefundRequest(payment_id=str(UUID(int=6)), original_id=str(UUID(int=4)), amount_minor=1)
+    assert (await service.Refund(retry, None)).replayed
 
 
 async def test_a_customer_cannot_name_another_user(service):
@@ -116,8 +139,7 @@ async def test_a_customer_cannot_name_another_user(service):
 async def test_the_payer_field_selects_between_payments_with_the_same_id(service, gateway):
     gateway.engine.begin([Request(payment(4, "alice", "carol"), Mock())])
     await settle(gateway.engine)
-    with pytest.raises(InvalidArgument, match="is the ID of 2 transactions"):
-        await get_payment(service, 4)
+    assert (await get_payment(service, 4)).payer_account == "alice@ICICI"
     assert (await get_payment(service, 4, payer="alice")).outcome == pb.OUTCOME_PENDING
     assert (await get_payment(service, 4, payer="dave")).payer_account == "dave@ICICI"
 
