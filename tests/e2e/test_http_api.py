@@ -606,7 +606,8 @@ def test_a_request_is_refused_for_its_headers_or_its_size(alice, headers, memo, 
 )
 def test_a_capture_whose_amount_would_be_overlooked_takes_nothing(alice, bob, options):
     key = {"Idempotency-Key": f"overlooked-{len(options)}"}
-    path = f"/v1/authorizations/{alice.post('/v1/authorizations', json=PAYMENT, headers=key).json()['transaction_id']}"
+    authorization = alice.post("/v1/authorizations", json=PAYMENT, headers=key).json()
+    path = f"/v1/authorizations/{authorization['transaction_id']}"
     assert (
         problem(bob.post(f"{path}/capture", **options | {"headers": key | options.get("headers", {})}))[0] == 400
     )

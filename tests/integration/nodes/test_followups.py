@@ -23,7 +23,7 @@ Code = grpc.StatusCode
 
 
 def call(client, method, **fields) -> pb.Payment:
-    """Repeat a request under one id until it has an outcome. By default, a follow-up expects alice as the payer."""
+    """Repeat a request under one id until it has an outcome. The default payer of an original is alice."""
     if "original_id" in fields:
         fields.setdefault("original_payer", "alice")
     request = getattr(pb, f"{method}Request")(**{"payment_id": str(uuid4())} | fields)
