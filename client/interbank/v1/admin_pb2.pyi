@@ -611,13 +611,10 @@ class ApplyBanksResponse(google.protobuf.message.Message):
     accounts_opening: builtins.int
     """The number of accounts that the connected banks have not opened yet. It is reported only in a dry run."""
     second_approver: builtins.bool
-    """True if the cluster requires a second approver after this request. A gateway of release 1.1 ignores the
-    setting, and always returns false.
-    """
+    """True if the cluster requires a second approver after this request."""
     has_provider_options: builtins.bool
     """True if the gateway supports the `DeclaredProvider` fields `discovery_url`, `scopes`, `subject_claim`,
-    `assume_verified`, `fresh_login` and `bypass_proxy`. A gateway of release 1.1 ignores those fields, and
-    returns false.
+    `assume_verified`, `fresh_login` and `bypass_proxy`. It is always true.
     """
     @property
     def changes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AppliedChange]:

@@ -350,7 +350,6 @@ class CheckScopeResponse(google.protobuf.message.Message):
     daily_limit_left_minor: builtins.int
     """The amount that remains of the API key's daily limit, in minor units (paise for INR). Payments that are in
     flight count as spent. It is set only if the caller uses an API key and the requested scope is `SCOPE_PAY`.
-    Gateways before release 1.2 never set it.
     """
     def __init__(
         self,

@@ -478,7 +478,6 @@ class TransactResponse(google.protobuf.message.Message):
     processing_us: builtins.int
     """The time that the bank took from reading request number `acked_number` to sending this response, in
     microseconds. The gateway subtracts it from the request's latency to estimate the network round-trip time.
-    Banks of releases 1.0 and 1.1 do not set it.
     """
     @property
     def votes(self) -> Global___Votes:
@@ -504,9 +503,8 @@ class TransactResponse(google.protobuf.message.Message):
 
     @property
     def known_periods(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[interbank.v1.checkout_pb2.Period.ValueType]:
-        """The mandate periods that the bank can enforce. The gateway sends the bank only these periods, plus
-        `PERIOD_DAY`, `PERIOD_WEEK` and `PERIOD_MONTH`. It is set only in the first message of a stream. Banks of
-        releases 1.0 and 1.1 do not set it.
+        """The mandate periods that the bank can enforce. It is set only in the first message of a stream, and only a
+        gateway of release 1.2 reads it.
         """
 
     def __init__(
@@ -755,8 +753,8 @@ class CompareHeadsResponse(google.protobuf.message.Message):
 
     @property
     def time(self) -> interbank.v1.clock_pb2.GetTimeResponse:
-        """The bank's current time, which the gateway checks before it starts any transaction with the bank. Banks of
-        releases 1.0 and 1.1 do not set it.
+        """The bank's current time, which the gateway checks before it starts any transaction with the bank. The gateway
+        does not connect to a bank that omits it.
         """
 
     def __init__(

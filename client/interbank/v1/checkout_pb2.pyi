@@ -143,8 +143,6 @@ class Period(_Period, metaclass=_PeriodEnumTypeWrapper):
     A calendar period follows the calendar, whereas an anchored period is counted from the day on which the payer
     approved the mandate. If a month does not have that day, the anchored period begins on the month's last day: for
     example, 31 January, 28 February, 31 March.
-
-    Release 1.1 supports only `PERIOD_DAY`, `PERIOD_WEEK` and `PERIOD_MONTH`.
     """
 
 PERIOD_UNSPECIFIED: Period.ValueType  # 0

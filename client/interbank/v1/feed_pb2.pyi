@@ -328,8 +328,7 @@ class GetStatementsResponse(google.protobuf.message.Message):
     previous part.
 
     The stream begins with one part for each account, which contains a summary and no movements. The movements then
-    follow, one account after another, in the same order. A gateway of release 1.1 or earlier sends no summaries,
-    and interleaves the parts of different accounts.
+    follow, one account after another, in the same order.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor

@@ -736,7 +736,8 @@ class TracePaymentRequest(google.protobuf.message.Message):
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The transaction ID, which begins with `txn_`. A bare payment ID is also accepted, and matches the transactions
-    of every initiator who has used that ID. Required.
+    of every initiator who has used that ID. For a customer, it matches only the transaction that the customer
+    ordered. Required.
     """
     def __init__(
         self,

@@ -207,7 +207,7 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     """The transaction would exceed the daily limit of the API key that ordered it."""
     DECLINE_REASON_PERIOD_NOT_SUPPORTED: _DeclineReason.ValueType  # 41
     """The approval would grant a mandate with a period that one of the two banks cannot enforce until that bank is
-    upgraded.
+    upgraded. Only a gateway of release 1.2 declines an approval for this reason.
     """
 
 class DeclineReason(_DeclineReason, metaclass=_DeclineReasonEnumTypeWrapper):
@@ -303,7 +303,7 @@ DECLINE_REASON_API_KEY_LIMIT_EXCEEDED: DeclineReason.ValueType  # 40
 """The transaction would exceed the daily limit of the API key that ordered it."""
 DECLINE_REASON_PERIOD_NOT_SUPPORTED: DeclineReason.ValueType  # 41
 """The approval would grant a mandate with a period that one of the two banks cannot enforce until that bank is
-upgraded.
+upgraded. Only a gateway of release 1.2 declines an approval for this reason.
 """
 Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason
 
@@ -1111,9 +1111,10 @@ class RefundRequest(google.protobuf.message.Message):
     """
     original_id: builtins.str
     """The transaction ID of the transaction to refund. It can identify a payment, a capture or a captured
-    authorization whose payee is the caller, or one of the caller's paid payment requests. A bare payment ID is
-    also accepted if it matches only one such transaction. If it matches several, the call fails with
-    `INVALID_ARGUMENT`, and the error lists the candidates.
+    authorization whose payee is the caller, or one of the caller's paid payment requests.
+
+    A bare payment ID matches only a transaction that the caller ordered, unless `original_payer` is set. If it
+    then matches several, the call fails with `INVALID_ARGUMENT`, and the error lists the candidates.
 
     Set exactly one of `original_id`, `original_idempotency_key` and `request_id`.
     """
@@ -1350,8 +1351,10 @@ class CaptureRequest(google.protobuf.message.Message):
     """
     original_id: builtins.str
     """The transaction ID of an authorization whose payee is the caller, or of the caller's payment request with
-    manual capture. A bare payment ID is also accepted if it matches only one such transaction. If it matches
-    several, the call fails with `INVALID_ARGUMENT`, and the error lists the candidates.
+    manual capture.
+
+    A bare payment ID matches only a transaction that the caller ordered, unless `original_payer` is set. If it
+    then matches several, the call fails with `INVALID_ARGUMENT`, and the error lists the candidates.
 
     Set exactly one of `original_id`, `original_idempotency_key` and `request_id`.
     """
@@ -1476,8 +1479,10 @@ class VoidRequest(google.protobuf.message.Message):
     """
     original_id: builtins.str
     """The transaction ID of an authorization whose payee is the caller, or of the caller's payment request with
-    manual capture. A bare payment ID is also accepted if it matches only one such transaction. If it matches
-    several, the call fails with `INVALID_ARGUMENT`, and the error lists the candidates.
+    manual capture.
+
+    A bare payment ID matches only a transaction that the caller ordered, unless `original_payer` is set. If it
+    then matches several, the call fails with `INVALID_ARGUMENT`, and the error lists the candidates.
 
     Set exactly one of `original_id`, `original_idempotency_key` and `request_id`.
     """
@@ -1565,9 +1570,10 @@ class GetPaymentRequest(google.protobuf.message.Message):
     PAYER_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
-    """The transaction ID of the transaction to return. A bare payment ID is also accepted if it matches only one of
-    the transactions that the user can see. If it matches several, the call fails with `INVALID_ARGUMENT`, and the
-    error lists the candidates. Set either this field or `idempotency_key`.
+    """The transaction ID of the transaction to return. Set either this field or `idempotency_key`.
+
+    A bare payment ID matches only a transaction that the user ordered, unless `payer` is set. If it
+    then matches several, the call fails with `INVALID_ARGUMENT`, and the error lists the candidates.
     """
     user: builtins.str
     """The user whose transaction to return. A customer can leave it empty, and cannot specify another user. An

@@ -16,6 +16,7 @@ from nodes.core.coordinator import Decided, Overloaded, Request
 from nodes.core.followups import refund_of
 from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.gateway.banks.handshake import Challenge
+from nodes.gateway.queries.lookup import find_original, parse_id
 from nodes.gateway.services import payments
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.payments import PAYMENTS_PER_MESSAGE_MAX, PaymentService
@@ -124,11 +125,12 @@ async def test_a_uuid_without_its_payer_starts_no_follow_up_of_a_received_paymen
         await getattr(service, method)(followup, None)
 
 
-async def test_a_recorded_refund_is_replayed_even_if_its_retry_omits_the_payer(service, gateway):
+async def test_a_recorded_refund_finds_its_original_even_if_its_retry_omits_the_payer(service, gateway):
     """Release 1.2 accepted such a request. After an error, its client might refund again under a new key."""
-    await gateway.record(refund_of(payment(4, "dave", "alice"), UUID(int=6).bytes, 1))
-    retry = pb.RefundRequest(payment_id=str(UUID(int=6)), original_id=str(UUID(int=4)), amount_minor=1)
-    assert (await service.Refund(retry, None)).replayed
+    original = payment(4, "dave", "alice")
+    await gateway.record(refund := refund_of(original, UUID(int=6).bytes, 1))
+    selector = parse_id("original_id", str(UUID(int=4)))
+    assert await find_original(gateway.state, refund.kind, refund.key, selector) == original
 
 
 async def test_a_customer_cannot_name_another_user(service):
