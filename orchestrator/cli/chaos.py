@@ -50,6 +50,14 @@ if TYPE_CHECKING:
 _SHIFT_MAX_DAYS = 3650
 
 _node_argument = click.argument("node", type=fold_node, shell_complete=complete_node)
+_duration_option = click.option(
+    "--for",
+    "for_s",
+    type=DURATION,
+    default="30s",
+    show_default=True,
+    help="How long the fault lasts before it is healed automatically.",
+)
 
 
 @click.group(cls=Group)
@@ -182,14 +190,7 @@ def _parse_shift(text: str) -> float:
     required=True,
     help="How far to move the clock, such as 90s or 40d. A negative value, such as -1h, moves it backwards.",
 )
-@click.option(
-    "--for",
-    "for_s",
-    type=DURATION,
-    default="30s",
-    show_default=True,
-    help="How long the fault lasts before it is healed automatically.",
-)
+@_duration_option
 @output_option
 @folder_option
 def clock(*, node: str, shift_s: float, for_s: float, output: str, folder: ClusterFolder) -> None:
@@ -264,14 +265,7 @@ def _add_link_command(kind: FaultKind, summary: str, example: str, *options: cli
 
     @chaos.command(kind.value, help=help_text, params=list(options))
     @click.argument("direction", metavar="A->B", callback=_parse_direction)
-    @click.option(
-        "--for",
-        "for_s",
-        type=DURATION,
-        default="30s",
-        show_default=True,
-        help="How long the fault lasts before it is healed automatically.",
-    )
+    @_duration_option
     @output_option
     @folder_option
     def inject(
