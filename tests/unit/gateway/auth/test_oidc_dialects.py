@@ -14,6 +14,7 @@ from jwt.utils import base64url_decode, base64url_encode
 from interbank.v1 import admin_pb2
 from nodes.rpc.errors import FailedPrecondition, PermissionDenied, Unauthenticated, Unavailable
 from tests.support.fake_provider import CLIENT_ID, fake_provider, public_jwk, rsa_key
+from tests.unit.gateway.enrolling import CONSOLE
 
 DISCOVERY = "/.well-known/openid-configuration"
 SECRET = "z/t+Z 9:%41&=~" + "x" * 300
@@ -189,6 +190,8 @@ async def test_a_provider_that_reuses_its_session_logs_users_in_but_never_afresh
     assert gateway.authenticate(token).user == "carol"
     with pytest.raises(PermissionDenied, match="which your login provider cannot confirm"):
         await gateway.create_key(token)
+    carol = CONSOLE._replace(principal=gateway.authenticate(token))
+    assert not gateway.administered.access.step_up.is_login_fresh(carol)
 
 
 # -- the subject claim ----------------------------------------------------------

@@ -5,17 +5,21 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import grpc
 import pytest
+from google.protobuf.empty_pb2 import Empty
+from msgspec import structs
 
 from nodes.core.registry import DeclaredUser
 from nodes.core.roles import Role
 from nodes.gateway.access import Access
 from nodes.gateway.auth import passwords, sessions
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
+from nodes.gateway.auth.session_scope import SessionScope
 from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated, Unavailable
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
@@ -24,6 +28,7 @@ from nodes.storage.gateway_changes import GatewayChanges, SessionChanges
 from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import Clock, run_ready_tasks
 from tests.unit.gateway.administered import KEY, SHELL, Administered, caller, entry, hash_cheaply
+from tests.unit.gateway.enrolling import CONSOLE
 from tests.unit.gateway.support import settle
 
 ENDED = "this session has ended: log in again"
@@ -168,6 +173,21 @@ async def test_an_unknown_user_costs_as_much_as_a_real_one_and_always_the_same(
     assert 50 < costs[0].count(cost_of(COSTLY)) < 150
 
 
+@pytest.mark.parametrize(
+    "fields",
+    [{"password_digest": ""}, {"identity": Mock()}, {"passkeys": (Mock(),)}],
+    ids=["no password", "provider", "passkey"],
+)
+async def test_a_matching_password_is_never_accepted_for_a_user_who_should_have_none(gateway, hashing, fields):
+    hashing.go.set()
+    alice = structs.replace(await gateway.registry.load_enabled("alice", gateway.state), **fields)
+    with (
+        patch.object(gateway.store.registry, "load_users", return_value={"alice": alice}),
+        pytest.raises(Unauthenticated),
+    ):
+        await gateway.access.passwords.check("alice", "right", caller(), "")
+
+
 async def test_nobody_can_log_in_if_there_are_no_users(administered: Administered) -> None:
     access = await administered.start()
     await administered.apply([])
@@ -220,6 +240,27 @@ async def test_excess_logins_are_rejected_and_the_rest_verified_one_at_a_time(
     assert codes.count(grpc.StatusCode.RESOURCE_EXHAUSTED) == 936
     assert all(each.retry_after_s for each in error[64:] if isinstance(each, RpcError))
     assert hashing.running_max == 1
+
+
+@pytest.mark.parametrize(("client", "share"), [(caller(), 32), (CONSOLE, 8)], ids=["certificate", "console"])
+async def test_one_source_gets_only_its_share_of_the_logins_in_flight(access: Access, client, share: int) -> None:
+    logins = (access.passwords.log_in("alice", "alice123", client, host="10.0.0.1") for _ in range(share + 1))
+    results = await asyncio.gather(*logins, return_exceptions=True)
+    assert [isinstance(result, ResourceExhausted) for result in results] == [False] * share + [True]
+
+
+async def test_guesses_at_one_address_do_not_lock_the_user_out_at_another(access: Access) -> None:
+    for error in [Unauthenticated] * PER_USER_AND_SOURCE.burst + [ResourceExhausted]:
+        with pytest.raises(error):
+            await access.passwords.log_in("alice", "guess", CONSOLE, host="10.0.0.1")
+    assert await access.passwords.log_in("alice", "alice123", CONSOLE, host="10.0.0.2")
+
+
+async def test_the_rate_limit_does_not_confirm_the_password_of_a_disabled_user(gateway, access: Access) -> None:
+    await gateway.change("alice", is_disabled=True)
+    for _ in range(PER_USER_AND_SOURCE.burst):
+        await login_error(access, "alice", "alice123")
+    assert isinstance(await login_error(access, "alice", "alice123"), ResourceExhausted)
 
 
 async def test_a_rate_limited_login_is_rejected_without_queuing(access: Access, hashing: SlowHashing) -> None:
@@ -400,7 +441,7 @@ async def test_an_unconfirmed_clock_admits_new_logins_and_ends_no_earlier_sessio
     earlier = (await (await gateway.start()).passwords.log_in("alice", "alice123", caller())).token
     gateway.clock.now_s += 40 * 86_400
     with unconfirmed_clock():
-        access = await gateway.start()
+        access = await gateway.start(monotonic=Clock())
         new = (await access.passwords.log_in("alice", "alice123", caller())).token
         assert access.authenticator.authenticate(new, caller().binding).user == "alice"
         with pytest.raises(Unavailable, match="until the banks have confirmed that its clock is correct"):
@@ -409,14 +450,69 @@ async def test_an_unconfirmed_clock_admits_new_logins_and_ends_no_earlier_sessio
     assert access.authenticator.authenticate(earlier, caller().binding).user == "alice"
 
 
-async def test_a_stolen_key_and_a_known_session_id_do_not_take_over_the_session(access: Access) -> None:
+@pytest.mark.parametrize(
+    "forgery",
+    [{"thumbprint": OTHER}, {"role": Role.OPERATOR}, {"bank": "HDFC"}, {"now": Clock.now_s + 60}, {"user": "eve"}],
+)
+async def test_a_stolen_key_and_a_known_session_id_do_not_alter_the_session(gateway, access, forgery) -> None:
     """Session ids are written to the audit log."""
-    principal = access.authenticator.authenticate(
-        (await access.passwords.log_in("alice", "alice123", caller())).token, SHELL
-    )
-    forger, now = TokenIssuer(TokenKeys(KEY), "payments.local"), Clock.now_s
-    forged, _ = forger.issue("alice", principal.role, token_id=principal.token_id, thumbprint=OTHER, now=now)
-    assert token_error(access, forged, OTHER) == ENDED
+    login = await access.passwords.log_in("alice", "alice123", caller())
+    claims = {"user": "alice", "role": login.role, "thumbprint": SHELL, "now": gateway.clock.now_s}
+    forge = partial(TokenIssuer(TokenKeys(KEY), "payments.local").issue, token_id=login.token_id, **claims)
+    gateway.clock.now_s += 60
+    assert access.authenticator.authenticate(forge()[0], SHELL).user == "alice"
+    assert token_error(access, forge(**forgery)[0], forgery.get("thumbprint", SHELL)) == ENDED
+
+
+async def test_an_unconfirmed_clock_accepts_no_earlier_session_that_seems_unexpired(gateway, access) -> None:
+    token = await gateway.log_in("alice")
+    with unconfirmed_clock(), pytest.raises(Unavailable):
+        access.authenticator.authenticate(token, SHELL)
+
+
+async def test_an_ended_session_is_neither_current_nor_fresh_and_approves_nothing(gateway, access) -> None:
+    token = await gateway.log_in("alice")
+    alice = caller()._replace(principal=access.authenticator.authenticate(token, SHELL), token=token)
+    assert access.step_up.is_login_fresh(alice, "a purpose")
+    assert not access.step_up.is_login_fresh(alice)
+    await access.sessions.end_sessions("alice")
+    assert not access.step_up.is_login_fresh(alice, "a purpose")
+    for ended in (alice, caller()._replace(approver=alice)):
+        with pytest.raises(Unauthenticated):
+            access.authenticator.require_current(ended)
+    with pytest.raises(Unauthenticated):
+        access.step_up.confirm_request(alice, Empty())
+
+
+async def test_streams_learn_when_sessions_and_api_keys_expire_or_lose_their_provider(enrolling) -> None:
+    await enrolling.enrol("HDFC", carol="1")
+    token, authenticator = await enrolling.log_in("HDFC", "1"), enrolling.administered.access.authenticator
+    session, key = map(enrolling.authenticate, (token, await enrolling.create_key(token)))
+    enrolling.administered.clock.now_s += 600
+    assert authenticator.remaining_s(session.token_id) == pytest.approx(3000, abs=1)
+    ended: list[str] = []
+    authenticator.watch_endings(ended.extend)
+    await enrolling.declare(HDFC=None)
+    assert set(ended) == {session.token_id, key.token_id}
+
+
+async def test_a_logout_whose_commit_has_failed_is_not_final(gateway, access) -> None:
+    await gateway.log_in("alice")
+    with patch.object(gateway.store, "commit", side_effect=Unavailable("no commit")), pytest.raises(Unavailable):
+        await access.sessions.end_sessions("alice")
+    with pytest.raises(Unavailable):
+        access.sessions.require_durable_endings()
+
+
+async def test_no_session_starts_or_counts_as_ended_until_the_registry_is_open(gateway) -> None:
+    token, alice = await gateway.log_in("alice"), await gateway.registry.load_enabled("alice", gateway.state)
+    access = await gateway.start("up")
+    with pytest.raises(Unavailable):
+        access.authenticator.authenticate(token, SHELL)
+    with pytest.raises(Unavailable):
+        await gateway.log_in("alice")
+    with pytest.raises(Unavailable):
+        await access.sessions.log_in_verified(alice, caller(), SessionScope.ANY)
 
 
 # -- passwords that users choose ---------------------------------------------------

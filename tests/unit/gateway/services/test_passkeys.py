@@ -12,6 +12,7 @@ from nodes.core.passkeys import PASSKEYS_MAX
 from nodes.core.roles import Role
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.gateway.auth.passkeys import PasskeyRequired
+from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.passkeys import PasskeyService
 from nodes.rpc.context import set_caller
@@ -424,6 +425,15 @@ async def test_a_removal_needs_a_passkey_ends_the_sessions_and_leaves_the_last_o
     with pytest.raises(NotFound):
         await switch.call(alice, "RemovePasskey", id=first.id)
     assert (await switch.call(alice, "ListApiKeys")).api_keys == [created.api_key]
+
+
+async def test_a_passkey_that_is_removed_during_its_login_starts_no_session(switch):
+    gateway, (alice, phone) = switch.gateway, await switch.add_first()
+    stolen_id, _ = await switch.add_further(alice, phone)
+    verified = await gateway.registry.load_enabled("alice", gateway.state)
+    await switch.confirm(alice, phone, "RemovePasskey", id=stolen_id)
+    with pytest.raises(Unauthenticated):
+        await gateway.access.sessions.log_in_verified(verified, CONSOLE, SessionScope.ANY)
 
 
 async def test_a_user_has_at_most_ten_passkeys(switch):
