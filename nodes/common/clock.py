@@ -12,10 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from interbank.deadlines import deadlines
+from nodes.common.polling import until_tick_s
 from nodes.core.clocks import MAX_OFFSET_DEFAULT_S, ClockCheck, Reading, Verdict, describe_offset
 
 _TRUSTED = Verdict(is_confirmed=True)
-_COMPARISON_INTERVAL_S = 1.0
+COMPARISON_INTERVAL_S = 1.0
 _RETRY_INTERVAL_S = 0.25
 _WITNESSES_SHOWN = 5
 
@@ -107,13 +108,13 @@ class Clock:
         while not ((verdict := self.verdict()).is_confirmed or verdict.offset_us):  # noqa: ASYNC110 - at the start
             await asyncio.sleep(_RETRY_INTERVAL_S)
 
-    async def wait_for_next_comparison(self) -> None:
+    async def wait_for_next_comparison(self, interval_s: float = COMPARISON_INTERVAL_S) -> None:
         """Wait until it is time to ask a peer for its clock again.
 
         The wait is shorter while this process's clock is not trusted.
         """
-        for _ in range(int(_COMPARISON_INTERVAL_S / _RETRY_INTERVAL_S)):
-            await asyncio.sleep(_RETRY_INTERVAL_S)
+        for _ in range(max(1, round(until_tick_s(interval_s) / _RETRY_INTERVAL_S))):
+            await asyncio.sleep(until_tick_s(_RETRY_INTERVAL_S))
             if not self.verdict().is_trusted:
                 return
 

@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodes.common.errors import ConfigError, TransientError
+from nodes.common.polling import until_tick_s
 
-POLL_INTERVAL_S = 0.2
+POLL_INTERVAL_S = 0.25
 
 FileVersions = tuple[tuple[int, int, int] | None, ...]
 """The inode, ctime and size of each file, or None for a missing file. A change of mode also updates the ctime."""
@@ -80,5 +81,5 @@ class FileWatch:
     async def run(self) -> None:
         """Poll until cancelled."""
         while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(until_tick_s(POLL_INTERVAL_S))
             self.poll()

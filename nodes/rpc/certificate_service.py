@@ -2,17 +2,19 @@
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import replace
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 import grpc
 
 from interbank.names import Identity, PeerKind
+from interbank.resolver import Target, resolve
 from interbank.tls import NO_REVOCATIONS, CertificateError, Tls, dial
 from interbank.v1 import certificate_pb2 as pb
 from interbank.v1 import certificate_pb2_grpc
 from nodes.common.errors import ConfigError
+from nodes.common.polling import until_tick_s
 from nodes.rpc.channels import guard_channel
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, RpcError
 from nodes.security.certificate_store import CertificateStore, StoreConflict
@@ -21,6 +23,8 @@ from nodes.security.proofs import prove
 _EXCHANGE_INTERVAL_S = 5.0
 _EXCHANGE_TIMEOUT_S = 5.0
 """This does not grow with the payment timeout, because an unreachable replica delays the next exchange."""
+
+_Stub: TypeAlias = "certificate_pb2_grpc.CertificateServiceAsyncStub"
 
 
 class TlsServer(Protocol):
@@ -82,28 +86,44 @@ class CertificateService(certificate_pb2_grpc.CertificateServiceServicer):
         copied in whichever direction is needed. A revocation therefore also reaches a process that was down when
         it was issued.
         """
-        while True:
-            if self._server.store.folder:
-                await asyncio.gather(*map(self._exchange, filter(None, list_gateways())))
-            await asyncio.sleep(_EXCHANGE_INTERVAL_S)
 
-    async def _exchange(self, address: str) -> None:
+        def locate() -> dict[str, Target]:
+            addresses = list_gateways() if self._server.store.folder else ()
+            return {address: resolve(address) for address in addresses if address}
+
+        while True:
+            tls, targets = self._server.tls, locate()
+            # The channels stay open until an exchange fails, because a handshake costs far more than an exchange.
+            async with AsyncExitStack() as channels:
+                stubs = [await self._connect(address, channels) for address in targets]
+                is_working = True
+                while is_working and (self._server.tls, locate()) == (tls, targets):
+                    is_working = all(await asyncio.gather(*map(self._exchange, stubs)))
+                    await asyncio.sleep(until_tick_s(_EXCHANGE_INTERVAL_S))
+
+    async def _connect(self, address: str, channels: AsyncExitStack) -> _Stub:
         # With an outdated list, this process would require a name that the gateway's certificate no longer has.
         # It need not know who answers, because lists are signed.
         tls = replace(self._server.tls, revoked=NO_REVOCATIONS)
         gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
-        with suppress(grpc.aio.AioRpcError, ConnectionError, RpcError):
-            async with dial(address, tls, gateway) as channel:
-                stub = certificate_pb2_grpc.CertificateServiceStub(guard_channel(channel, gateway))
-                theirs = await stub.GetCertificate(
-                    pb.GetCertificateRequest(), timeout=_EXCHANGE_TIMEOUT_S, wait_for_ready=True
-                )
-                for newest in theirs.revocation_lists[:1]:
-                    with suppress(RpcError):  # ours is newer
-                        self._accept(newest)
-                if (ours := self._lists()) and ours[0] not in theirs.revocation_lists:
-                    update = pb.UpdateRevocationsRequest(revocation_list=ours[0])
-                    await stub.UpdateRevocations(update, timeout=_EXCHANGE_TIMEOUT_S)
+        channel = await channels.enter_async_context(dial(address, tls, gateway, is_polling=True))
+        return certificate_pb2_grpc.CertificateServiceStub(guard_channel(channel, gateway))
+
+    async def _exchange(self, stub: _Stub) -> bool:
+        """Return whether the exchange was completed."""
+        try:
+            theirs = await stub.GetCertificate(
+                pb.GetCertificateRequest(), timeout=_EXCHANGE_TIMEOUT_S, wait_for_ready=True
+            )
+            for newest in theirs.revocation_lists[:1]:
+                with suppress(RpcError):  # ours is newer
+                    self._accept(newest)
+            if (ours := self._lists()) and ours[0] not in theirs.revocation_lists:
+                update = pb.UpdateRevocationsRequest(revocation_list=ours[0])
+                await stub.UpdateRevocations(update, timeout=_EXCHANGE_TIMEOUT_S)
+        except (grpc.aio.AioRpcError, ConnectionError, RpcError):
+            return False
+        return True
 
     def _lists(self) -> list[bytes]:
         with _as_rpc_errors():

@@ -12,12 +12,14 @@ from interbank.resolver import resolve
 from interbank.tls import Tls, dial
 from interbank.v1 import clock_pb2 as pb
 from interbank.v1 import clock_pb2_grpc
-from nodes.common.clock import clock
+from nodes.common.clock import COMPARISON_INTERVAL_S, clock
 from nodes.core.clocks import Sample
 from nodes.rpc.channels import guard_channel
 from nodes.telemetry.logs import EventLog
 
 GET_TIME = "/interbank.v1.ClockService/GetTime"
+_BANK_INTERVAL_S = 5.0
+"""A bank that trusts its clock asks less often, because the gateway compares the same two clocks every second."""
 
 
 class ClockService(clock_pb2_grpc.ClockServiceServicer):
@@ -64,7 +66,7 @@ class GatewayClockClient:
                 continue
             # The channel stays open, because a process with a wrong clock may be unable to complete a handshake.
             gateway, target = Identity(tls.identity.cluster, PeerKind.GATEWAY), resolve(address)
-            async with dial(address, tls, gateway) as channel:
+            async with dial(address, tls, gateway, is_polling=True) as channel:
                 stub = clock_pb2_grpc.ClockServiceStub(guard_channel(channel, gateway))
                 while (self._get_address(), self._get_tls(), resolve(address)) == (address, tls, target):
                     with suppress(grpc.aio.AioRpcError, ConnectionError):
@@ -85,4 +87,5 @@ class GatewayClockClient:
         elif self._was_wrong and not is_wrong:
             self._log.info("clock_corrected")
         self._was_wrong = is_wrong
-        await clock.wait_for_next_comparison()
+        is_bank = self._get_tls().identity.kind is PeerKind.BANK
+        await clock.wait_for_next_comparison(_BANK_INTERVAL_S if is_bank else COMPARISON_INTERVAL_S)

@@ -103,8 +103,8 @@ def process_status(name: str, tls: Tls, watch: FileWatch) -> pb.GetStatusRespons
         status.clock_error_s = clock.verdict().offset_us / 1_000_000
         add_warning(status, WarningCode.CLOCK_WRONG, f"its clock is {offset}: correct the clock of its host")
     status.certificate.serial = tls.serial
-    status.certificate.not_after.FromDatetime(tls.not_after)
-    status.certificate.authority_not_after.FromDatetime(tls.ca_not_after)
+    status.certificate.not_after.seconds = int(tls.not_after.timestamp())
+    status.certificate.authority_not_after.seconds = int(tls.ca_not_after.timestamp())
     status.certificate.authorities.extend(tls.authorities)
     status.certificate.revoked.update({identity.uri: since for identity, since in tls.revoked.items()})
     if problem := diagnose_certificate(tls):

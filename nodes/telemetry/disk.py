@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from interbank.v1.operator_pb2 import GetStatusResponse
+from nodes.common.polling import until_tick_s
 from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.telemetry.logs import EventLog
 
@@ -43,7 +44,7 @@ class DiskMonitor:
                 if bool(self._warning) != was_full:
                     self._log.warning("disk_recovered" if was_full else "disk_nearly_full", details=self._warning)
                     on_change(not was_full)
-            await asyncio.sleep(_INTERVAL_S)
+            await asyncio.sleep(until_tick_s(_INTERVAL_S))
 
     def describe(self, status: GetStatusResponse) -> None:
         """Add the free and total space of the fullest disk to ``status``, together with any warning."""

@@ -8,6 +8,7 @@ import asyncio
 import time
 
 from nodes.common.clock import clock
+from nodes.common.polling import until_tick_s
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Decided
 from nodes.core.followups import expiry_of
@@ -42,7 +43,7 @@ async def follow_up_due(engine: PaymentEngine) -> None:
         started_s = time.monotonic()
         committed = await _expire_some(engine) if totals.reserved or totals.has_checkout else []
         if not committed:
-            await asyncio.sleep(_INTERVAL_S)
+            await asyncio.sleep(until_tick_s(_INTERVAL_S))
         elif not any(each.banks for each in committed):
             # Nothing waited for a bank, and gRPC accepts about one call between two batches that follow each
             # other at once. Leave as much time for calls as this batch took.

@@ -53,8 +53,8 @@ async def test_a_stalled_exchange_delays_a_revocation_by_5_s_whatever_the_paymen
     older = pb.UpdateRevocationsRequest(revocation_list=bank.authority.revocation_list(1, {SHOP: 5}))
     await bank.service.UpdateRevocations(older, None)  # so that the bank has a list to send
     replica = StalledReplica(stalled_method, bank.authority.revocation_list(2, {SHOP: 5, TILL: 7}))
-    monkeypatch.setattr(certificate_service, "dial", lambda *_: nullcontext(replica))
-    monkeypatch.setattr(certificate_service, "_EXCHANGE_INTERVAL_S", 0)
+    monkeypatch.setattr(certificate_service, "dial", lambda *_, **__: nullcontext(replica))
+    monkeypatch.setattr(certificate_service, "_EXCHANGE_INTERVAL_S", 0.001)
     exchanging = asyncio.create_task(bank.service.exchange_revocations(lambda: ["localhost:1"]))
     await until(lambda: TILL in bank.tls.revoked or exchanging.done())
     await cancel_all(exchanging)
