@@ -58,11 +58,16 @@ class Deadline:
     @property
     def pause_s(self) -> float:
         """The seconds to sleep before the next probe. Probes back off, because they slow the work down."""
-        return min(max(_MIN_PAUSE_S, (time.monotonic() - self._started_s) / 10), _MAX_PAUSE_S)
+        return backoff_s(self._started_s)
 
     def _measure_delay_s(self) -> float:
         before, self._delays_s = self._delays_s, run_queue_delays_s(self._pid)
         return max([0.0, *(delay_s - before.get(pid, delay_s) for pid, delay_s in self._delays_s.items())])
+
+
+def backoff_s(started_s: float, min_s: float = _MIN_PAUSE_S, max_s: float = _MAX_PAUSE_S) -> float:
+    """Return the seconds between two probes: a tenth of the monotonic time since ``started_s``, within limits."""
+    return min(max(min_s, (time.monotonic() - started_s) / 10), max_s)
 
 
 def poll(probe: Callable[[], T], until: Callable[[T], object] = bool, *, deadline: Deadline | None = None) -> T:

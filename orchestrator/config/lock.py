@@ -16,8 +16,6 @@ from nodes.common.platform import process_start
 from orchestrator.output.errors import CommandError, errors_with_path
 from orchestrator.waiting import Deadline
 
-POLL_INTERVAL_S = 0.02
-
 
 class LockHeld(CommandError):
     """Another process holds the lock. The message identifies that process."""

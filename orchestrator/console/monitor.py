@@ -6,15 +6,19 @@ times in seconds.
 """
 
 import asyncio
+import json
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import NamedTuple
 
 from interbank.tls import Tls
+from nodes.common.platform import short_socket_path
+from nodes.common.tasks import first_to_end
 from nodes.telemetry.metrics import BUCKETS_MS
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import LEDGER, POSTGRES
@@ -22,13 +26,12 @@ from orchestrator.ops.status import leaders
 from orchestrator.output.codes import EventCode
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import (
+    Message,
     Nodes,
-    SupervisorNotRunning,
-    SupervisorTimeout,
+    parse_response,
     read_nodes,
-    stream_command,
 )
-from orchestrator.supervisor.health_check import HealthProbe
+from orchestrator.supervisor.health_check import HealthProbe, create_probe
 from orchestrator.supervisor.node_status import Counters, Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec
 
@@ -184,8 +187,8 @@ class Monitor(History):
     async def run(self) -> None:
         """Collect status reports until cancelled."""
         while True:
-            with suppress(SupervisorNotRunning, SupervisorTimeout, OSError):
-                await self._follow_supervisor()
+            with suppress(OSError):
+                await first_to_end(self._follow_status(), self._follow_events())
             self.is_supervised = False
             nodes = await asyncio.gather(*map(self._probe, self._config.members))
             was_ready = {node.name: node.is_ready for node in self.nodes}
@@ -196,27 +199,42 @@ class Monitor(History):
             self.observe(nodes, time.time())
             await asyncio.sleep(1)
 
-    async def _follow_supervisor(self) -> None:
-        socket = self._config.folder.control_socket
-        reports = stream_command(socket, {"do": "watch"}, timeout_s=_SUPERVISOR_TIMEOUT_S)
-        while report := await asyncio.to_thread(next, reports, None):
-            self.is_supervised = True
-            self.observe(read_nodes(report), time.time())
-            events = stream_command(
-                socket, {"do": "events", "count": _EVENTS_MAX}, timeout_s=_SUPERVISOR_TIMEOUT_S
+    async def _follow_status(self) -> None:
+        async with asyncio.timeout(_SUPERVISOR_TIMEOUT_S) as silence:
+
+            def on_report(report: Message) -> None:
+                if not silence.expired():
+                    silence.reschedule(asyncio.get_running_loop().time() + _SUPERVISOR_TIMEOUT_S)
+                self.is_supervised = True
+                self.observe(read_nodes(report), time.time())
+
+            await self._follow({"do": "watch"}, on_report)
+
+    async def _follow_events(self) -> None:
+        events: deque[Event] = deque(maxlen=_EVENTS_MAX)
+
+        def on_event(event: Message) -> None:
+            events.append(
+                Event(datetime.fromisoformat(event["time"]), event["node"], event["event"], event["text"])
             )
-            latest: list[dict[str, str]] = await asyncio.to_thread(list, events)
-            self.events.clear()
-            self.events.extend(
-                Event(datetime.fromisoformat(each["time"]), each["node"], each["event"], each["text"])
-                for each in latest
-            )
+            self.events = events
+
+        await self._follow({"do": "events", "count": _EVENTS_MAX, "follow": True}, on_event)
+
+    async def _follow(self, request: Message, on_response: Callable[[Message], None]) -> None:
+        """Pass each of the supervisor's responses to ``on_response``, until the stream ends. Raises OSError."""
+        with short_socket_path(self._config.folder.control_socket) as address:
+            reader, writer = await asyncio.open_unix_connection(address, limit=sys.maxsize)
+        with closing(writer):
+            writer.write(json.dumps(request).encode() + b"\n")
+            while (line := await reader.readline()).endswith(b"\n"):
+                on_response(parse_response(line))
 
     async def _probe(self, member: Member) -> NodeStatus:
         role = GATEWAY if member.node == GATEWAY else "bank"
         spec = NodeSpec(member.name, role, member.config.address, [], replica_of=member.node)
         if spec.name not in self._probes:
             target = {"role": role, "node": spec.node, "address": spec.address}
-            self._probes[spec.name] = HealthProbe(target, self._get_tls)
+            self._probes[spec.name] = create_probe(target, self._get_tls)
         result = await self._probes[spec.name].check()
         return Health.from_check(result).describe(spec, "REMOTE")

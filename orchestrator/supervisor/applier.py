@@ -6,13 +6,15 @@ The command runs as a child process, because the daemon must not load gRPC.
 import asyncio
 from pathlib import Path
 
-from nodes.common.file_watch import POLL_INTERVAL_S, FileVersions, file_versions
+from nodes.common.file_watch import FileVersions, file_versions
+from nodes.common.polling import until_tick_s
 from orchestrator.output.codes import EventCode
 from orchestrator.output.errors import OK, OUTCOME_UNKNOWN
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import run_command
 
+_POLL_INTERVAL_S = 0.5
 _RETRY_INTERVAL_S = 1.0
 _LINES_MAX = 10
 
@@ -22,6 +24,7 @@ class Applier:
 
     def __init__(self, plan: Plan, record: RecordEvent, lifeline_fd: int) -> None:
         self._plan = plan
+        self._files = [*map(Path, plan.declarations)]
         self._record = record
         self._lifeline_fd = lifeline_fd
         self._seen: FileVersions | None = None
@@ -31,7 +34,7 @@ class Applier:
     @property
     def error(self) -> str:
         """The reason why the files were rejected. Empty if they were accepted, or have changed since."""
-        return "" if self._is_due() else self._error
+        return self._error if self._error and not self._is_due() else ""
 
     def request(self) -> None:
         """Apply the files again, as soon as the gateway responds."""
@@ -42,7 +45,7 @@ class Applier:
         command = [*self._plan.apply_command, "--lifeline-fd", str(self._lifeline_fd)]
         while self._plan.apply_command:
             if not self._is_due():
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(until_tick_s(_POLL_INTERVAL_S))
                 continue
             versions = self._versions()
             code, lines = await run_command(command, self._lifeline_fd)
@@ -54,7 +57,7 @@ class Applier:
                 self._record("", EventCode.APPLIED if code == OK else EventCode.NOT_APPLIED, line)
 
     def _versions(self) -> FileVersions:
-        return file_versions(*map(Path, self._plan.declarations))
+        return file_versions(*self._files)
 
     def _is_due(self) -> bool:
         """Return whether to apply the files. A change of cluster.yaml counts only if it may fix an error."""

@@ -56,17 +56,21 @@ def stream_command(
         _connect(connection, path)
         try:
             connection.sendall(json.dumps(request).encode() + b"\n")
-            for line in _read_lines(connection, timeout_s):
-                response: Message = json.loads(line)
-                if "error" in response:
-                    raise CommandError(response["error"])
-                yield response
+            yield from map(parse_response, _read_lines(connection, timeout_s))
         except TimeoutError as error:
             pid, _ = peer_credentials(connection)
             name = f"the supervisor (process {pid})" if pid else "the supervisor"
             raise SupervisorTimeout(f"{name} does not respond; run `cluster down` to stop it") from error
         except ConnectionError:
             return
+
+
+def parse_response(line: bytes) -> Message:
+    """Decode one response. Raises `CommandError` if the daemon has rejected the request."""
+    response: Message = json.loads(line)
+    if "error" in response:
+        raise CommandError(response["error"])
+    return response
 
 
 def send_command(path: Path, request: Message, *, timeout_s: float = RESPONSE_TIMEOUT_S) -> Message:

@@ -9,6 +9,7 @@ The daemon and the checker exchange JSON lines, and the checker exits at the end
     out  {"node": "HDFC", "instance": "...", "error": "...", "waited_s": 1.0}
 
 An error includes ``is_certificate_error`` if the certificate of the node or of the checker is not currently valid.
+A result with ``is_overdue`` repeats the last response of a slow node, and does not prove that the node is alive.
 A target with a ``url`` is checked over HTTP, and any other target over gRPC. In a result, ``instance`` repeats the
 instance ID of the target, and ``responder`` is the instance ID that the node returned.
 """
@@ -20,12 +21,15 @@ import re
 import ssl
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence, Sized
-from contextlib import closing
+from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 import click
 import grpc
+import uvloop
 from google.protobuf import json_format
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -36,20 +40,18 @@ from interbank.sanitize import escape_unprintable
 from interbank.tls import Tls, TlsFiles, dial, load_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc
 from nodes.common.errors import print_error
-from nodes.common.file_watch import FileWatch
+from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
+from nodes.common.polling import until_tick_s
 from nodes.common.tasks import cancel_all
 from nodes.common.warning_codes import read_warnings
 from nodes.security.tls import diagnose_certificate, reload_server_tls
 from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor.control import Message
+from orchestrator.waiting import backoff_s
 
 _STARTUP_INTERVAL_PER_NODE_S = 0.0125
-_STARTUP_SHARE = 0.1
-"""The interval between the checks of a starting node, as a share of its age. A large cluster waits longer.
-
-On a busy machine, more frequent checks would only take CPU time from the nodes that are starting.
-"""
-_HTTP_TIMEOUT_MIN_S = 3.0
+"""The shortest interval between the checks of a starting node, for each node in the cluster."""
+_CONTENT_LENGTH = re.compile(rb"(?i)\r\ncontent-length: *([0-9]+)\r\n")
 _RESPONSE_MAX_BYTES = 2 * 1024 * 1024
 """Enough for 30,000 revocations, which every node reports."""
 _TEXT_MAX = 1000
@@ -65,40 +67,93 @@ class _OperatorCredentials:
         self._tls = load_tls(files, kind=PeerKind.OPERATOR)
         self._watch = FileWatch(print_error)
         self._watch.add(self._reload, *files.paths)
+        self._next_poll_s = 0.0
 
     def current(self) -> Tls:
         """Return the certificate that is in force."""
-        self._watch.poll()
+        if time.monotonic() >= self._next_poll_s:  # once for the checks of all nodes
+            self._next_poll_s = time.monotonic() + POLL_INTERVAL_S
+            self._watch.poll()
         return self._tls
 
     def _reload(self) -> None:
         self._tls = reload_server_tls(self._tls)
 
 
-class HealthProbe:
-    """Calls GetStatus on one instance of a node."""
+class HealthProbe(ABC):
+    """Checks one instance of a node, over a connection that stays open between checks."""
+
+    _TIMEOUT_MIN_S = 0.0
 
     def __init__(self, target: Message, get_tls: Callable[[], Tls]) -> None:
         self._target = target
         self._get_tls = get_tls
-        self._call: asyncio.Future[operator_pb2.GetStatusResponse] | None = None
-        self._connect(get_tls())
+        self._tls = get_tls()
+        self._request: asyncio.Task[Message] | None = None
+        self._requested_s = 0.0
+        self._result: Message = {}
+        self._latencies_s = 0.0, 0.0
+        """How long the last two responses took. A single slow response may have been an outage."""
 
-    async def check(self) -> Message:
-        """Check the node once. The result has the keys ``responder`` and ``health``, or the key ``error``."""
+    async def check(self, timeout_s: float | None = None) -> Message:
+        """Check the node once. The result has the keys ``responder`` and ``health``, or the key ``error``.
+
+        A request that times out stays in flight, and the next check continues to wait for it. Otherwise a node
+        that needs longer than the timeout for every response would never pass a check, and would count as hung.
+        While such a node takes at most twice as long as usual, its previous result is repeated with the key
+        ``is_overdue``.
+        """
+        timeout_s = timeout_s or max(self._TIMEOUT_MIN_S, deadlines.health_check_s)
         if (tls := self._get_tls()) != self._tls:
-            await self.close()  # a channel cannot reload its certificates
-            self._connect(tls)
-        # A slow call stays in flight across checks: on a loaded node, a new one would only queue behind it.
-        if self._call is None:
-            request = operator_pb2.GetStatusRequest()
-            self._call = asyncio.ensure_future(self._stub.GetStatus(request, timeout=deadlines.slow_call_s))
-        await asyncio.wait([self._call], timeout=deadlines.health_check_s)
-        if not self._call.done():
-            return {"error": f"timed out after {deadlines.health_check_s:g} s"}
-        call, self._call = self._call, None
+            await self.aclose()  # a connection cannot reload its certificates
+            self._tls = tls
+        if self._request is None:
+            self._request, self._requested_s = asyncio.create_task(self._request_status()), time.monotonic()
+        await asyncio.wait([self._request], timeout=timeout_s)
+        latency_s = time.monotonic() - self._requested_s
+        if self._request.done():
+            self._result, self._request = self._request.result(), None
+            self._latencies_s = self._latencies_s[1], 0.0 if "error" in self._result else latency_s
+            return self._result
+        if latency_s < 2 * min(self._latencies_s):
+            return self._result | {"is_overdue": True}
+        return {"error": f"timed out after {timeout_s:g} s"}
+
+    async def aclose(self) -> None:
+        """Cancel any request, and close the connection."""
+        if self._request is not None:
+            await cancel_all(self._request)
+            self._request = None
+        await self._disconnect()
+
+    @abstractmethod
+    async def _request_status(self) -> Message:
+        """Connect if necessary, and return the result for `check` within ``deadlines.slow_call_s``."""
+
+    @abstractmethod
+    async def _disconnect(self) -> None:
+        """Close the connection, if there is one."""
+
+
+class _GrpcProbe(HealthProbe):
+    """Calls GetStatus on the gateway or a bank."""
+
+    _channel: grpc.aio.Channel | None = None
+
+    async def _request_status(self) -> Message:
+        if self._channel is None:
+            # A channel would reconnect ten times a second for as long as the supervisor's node is starting.
+            if self._target.get("instance") and not await _is_listening(self._target["address"]):
+                return {"error": "UNAVAILABLE: Connection refused"}
+            is_bank, tls = self._target["role"] == "bank", self._tls
+            kind, name = (PeerKind.BANK, self._target["node"]) if is_bank else (PeerKind.GATEWAY, "")
+            self._channel = dial(
+                self._target["address"], tls, Identity(tls.identity.cluster, kind, name), is_polling=True
+            )
+            self._stub = operator_pb2_grpc.NodeServiceStub(self._channel)
         try:
-            return _status_from_proto(call.result(), self._target["role"])
+            status = await self._stub.GetStatus(operator_pb2.GetStatusRequest(), timeout=deadlines.slow_call_s)
+            return _status_from_proto(status, self._target["role"])
         except grpc.aio.AioRpcError as error:
             # The cause is the last part of gRPC's text. After a failed handshake, ": OK" follows it.
             cause = (error.details() or "").removesuffix(": OK").rpartition(": ")[2]
@@ -106,77 +161,94 @@ class HealthProbe:
         except ValueError as error:
             return {"error": f"invalid status: {error}"}
 
-    async def close(self) -> None:
-        """Cancel any call, and close the channel."""
-        if self._call is not None:
-            self._call.cancel()
-            self._call = None
-        await self._channel.close()
-
-    def _connect(self, tls: Tls) -> None:
-        is_bank = self._target["role"] == "bank"
-        kind, name = (PeerKind.BANK, self._target["node"]) if is_bank else (PeerKind.GATEWAY, "")
-        self._tls = tls
-        self._channel = dial(self._target["address"], tls, Identity(tls.identity.cluster, kind, name))
-        self._stub = operator_pb2_grpc.NodeServiceStub(self._channel)
+    async def _disconnect(self) -> None:
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            await channel.close()
 
 
-class _HttpProbe:
-    """Requests /readyz from one instance of the API or the console, on a new connection each time."""
+class _HttpProbe(HealthProbe):
+    """Requests /readyz from the API or the console."""
 
-    def __init__(self, target: Message, get_tls: Callable[[], Tls]) -> None:
-        self._target = target
-        self._get_tls = get_tls
-        self._loaded: tuple[Tls, ssl.SSLContext] | None = None
+    _TIMEOUT_MIN_S = 3.0
+    _connection: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def check(self) -> Message:
-        """Check the server once. The result has the keys ``responder`` and ``health``, or the key ``error``."""
-        timeout_s = max(_HTTP_TIMEOUT_MIN_S, deadlines.health_check_s)
+    async def _request_status(self) -> Message:
         try:
-            body = await asyncio.wait_for(self._get_despite_clock(), timeout_s)
-            status = json_format.Parse(body, operator_pb2.GetStatusResponse())
+            async with asyncio.timeout(deadlines.slow_call_s):
+                status = _parse_status(await self._get())
             return _status_from_proto(status, self._target["role"])
         except OSError as error:
-            return {"error": _sanitize(str(error)) or f"timed out after {timeout_s:g} s"}
-        except (ValueError, json_format.ParseError):
-            return {"error": "invalid status"}
+            result = {"error": _sanitize(str(error)) or f"timed out after {deadlines.slow_call_s:g} s"}
+        except (ValueError, json_format.ParseError, asyncio.LimitOverrunError):
+            result = {"error": "invalid status"}
+        await self._disconnect()
+        return result
 
-    async def close(self) -> None:
-        """Do nothing, because no connection stays open between checks."""
+    async def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection[1].transport.abort()
+            self._connection = None
 
-    def _context(self) -> ssl.SSLContext:
-        tls = self._get_tls()
-        if self._loaded is None or self._loaded[0] is not tls:
-            context = ssl.create_default_context(cadata=tls.ca_pem.decode())
-            context.load_cert_chain(tls.files.certificate, tls.files.key)
-            self._loaded = tls, context
-        return self._loaded[1]
-
-    async def _get_despite_clock(self) -> bytes:
+    async def _get(self) -> bytes:
         """Return the status, even if the server rejects the operator's certificate because of a wrong clock."""
+        if self._connection is not None:
+            with suppress(OSError):  # a server may close an idle connection at any time
+                return await self._exchange()
         if not self._target["url"].startswith("https:"):
-            return await self._get(None)
+            return await self._get_anew(None)
         try:
-            return await self._get(self._context())
-        except (ConnectionError, ssl.SSLError):
-            body = await self._get(ssl.create_default_context(cadata=self._get_tls().ca_pem.decode()))
+            return await self._get_anew(self._tls.files)
+        except (ConnectionResetError, BrokenPipeError, ssl.SSLError):
+            body = await self._get_anew(None)
+            await self._disconnect()
             if b'"clockErrorS"' not in body:
                 raise
             return body
 
-    async def _get(self, context: ssl.SSLContext | None) -> bytes:
-        name = "localhost" if context else None
-        host, port = split_address(self._target["address"])
-        reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=name)
-        with closing(writer):
-            writer.write(f"GET /readyz?instance={self._target['instance']} HTTP/1.0\r\n\r\n".encode())
-            try:
-                await reader.readexactly(_RESPONSE_MAX_BYTES)
-            except asyncio.IncompleteReadError as end:
-                if context and not end.partial:  # In TLS 1.3, a rejected certificate shows only now.
-                    raise ConnectionResetError("the server closed the connection") from None
-                return end.partial.partition(b"\r\n\r\n")[2]
-        raise ValueError("it is too large")
+    async def _get_anew(self, credentials: TlsFiles | None) -> bytes:
+        await self._disconnect()
+        self._connection = await asyncio.open_connection(*split_address(self._target["address"]))
+        if self._target["url"].startswith("https:"):
+            # Only now, because a context is expensive, and a starting server refuses many connections.
+            context = ssl.create_default_context(cadata=self._tls.ca_pem.decode())
+            if credentials:
+                context.load_cert_chain(credentials.certificate, credentials.key)
+            await self._connection[1].start_tls(context, server_hostname="localhost")
+        return await self._exchange()
+
+    async def _exchange(self) -> bytes:
+        assert self._connection is not None
+        reader, writer = self._connection
+        try:
+            if not writer.is_closing():
+                path = f"/readyz?instance={self._target['instance']}"
+                writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+            length = _CONTENT_LENGTH.search(await reader.readuntil(b"\r\n\r\n"))
+            if not length or int(length[1]) > _RESPONSE_MAX_BYTES:
+                raise ValueError("its length is missing or too large")
+            return await reader.readexactly(int(length[1]))
+        except asyncio.IncompleteReadError:  # In TLS 1.3, a rejected certificate shows only now.
+            raise ConnectionResetError("the server closed the connection") from None
+
+
+def create_probe(target: Message, get_tls: Callable[[], Tls]) -> HealthProbe:
+    """Return a probe that presents the certificate from ``get_tls`` to ``target``. Close it after use."""
+    return (_HttpProbe if "url" in target else _GrpcProbe)(target, get_tls)
+
+
+async def _is_listening(address: str) -> bool:
+    try:
+        _, writer = await asyncio.open_connection(*split_address(address))
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
+@lru_cache(maxsize=8)  # the status of a server rarely changes
+def _parse_status(body: bytes) -> operator_pb2.GetStatusResponse:
+    return json_format.Parse(body, operator_pb2.GetStatusResponse())
 
 
 def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str) -> Message:
@@ -286,26 +358,22 @@ def _sanitize(text: str) -> str:
 
 async def check_once(target: Message, tls: Tls) -> Message:
     """Return the result of one check of ``target``, which may take a few seconds to connect and to respond."""
-    probe = (_HttpProbe if "url" in target else HealthProbe)(target, lambda: tls)
+    probe = create_probe(target, lambda: tls)
     try:
-        deadline_s = time.monotonic() + deadlines.call_s
-        while (result := await probe.check()).get("error", "").startswith("timed out"):
-            if time.monotonic() >= deadline_s:
-                return {"error": f"timed out after {deadlines.call_s:g} s"}
-        return result
+        return await probe.check(deadlines.call_s)
     finally:
-        await probe.close()
+        await probe.aclose()
 
 
 async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval_s: float, nodes: Sized) -> None:
-    probe = (_HttpProbe if "url" in target else HealthProbe)(target, get_tls)
+    probe = create_probe(target, get_tls)
     first_s, is_starting, connected_at = time.monotonic(), True, 0.0
     try:
         while True:
             started_s = time.monotonic()
             result = await probe.check()
+            result["waited_s"] = round(time.monotonic() - started_s, 3)
             if "error" in result:
-                result["waited_s"] = round(time.monotonic() - started_s, 3)
                 if problem := diagnose_certificate(get_tls()):
                     result["error"] = f"the health check cannot connect as the operator, because {problem}"
                 result["is_certificate_error"] = bool(problem or _VALIDITY_ERROR.search(result["error"]))
@@ -315,14 +383,13 @@ async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval
                 health["connected_at"] = connected_at = connected_at or health["checked_at"]
             else:
                 connected_at = 0.0
-            click.echo(json.dumps({"node": node, "instance": target["instance"], **result}))
-            startup_period_s = max(
-                _STARTUP_INTERVAL_PER_NODE_S * len(nodes), (started_s - first_s) * _STARTUP_SHARE
-            )
-            period_s = min(startup_period_s, interval_s) if is_starting else interval_s
-            await asyncio.sleep(started_s + period_s - time.monotonic())
+            sys.stdout.write(json.dumps({"node": node, "instance": target["instance"], **result}) + "\n")
+            sys.stdout.flush()
+            startup_pause_s = backoff_s(first_s, _STARTUP_INTERVAL_PER_NODE_S * len(nodes), interval_s)
+            pause_s = startup_pause_s if is_starting else until_tick_s(interval_s)
+            await asyncio.sleep(min(pause_s, started_s + interval_s - time.monotonic()))
     finally:
-        await probe.close()
+        await probe.aclose()
 
 
 async def _run(get_tls: Callable[[], Tls], interval_s: float) -> None:
@@ -372,7 +439,9 @@ def main(ca: Path, certificate: Path, key: Path, interval_s: float, payment_time
     The supervisor starts this program to detect nodes that have stopped responding.
     """
     scale_deadlines(payment_timeout)
-    asyncio.run(_run(_OperatorCredentials(TlsFiles(ca, certificate, key)).current, interval_s))
+    # A slow handshake is not abandoned either, for as long as a node's server would continue it.
+    deadlines.connect_s = deadlines.attempt_s
+    uvloop.run(_run(_OperatorCredentials(TlsFiles(ca, certificate, key)).current, interval_s))
 
 
 if __name__ == "__main__":

@@ -18,6 +18,8 @@ from uuid import uuid4
 
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import uptime_s
+from nodes.common.polling import until_tick_s
+from nodes.common.startup import STACK_SIGNAL
 from orchestrator.output.codes import EventCode, ReasonCode
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
@@ -206,8 +208,9 @@ class ManagedNode:
             )
             self._activity = Activity()
             self._apply(CheckPassed())
-        elif "error" in result:
-            self._mark_unreachable(ReasonCode.NO_RESPONSE, f"no response: {result['error']}")
+        elif "error" in result or result.get("is_overdue"):
+            if "error" in result:
+                self._mark_unreachable(ReasonCode.NO_RESPONSE, f"no response: {result['error']}")
             self._observe(self._process)
             self._apply(CheckFailed(result["waited_s"], self._activity.is_busy, self._activity.mean_cpu_share))
         elif result["responder"] != self._instance:
@@ -297,7 +300,7 @@ class ManagedNode:
         elif self._process and action is ProcessAction.KILL:
             code, text = self._node.kill_reason
             self._record(self.spec.name, EventCode.KILLED, text or "did not exit in time", code)
-            self._process.send_signal(signal.SIGKILL)
+            self._process.abort()
         self._reset_timer()
 
     def _record_state(self) -> None:
@@ -347,6 +350,8 @@ class ManagedNode:
         self._pause_reason = ""
         self._is_killed_by_chaos = False
         text = f"signal {-code}" if code < 0 else f"exit code {code}"
+        if code == -STACK_SIGNAL:
+            text += f"; the stacks of its threads are in logs/{self._output.name}"
         self._record(self.spec.name, EventCode.TERMINATED, text, describe_exit(event).code)
         self._apply(event)
 
@@ -357,11 +362,13 @@ class PostgresNode(ManagedNode):
     def _start_checks(self, process: ChildProcess) -> None:
         if process is self._process:
             pid, state = read_state(Path(self.spec.data))
-            if pid == process.pid:
-                is_ready = state == "ready"
+            is_ready = state == "ready"
+            if pid == process.pid and not (is_ready and self.is_ready):
                 health = {"is_ready": is_ready, "reason": "" if is_ready else state}
                 self.on_health_check({"instance": self._instance, "responder": self._instance, "health": health})
-            asyncio.get_running_loop().call_later(_POSTGRES_CHECK_INTERVAL_S, self._start_checks, process)
+            asyncio.get_running_loop().call_later(
+                until_tick_s(_POSTGRES_CHECK_INTERVAL_S), self._start_checks, process
+            )
 
 
 def _record_readiness(record: RecordEvent, name: str, health: Health) -> None:

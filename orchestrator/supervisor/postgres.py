@@ -28,7 +28,6 @@ from nodes.security.private_keys import key_pem
 from nodes.storage.provisioning import provisioning_script
 from orchestrator.config.cluster_yaml import ClusterConfig, role_name
 from orchestrator.config.files import atomic_write
-from orchestrator.config.lock import POLL_INTERVAL_S
 from orchestrator.config.paths import POSTGRES
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import x509
@@ -36,6 +35,7 @@ from orchestrator.supervisor.control import is_responding
 from orchestrator.supervisor.planner import postgres_command
 from orchestrator.supervisor.postmaster import find_programs, read_state
 from orchestrator.supervisor.process import module_command, open_output
+from orchestrator.waiting import backoff_s
 
 _CERTIFICATE_LIFETIME = timedelta(days=100 * 365)
 """The lifetime is long because the certificate is never renewed. Its key never leaves the data directory."""
@@ -87,10 +87,11 @@ def serving(command: list[str], data: Path, log: Path) -> Iterator[None]:
             command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0
         )
     try:
+        started_s = time.monotonic()
         while read_state(data) != (server.pid, "ready"):
             if server.poll() is not None:
                 raise CommandError(f"PostgreSQL could not be started: {_explain(log.read_text(errors='replace'))}")
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(backoff_s(started_s))
         yield
     finally:
         server.send_signal(signal.SIGINT)  # a fast shutdown, which does not wait for clients

@@ -43,6 +43,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
 from typing import NamedTuple, TypeAlias
 
+from nodes.common.startup import STACK_SIGNAL
 from orchestrator.output.codes import ReasonCode
 
 _BUSY_FACTOR = 12
@@ -78,6 +79,7 @@ _EXIT_REASONS = {
     os.EX_CONFIG: ReasonCode.CONFIG_ERROR,
     os.EX_TEMPFAIL: ReasonCode.TEMPORARY_FAILURE,
     -signal.SIGKILL: ReasonCode.KILLED,
+    -STACK_SIGNAL: ReasonCode.KILLED,
     -signal.SIGTERM: ReasonCode.KILLED,
 }
 """The reason for each exit code that does not mean a crash."""
@@ -244,7 +246,7 @@ def _stop(node: NodeState, policy: RestartPolicy, now_s: float) -> Transition:
 def _check_passed(node: NodeState, now_s: float) -> NodeState:
     if node.state is ProcessState.STARTING:
         node = replace(node, state=ProcessState.RUNNING, reason=_NO_REASON, running_since_s=now_s)
-    return replace(node, unresponsive_since_s=None)
+    return node if node.unresponsive_since_s is None else replace(node, unresponsive_since_s=None)
 
 
 def _check_failed(node: NodeState, event: CheckFailed, policy: RestartPolicy, now_s: float) -> Transition:

@@ -19,7 +19,7 @@ from nodes.common.failpoints import failpoint
 from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.lock import POLL_INTERVAL_S, cluster_lock, is_held, owner_pid
+from orchestrator.config.lock import cluster_lock, is_held, owner_pid
 from orchestrator.config.passkey_hosts import record_passkey_hosts
 from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
@@ -57,6 +57,7 @@ from orchestrator.supervisor.preflight import (
     restrict_access,
 )
 from orchestrator.supervisor.process import child_environment, module_command, open_output
+from orchestrator.waiting import backoff_s
 
 _DAEMON_START_TIMEOUT_S = 15.0
 _PORT_RELEASE_TIMEOUT_S = 1.5
@@ -251,16 +252,16 @@ def join_or_start(
 
 def _is_up_after_transition(folder: ClusterFolder, timeout_s: float) -> bool:
     """Wait while a daemon is starting or shutting down, then return whether one runs."""
-    deadline_s = time.monotonic() + timeout_s
+    started_s = time.monotonic()
     while not is_responding(folder.control_socket):
         if not is_held(folder.supervisor_lock):
             return False
-        if time.monotonic() >= deadline_s:
+        if time.monotonic() >= started_s + timeout_s:
             raise CommandError(
                 f"the supervisor (process {owner_pid(folder.supervisor_lock) or 'unknown'}) neither responds"
                 " nor exits: run `cluster down`, then `cluster up`"
             )
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(backoff_s(started_s))
     return True
 
 
@@ -275,8 +276,9 @@ def _require_ports(nodes: Iterable[NodeSpec]) -> None:
 
 
 def _wait_for_port(address: str, deadline_s: float) -> BindError | None:
+    started_s = time.monotonic()
     while (error := bind_error(address)) and error.is_in_use and time.monotonic() < deadline_s:
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(backoff_s(started_s))
     return error
 
 
@@ -302,7 +304,7 @@ def _start_daemon(plan: Plan, lifeline_fd: int | None) -> None:
         with suppress(BrokenPipeError), daemon.stdin as stdin:  # an early exit is reported below
             stdin.write(plan.to_json())
         failpoint("up.supervisor.after-plan")
-        deadline_s, activity = time.monotonic() + _DAEMON_START_TIMEOUT_S, Activity()
+        started_s, activity = time.monotonic(), Activity()
         while True:
             with suppress(SupervisorTimeout):
                 if is_responding(plan.folder.control_socket):
@@ -312,9 +314,9 @@ def _start_daemon(plan: Plan, lifeline_fd: int | None) -> None:
                 raise CommandError(f"the supervisor exited with code {code}: {lines[-1] if lines else output}")
             activity.add(time.monotonic(), reading := read_cpu(daemon.pid))
             is_progressing = activity.is_busy and reading.cpu_s < _DAEMON_START_TIMEOUT_S
-            if time.monotonic() >= deadline_s and not is_progressing:
+            if time.monotonic() >= started_s + _DAEMON_START_TIMEOUT_S and not is_progressing:
                 raise CommandError(f"the supervisor did not start in {_DAEMON_START_TIMEOUT_S:g} s; see {output}")
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(backoff_s(started_s))
     except BaseException:  # including Ctrl-C, after which nobody expects the cluster to start
         daemon.kill()
         daemon.wait()

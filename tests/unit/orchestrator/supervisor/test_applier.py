@@ -32,12 +32,12 @@ class Supervised:
         """Wait for that many events, and then for polls in which a further run would start."""
         await until(lambda: len(self.events) >= count)
         for _ in range(20):
-            await asyncio.sleep(module.POLL_INTERVAL_S)
+            await asyncio.sleep(module._POLL_INTERVAL_S)
 
 
 @pytest.fixture
 async def supervised(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(module, "_POLL_INTERVAL_S", 0.001)
     monkeypatch.setattr(module, "_RETRY_INTERVAL_S", 0.001)
     with open(os.devnull) as lifeline:  # noqa: ASYNC230, PTH123
         supervised = Supervised(tmp_path, lifeline.fileno())

@@ -131,6 +131,7 @@ def test_a_paused_node_is_restarted_as_hung_unless_it_is_held(make_cluster):
     nodes = cluster.wait(lambda nodes: nodes["gateway"].pid not in (None, pids["gateway"]))
     assert (nodes["HDFC"].pid, nodes["HDFC"].is_paused) == (pids["HDFC"], True)
     assert ("gateway", "killed", "hung: no response for 0.5 s") in cluster.events()
+    assert "logs/gateway.stderr" in cluster.events("terminated")[0][2]
     assert cluster.send("heal", id="*") == {"healed": ["pause HDFC"]}
     cluster.wait(lambda nodes: nodes["HDFC"].is_ready)
 

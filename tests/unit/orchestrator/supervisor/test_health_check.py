@@ -26,7 +26,6 @@ class FakeBank:
     def __init__(self, authority):
         self.authority = authority
         self.response = VALID
-        self.delay_s = 0.0
 
     async def start(self):
         folder = self.authority.folder
@@ -44,7 +43,6 @@ class FakeBank:
         await self._server.stop(None)
 
     async def _respond(self, _, context):
-        await asyncio.sleep(self.delay_s)
         if isinstance(self.response, str):
             await context.abort(grpc.StatusCode.UNKNOWN, self.response)
         return self.response if isinstance(self.response, bytes) else self.response.SerializeToString()
@@ -173,14 +171,6 @@ async def test_a_node_that_comes_back_is_found(bank, checker):
     assert (result["instance"], result["is_certificate_error"]) == ("i1", False)
     await bank.start()
     await checker.result("is_ready", True)
-
-
-async def test_a_node_that_always_responds_after_the_check_timeout_still_passes_checks(bank, checker):
-    bank.delay_s = 1.3
-    checker.watch(bank.port)
-    for _ in range(2):
-        await checker.result("error")
-        await checker.result("is_ready", True)
 
 
 async def test_a_node_whose_certificate_has_expired_is_reported_as_such(bank, checker):

@@ -34,6 +34,9 @@ class FakeProcess:
     def terminate(self):
         self.signals.append(signal.SIGTERM)
 
+    def abort(self):
+        self.signals.append(signal.SIGKILL)
+
     def read_cpu(self):
         return CpuReading(self.cpu_s, self.is_sleeping)
 
@@ -139,6 +142,15 @@ async def test_a_busy_node_has_longer_to_respond(rig):
     rig.time_out(30, cpu_share=0.1)
     assert rig.processes[0].signals == []
     rig.time_out(31, cpu_share=0.1)
+    assert rig.processes[0].signals == [signal.SIGKILL]
+
+
+async def test_a_slow_node_stays_ready_but_is_killed_as_soon_as_any_other_if_it_hangs(rig):
+    overdue = {"instance": rig.instance, "responder": rig.instance, "health": {}, "is_overdue": True}
+    rig.node.on_health_check(overdue | {"waited_s": 1.0})
+    assert (rig.node.is_ready, rig.processes[0].signals) == (True, [])
+    rig.skipped_s += POLICY.hung_after_s - 1.0
+    rig.node.on_health_check(overdue | {"waited_s": 1.0})
     assert rig.processes[0].signals == [signal.SIGKILL]
 
 

@@ -58,6 +58,32 @@ async def test_a_paused_process_can_be_terminated(spawn):
     assert await exit_code(process) == -signal.SIGTERM
 
 
+@pytest.mark.parametrize("is_paused", [False, True], ids=["blocked", "paused"])
+async def test_an_aborted_node_records_its_stack_even_during_its_imports(spawn, output, is_paused):
+    program = (
+        "import runpy, sys, time\n"
+        "def hang(event, arguments):\n"
+        "    if event == 'import' and arguments[0] == 'nodes.bank.main':\n"
+        "        print('hanging', flush=True), time.sleep(600)\n"
+        "sys.addaudithook(hang), runpy.run_module('nodes.bank')"
+    )
+    process = spawn([sys.executable, "-c", program])
+    await until(output.read_text)
+    if is_paused:
+        process.send_signal(signal.SIGSTOP)
+    process.abort()
+    wait_until(lambda: not is_alive(process.pid), "it dies without SIGKILL, which needs the event loop")
+    await exit_code(process)
+    assert "line 4 in hang" in output.read_text()
+
+
+async def test_an_aborted_process_that_does_not_die_is_killed(spawn, output):
+    process = spawn(["sh", "-c", "trap '' USR1; echo ignoring; sleep 600"])
+    await until(output.read_text)
+    process.abort()
+    assert await exit_code(process) == -signal.SIGKILL
+
+
 async def test_a_reaped_process_is_never_signalled(spawn, monkeypatch):
     process = spawn(["true"])
     await exit_code(process)
