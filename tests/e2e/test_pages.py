@@ -1,0 +1,1058 @@
+"""The pages of the portal and the console, without a browser, against a real gateway, banks and HTTP API.
+
+The tests are in one file so that they share one cluster. A test that changes a user's access uses `newcomer`.
+"""
+
+import csv
+import re
+import shlex
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import cache
+from types import SimpleNamespace
+from urllib.parse import urlsplit
+from uuid import uuid4
+
+import psutil
+import pytest
+from anyio.from_thread import start_blocking_portal
+from fastapi.routing import iter_route_contexts
+from standardwebhooks import Webhook
+
+from interbank import DeadlineExceeded, MandateTerms, NotStarted, PaymentOrder
+from interbank.v1.admin_pb2 import AddUserRequest
+from interbank.v1.operator_pb2 import ResolveInDoubtRequest
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.ports import reserve_port
+from orchestrator.console.staff import ALL_SCREENS
+from orchestrator.ops.admin_client import connect_gateway
+from orchestrator.ops.apply import apply_declarations
+from orchestrator.portal.app import create_app
+from orchestrator.portal.cookie_jar import flow_cookie_name
+from tests.support.authenticator import Authenticator
+from tests.support.fake_provider import fake_provider
+from tests.support.pages import HOSTILE, Visitor, read_events, serve_console
+from tests.support.registry import cached_hash
+from tests.support.running_cluster import RunningCluster
+from tests.support.timing import wait_until
+from tests.support.webhooks import receiving
+
+pytestmark = pytest.mark.cluster
+
+NEW_PASSWORD = "plover-quince-Xylem"
+MONTHLY = MandateTerms(per_charge_minor=500, per_period_minor=800, period="month")
+HTML = {"Accept": "text/html"}
+POST_FORMS = "main form[method=post], main form[hx-post]"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Serve all screens from this process at ``url``. The cluster's own console serves only customers."""
+    folder, address = tmp_path_factory.mktemp("pages"), f"localhost:{reserve_port()}"
+    with RunningCluster(folder, is_web=True, has_sbi=False) as cluster:
+        path, own = folder / "cluster.yaml", cluster.console_url.removeprefix("http://")
+        # The gateway accepts passkeys only from the addresses in cluster.yaml, such as that of a load balancer.
+        console = f"replicas: ['{own}']\n  address: {address}\n  audience: customers"
+        path.write_text(path.read_text().replace(f"address: {own}", console) + "\nliveness: {hung_after: 5m}\n")
+        cluster.run("up")
+        cluster.config, cluster.url = load_config(path), f"http://{address}"
+        with (
+            start_blocking_portal() as cluster.portal,
+            serve_console(cluster.portal, cluster.config, address) as cluster.gateway,
+            connect_gateway(cluster.config) as cluster.admin,
+            cluster.client("alice") as cluster.alice,
+            cluster.client("shop") as cluster.shop,
+        ):
+            yield cluster
+
+
+@pytest.fixture(scope="module")
+def visit(cluster):
+    """``visit(user)`` returns the browser in which a demo user stays logged in for all tests."""
+    return cache(lambda user: log_in(cluster, user))
+
+
+@pytest.fixture
+def newcomer(cluster):
+    """Return the name of a new customer, who has ₹100 at ICICI."""
+    name = add_user(cluster, "ROLE_CUSTOMER", accounts=[{"bank": "ICICI", "opening_minor": 10_000}])
+    wait_until(lambda: not find_user(cluster, name).accounts[0].is_pending, "the account")
+    return name
+
+
+@contextmanager
+def applied(cluster, setting):
+    """Apply an additional line of cluster.yaml to the gateway, until the block ends."""
+    path = cluster.folder / "changed.yaml"
+    path.write_text((cluster.folder / "cluster.yaml").read_text() + setting)
+    apply_declarations(load_config(path), "dave")
+    try:
+        yield
+    finally:
+        apply_declarations(cluster.config.model_copy(update={"second_approver": False}), "dave")
+
+
+@pytest.fixture
+def provider(cluster):
+    """Return the provider at which staff log in."""
+    (secret := cluster.folder / "oidc.secret").touch(0o600)
+    secret.write_text("not-a-secret")
+    with fake_provider() as provider:
+        oidc = f"{{issuer: '{provider.issuer}', client_id: payments, client_secret_file: {secret.name}}}"
+        with applied(cluster, f"staff_oidc: {oidc}"):
+            yield provider
+
+
+def add_user(cluster, role, **fields):
+    name = f"user{uuid4().hex[:8]}"
+    fields |= {} if "subject" in fields else {"password_hash": cached_hash(f"{name}123")}
+    cluster.admin.add_user(AddUserRequest(name=name, role=role, actor="dave", reason="new", **fields))
+    return name
+
+
+def find_user(cluster, name):
+    return cluster.admin.list_users(prefix=name).users[0]
+
+
+def log_in(cluster, user, password="", at=""):
+    """Return a browser with a new session, or None if the login is refused. ``at`` is an approval page."""
+    visitor = Visitor(cluster.url)
+    page = visitor.post(f"{at}/login", user=user, password=password or f"{user}123")
+    assert (page.status, bool(visitor.cookies)) in ((303, True), (401, False))
+    return visitor if visitor.cookies else None
+
+
+def is_logged_in(visitor):
+    return {200: True, 401: False}[visitor.get("/security").status]
+
+
+def balance(cluster, account):
+    user, bank = account.split("@")
+    return cluster.admin.list_accounts(user=user, bank=bank).accounts[0].posted_minor
+
+
+def ask(cluster, amount="2.50", **fields):
+    """Return a new payment request of the shop, and the path of its approval page."""
+    request = cluster.shop.create_payment_request("shop@HDFC", amount, "INR", description=HOSTILE, **fields)
+    return request, urlsplit(request.url).path
+
+
+def payments_for(cluster, request):
+    return list(cluster.shop.history(request_id=request.request_id))
+
+
+def grant(cluster, user, count=1):
+    """Have a user grant mandates to the shop, and return their IDs."""
+    links = [ask(cluster, mandate=MONTHLY)[0].url for _ in range(count)]
+    with cluster.client(user) as payer:
+        options = {"grants_mandate": True, "password": f"{user}123"}
+        return [payer.approve(link, f"{user}@ICICI", **options).mandate_id for link in links]
+
+
+def state(page):
+    return page.attribute("main", "data-state")
+
+
+def read_csv(page):
+    assert page.text.startswith("\ufeff"), "Excel needs the byte order mark"
+    return list(csv.DictReader(page.text[1:].splitlines()))
+
+
+# -- every route ----------------------------------------------------------------
+
+CUSTOMER, AUDITOR, OPERATOR = {"alice"}, {"eve"}, {"dave"}
+STAFF, PUBLIC = AUDITOR | OPERATOR, None
+ACCESS = {
+    "(GET|HEAD|POST) /login|POST /login/passkey|GET /login/{provider}(/callback)?": PUBLIC,
+    "(GET|HEAD) /pay/{link}(/status)?|POST /pay/{link}/login": PUBLIC,
+    "(GET|POST) /pay/{link}(/activity|/logout)?": CUSTOMER | STAFF,
+    "POST /security/mandates/.*": CUSTOMER,
+    "(GET|POST) /(|activity|logout|security.*)": CUSTOMER | STAFF,
+    "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
+    "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
+    "(GET|POST) /account/.*": CUSTOMER,
+    "GET /(overview|payments|accounts|users|settlement|in-doubt|proposals|audit-log)(/.*)?": STAFF,
+    "(GET|POST) /(chaos|accounts|users|settlement|in-doubt|proposals)(/.*)?": OPERATOR,
+}
+"""The users who may call the routes that match each pattern. The first match applies."""
+
+
+def list_routes(link):
+    """Yield the method, a path and the permitted users of every route of the application."""
+    for route in iter_route_contexts(create_app(None, None, ALL_SCREENS).routes):
+        for method in () if route.path.startswith("/static") else route.methods:
+            rules = [users for rule, users in ACCESS.items() if re.fullmatch(rule, f"{method} {route.path}")]
+            assert rules, f"add {method} {route.path} to ACCESS"
+            yield method, re.sub("{.*?}", "1", route.path.replace("/pay/{link}", link)), rules[0]
+
+
+@pytest.fixture(scope="module")
+def routes(cluster):
+    routes = list(list_routes(ask(cluster)[1]))
+    assert ("POST", "/account/transactions", CUSTOMER) in routes
+    return routes
+
+
+def send(visitor, method, path, headers=None, **changes):
+    """Call any route with fields that pass its validation. A field that is changed to None is omitted."""
+    form = {"action": "void", "reference": "wire", "payment_id": "a", "original_id": "b", "bank": "ICICI"}
+    form |= {"csrf_token": visitor.csrf_token(path)} | changes
+    data = {name: value for name, value in form.items() if value is not None and method == "POST"}
+    return visitor.request(method, path, data=data, headers=headers)
+
+
+def assert_refused(page, status, code):
+    path = page.response.url.path
+    if not path.startswith("/pay/"):
+        assert (page.status, page.code) == (status, code), path
+    else:  # The approval page answers a refused form by showing itself again.
+        assert page.status == (status if path.endswith("/activity") else 303), path
+    assert "set-cookie" not in page.headers, path
+
+
+def test_every_route_checks_the_session_the_origin_the_csrf_token_and_the_role(cluster, visit, routes):
+    anonymous, other_session = Visitor(cluster.url), log_in(cluster, "alice")
+    for method, path, users in routes:
+        assert send(visit("alice"), method, path, {"Origin": "http://localhost:1"}).status == 403, path
+        page = send(anonymous, method, path)
+        assert {"default-src 'self'", "frame-ancestors 'none'", "form-action 'self'", "base-uri 'none'"} == set(
+            page.headers["content-security-policy"].split("; ")
+        )
+        headers = [page.headers[name] for name in ("cache-control", "x-content-type-options", "referrer-policy")]
+        assert headers == ["no-store", "nosniff", "same-origin"]
+        if users is PUBLIC:
+            assert page.status < 500, path
+            continue
+        assert_refused(page, 401, "unauthenticated")
+        for user in CUSTOMER | STAFF:
+            if user not in users:
+                assert_refused(send(visit(user), method, path), 403, "permission_denied")
+            elif method == "GET":
+                assert send(visit(user), method, path).status in (200, 303, 400, 404), (user, path)
+        if method == "POST":
+            visitor = visit(min(users))
+            for token in (None, "", "é", visitor.csrf_token(path)[:-1], other_session.csrf_token(path)):
+                assert_refused(send(visitor, method, path, csrf_token=token), 403, "csrf")
+
+
+def test_a_login_on_the_approval_page_opens_no_other_route_even_if_its_cookie_is_renamed(cluster, routes):
+    [(name, value)] = log_in(cluster, "alice", at=ask(cluster)[1]).cookies.items()
+    thief = Visitor(cluster.url, {name: value, name.replace("checkout", "session"): value})
+    for method, path, users in routes:
+        if users and not path.startswith("/pay/"):
+            assert_refused(send(thief, method, path), 401, "unauthenticated")
+
+
+def test_a_console_for_customers_has_no_route_for_staff_and_accepts_no_session_of_theirs(cluster, visit, routes):
+    alice, dave, eve = (Visitor(cluster.console_url, visit(user).cookies) for user in ("alice", "dave", "eve"))
+    assert (alice.get("/").location, eve.get("/").status) == ("/account", 401)
+    for method, path, users in routes:
+        if users and "alice" in users:
+            assert_refused(send(dave, method, path), 401, "unauthenticated")
+        elif users:  # The customers' route /payments/{name} takes "export" for an invalid ID.
+            assert send(alice, method, path).status == (400 if path.startswith("/payments/") else 404), path
+
+
+def test_a_console_for_customers_offers_no_login_for_staff_or_demo_users(cluster, provider):
+    page = Visitor(cluster.console_url).get("/login")
+    assert not page.select("a[href^='/login/staff'], [name=password][value]")
+    assert page.visitor.get("/login/staff").status == 404
+
+
+def test_staff_who_must_add_a_passkey_reach_only_the_routes_that_they_need_for_it(cluster, routes):
+    # Only the console learns of the requirement, so the gateway cannot hide a check that the console omits.
+    with cluster.gateway.intercepting(
+        "payments.ListSessions", edit=lambda listed: setattr(listed, "must_add_passkey", True)
+    ):
+        dave = log_in(cluster, "dave")
+        for method, path, users in routes:
+            if users and not path.startswith(("/security", "/activity", "/logout", "/pay/")):
+                assert send(dave, method, path).location == "/security", path
+        assert (dave.get("/security").status, dave.post("/activity").status) == (200, 200)
+        assert dave.post("/logout").location == "/login"
+
+
+def test_without_the_gateway_staff_can_only_watch_the_cluster_and_an_operator_undo_faults(cluster, visit):
+    visitors = [visit(user) for user in ("alice", "eve", "dave")]
+    with cluster.gateway.down():
+        for path, statuses in {"/overview": [503, 200, 200], "/chaos": [503, 503, 200]}.items():
+            assert [visitor.get(path).status for visitor in visitors] == statuses
+        for action in ("heal all", "resume HDFC", "load off"):
+            assert [visitor.post("/chaos", action=action).status for visitor in visitors] == [503, 503, 200]
+        for action in ("kill HDFC", "pause HDFC", "cut HDFC", "load on"):
+            assert visit("dave").post("/chaos", action=action).status == 503
+        for path in ("/payments", "/accounts", "/users", "/settlement", "/in-doubt", "/audit-log"):
+            assert visit("dave").get(path, HTML).status == 503, path
+
+
+# -- sessions -------------------------------------------------------------------
+
+
+def test_a_login_returns_to_the_requested_page_with_cookies_that_scripts_cannot_read(cluster):
+    visitor = Visitor(cluster.url)
+    form = visitor.get("/account?kind=refund", HTML).follow().form("/login?", user="bob", password="bob123")
+    refused = form.submit(user=HOSTILE, password=NEW_PASSWORD)
+    assert (refused.status, NEW_PASSWORD in refused.text, dict(visitor.cookies)) == (401, False, {})
+    page = form.submit()
+    assert page.location == "/account?kind=refund"
+    assert {line.partition("-")[0]: set(line.split("; ")[1:]) for line in page.headers.get_list("set-cookie")} == {
+        "session": {"HttpOnly", "Path=/", "SameSite=strict"},
+        "checkout": {"HttpOnly", "Path=/", "SameSite=lax"},
+    }
+    assert len({cookie.rsplit(".", 3)[0] for cookie in visitor.cookies.values()}) == 2, "each has its own token"
+    assert visitor.post("/login?next=//example.org", user="bob", password="bob123").location == "/"
+    assert visitor.get("/login", {"Host": "example.org"}).code == "unknown_host"
+
+
+def test_a_cookie_is_refused_if_any_part_comes_from_another_cookie(cluster, visit):
+    [name] = (name for name in visit("alice").cookies if name.startswith("session-"))
+    own, other = (visit(user).cookies[name].rsplit(".", 3) for user in ("alice", "dave"))
+    other[2] = str(int(own[2]) + 1)
+    assert is_logged_in(Visitor(cluster.url, {name: ".".join(own)}))
+    for index, part in enumerate(other):
+        assert not is_logged_in(Visitor(cluster.url, {name: ".".join([*own[:index], part, *own[index + 1 :]])}))
+
+
+def test_pages_for_customers_treat_an_operators_password_as_wrong(cluster):
+    for url, path in ((cluster.console_url, "/login"), (cluster.url, f"{ask(cluster)[1]}/login")):
+        right, wrong = (Visitor(url).post(path, user="dave", password=typed) for typed in ("dave123", "wrong"))
+        assert (right.status, right.text, dict(right.visitor.cookies)) == (401, wrong.text, {})
+
+
+def test_a_logout_during_an_outage_ends_every_copy_and_stream_and_reaches_the_gateway_later(cluster, newcomer):
+    visitor = log_in(cluster, newcomer)
+    thief = visitor.copy()
+    with thief.http.stream("GET", "/account/live") as stream, cluster.gateway.down():
+        events = (name for name, _ in read_events(stream))
+        assert "stale" in events
+        assert (visitor.post("/logout").location, dict(visitor.cookies)) == ("/login", {})
+        assert not is_logged_in(thief)
+        assert "logged-out" in events
+    wait_until(lambda: not find_user(cluster, newcomer).sessions, "the logout at the gateway")
+
+
+def test_a_user_ends_one_session_or_all_and_an_outage_revives_none(cluster):
+    user = add_user(cluster, "ROLE_OPERATOR")
+    owner, thief = log_in(cluster, user), log_in(cluster, user)
+    owner.post(owner.get("/security").attribute("li form[action$='/end']", "action"))
+    assert (is_logged_in(owner), is_logged_in(thief)) == (True, False)
+    with cluster.gateway.down():
+        assert thief.get("/overview").status == 401
+    log_in(cluster, user).get("/security").form("/all/end").submit()
+    assert not is_logged_in(owner)
+
+
+def test_an_outage_does_not_extend_a_session_past_its_expiry(cluster):
+    with cluster.gateway.intercepting("payments.Login", edit=lambda login: login.expires_at.FromSeconds(1)):
+        dave = log_in(cluster, "dave")
+    with cluster.gateway.down():
+        assert dave.get("/overview").status == 503
+
+
+def test_a_password_change_ends_other_sessions_and_offers_to_revoke_the_mandates(cluster, newcomer):
+    [mandate_id], owner, thief = grant(cluster, newcomer), log_in(cluster, newcomer), log_in(cluster, newcomer)
+    typed = {"password": f"{newcomer}123", "new_password": NEW_PASSWORD, "repeated": NEW_PASSWORD}
+    form = owner.get("/security").form("/password", **typed)
+    assert [form.submit(password="wrong").status, form.submit(repeated="a typing error").status] == [400, 400]
+    review = form.submit().follow()
+    assert not is_logged_in(thief)
+    assert log_in(cluster, newcomer, NEW_PASSWORD)
+    assert mandate_id not in review.form("/revoke").submit().follow().text
+    assert cluster.shop.mandate(mandate_id).status == "revoked"
+
+
+def test_a_login_at_a_provider_begins_only_on_this_site_and_ends_only_in_the_same_browser(cluster, provider):
+    add_user(cluster, "ROLE_AUDITOR", subject="s-1")
+    for target, allowed in (("/users", "/users"), ("//example.org", "/")):
+        visitor, stranger = Visitor(cluster.url), Visitor(cluster.url)
+        for site in ("cross-site", "same-site", "none"):
+            assert visitor.get("/login/staff", {"Sec-Fetch-Site": site}).location.startswith("/login?")
+        url = visitor.get("/login/staff", next=target).location
+        done = provider.log_in("staff", SimpleNamespace(authorization_url=url, ticket=""), "s-1")
+        callback = f"{done.redirect_uri}?code={done.code}&state={done.state}"
+        assert (stranger.get(callback).status, is_logged_in(stranger)) == (401, False)
+        assert visitor.get(f"{callback}&iss=https://example.org").status == 401
+        with cluster.gateway.down():
+            assert "gateway.internal" not in visitor.get(callback).text
+        assert [visitor.get(callback).attribute("main a", "href") for _ in range(2)] == [allowed] * 2
+        assert is_logged_in(visitor)
+
+
+def confirm(form, device):
+    """Submit a form, and return the header with which a passkey confirms it."""
+    prompt = form.submit()
+    assert (prompt.status, prompt.code) == (428, "passkey_required")
+    return {"X-Passkey-Credential": device.sign(prompt.response.json()["options"])}
+
+
+def add_passkey(form, headers=None):
+    device = Authenticator(form.visitor.url)
+    created = device.create(form.submit(headers).response.json()["options"])
+    assert form.submit({"X-Passkey-Created": created}).follow().status == 200
+    return device
+
+
+def test_a_passkey_replaces_the_password_and_confirms_exactly_one_payment_or_approval(cluster, newcomer):
+    owner, (_, link) = log_in(cluster, newcomer), ask(cluster)
+    form = owner.get("/security").form("/passkeys", name=HOSTILE, password=f"{newcomer}123")
+    assert form.submit(password="wrong").status == 403
+    device = add_passkey(form)
+    assert not log_in(cluster, newcomer)
+    form = owner.get("/account").form(action="pay", payee="bob@HDFC", amount="1")
+    confirmation = confirm(form, device)
+    assert form.submit(confirmation, amount="90").status == 403
+    assert form.submit(confirm(form, device)).status == 200
+
+    payer = Visitor(cluster.url)
+    login = payer.get(link).form("/login/passkey")
+    assert login.submit(confirm(login, device)).response.json() == {"next": link}
+    assert not is_logged_in(payer), "the session is only for approval pages"
+    form = payer.get(link).form()
+    assert form.submit(confirm(form, Authenticator(cluster.url))).status == 403
+    confirmation = confirm(form, device)
+    assert (state(payer.get(link)), balance(cluster, f"{newcomer}@ICICI")) == ("form", 9_900)
+    assert (state(form.submit(confirmation)), balance(cluster, f"{newcomer}@ICICI")) == ("receipt", 9_650)
+
+
+def test_an_operators_passkey_confirms_a_reset_and_no_longer_logs_in_once_it_is_removed(cluster, newcomer):
+    owner = log_in(cluster, user := add_user(cluster, "ROLE_OPERATOR"))
+    form = owner.get("/security").form("/passkeys", name="Phone", password=f"{user}123")
+    lost = add_passkey(form)
+    form.fields = {"csrf_token": owner.csrf_token("/"), "name": "Key"}
+    kept = add_passkey(form, confirm(form, lost))
+    form = owner.get(f"/users/{newcomer}?verb=passwd").form(
+        password=NEW_PASSWORD, repeated=NEW_PASSWORD, reason="a"
+    )
+    assert form.submit(confirm(form, kept)).status == 200
+    page = owner.get("/security").form("/rename", name="Lost").submit().follow()
+    assert page.texts("li bdi") == ["Lost", "Key"]
+    form = page.form("/remove")
+    login = form.submit(confirm(form, kept)).follow().form("/login/passkey")
+    assert owner.get("/").status == login.submit(confirm(login, lost)).status == 401
+    login.url = f"/login/passkey?next={ask(cluster)[1]}"
+    assert login.submit(confirm(login, kept)).status == 401, "only customers log in on an approval page"
+    login.url = "/login/passkey?next=//example.org"
+    assert login.submit(confirm(login, kept)).response.json() == {"next": "/"}
+    with cluster.gateway.down():
+        assert "gateway.internal" not in login.submit().text
+
+
+# -- forms that move money ------------------------------------------------------
+
+
+@pytest.fixture(params=["pay", "refund", "capture", "charge", "withdraw"])
+def order(request, cluster, visit):
+    """Return a browser, the path of a form for ₹1.25, what to type, the RPC, and the change to alice@ICICI."""
+    typed = {"action": request.param, "amount": "1.25", "memo": HOSTILE}
+    match request.param:
+        case "pay":
+            return (
+                visit("alice"),
+                "/account",
+                typed | {"bank": "ICICI", "payee": " bob@HDFC "},
+                "payments.Pay",
+                -125,
+            )
+        case "refund":
+            paid = cluster.alice.pay("alice@ICICI", "bob@HDFC", "5", "INR").transaction_id
+            return visit("bob"), f"/account/payments/{paid}/actions", typed, "payments.Refund", 125
+        case "capture":
+            held = cluster.alice.authorize("alice@ICICI", "bob@HDFC", "5", "INR").transaction_id
+            return visit("bob"), f"/account/payments/{held}/actions", typed, "payments.Capture", -125
+        case "charge":
+            del typed["action"]
+            return visit("shop"), f"/account/mandates/{grant(cluster, 'alice')[0]}", typed, "checkout.Charge", -125
+    path = "/accounts/alice@ICICI?verb=withdraw&amount=1.25"
+    return visit("dave"), path, {"reason": HOSTILE}, "accounts.ChangeAccount", -125
+
+
+def test_a_form_keeps_its_id_until_it_is_declined_and_so_moves_money_once(cluster, order):
+    visitor, path, typed, method, change_minor = order
+    before, form = balance(cluster, "alice@ICICI"), visitor.get(path).form(**typed)
+    first_id = form.fields["payment_id"]
+    assert visitor.get(path).form().fields["payment_id"] != first_id
+    assert (form.submit(amount=HOSTILE).status, form.fields["payment_id"]) == (400, first_id)
+    assert form.submit(amount="9999999").status == 402
+    assert (second_id := form.fields["payment_id"]) != first_id
+
+    with cluster.gateway.intercepting(method, error=NotStarted("overloaded")):
+        unsent = form.submit()
+    assert (unsent.status, balance(cluster, "alice@ICICI")) == (503, before)
+    with cluster.gateway.losing_responses(method):
+        unknown = form.submit()
+    assert (unknown.status, form.fields["payment_id"]) == (503, second_id)
+    assert [page.attribute(".notice", "data-outcome") for page in (unsent, unknown)] == ["not-started", "unknown"]
+
+    assert form.submit(amount="2").status == 422
+    for _ in range(2):
+        assert "₹1.25" in form.submit().texts("#receipt")[0]
+    assert balance(cluster, "alice@ICICI") == before + change_minor
+    assert next(cluster.alice.history()).memo == HOSTILE
+
+
+def test_the_command_on_a_receipt_repeats_the_payment_without_paying_again(cluster, visit):
+    form = visit("alice").get("/account").form(action="pay", bank="HDFC", payee="bob@HDFC", amount="1", memo="'$a")
+    before, [command] = balance(cluster, "alice@HDFC"), form.submit().texts(".command")
+    cluster.run(*shlex.split(command)[1:], password="alice123")
+    assert balance(cluster, "alice@HDFC") == before - 100
+
+
+@pytest.mark.parametrize(("method", "action", "amount"), [("pay", "refund", ""), ("authorize", "void", "1")])
+def test_only_the_payee_can_return_the_whole_amount(cluster, visit, method, action, amount):
+    before = cluster.alice.balances()
+    original_id = getattr(cluster.alice, method)("alice@ICICI", "bob@HDFC", "5", "INR").transaction_id
+    path = visit("bob").get(f"/payments/{original_id}").attribute(".actions", "hx-get")
+    for user in ("alice", "charlie"):
+        assert not visit(user).get(path).select("form")
+        forged = {"action": action, "original_id": original_id, "payment_id": uuid4()}
+        assert visit(user).post("/account/transactions", **forged).status in (403, 404)
+    assert visit("bob").get(path).form(action=action, amount=amount).submit().status == 200
+    assert cluster.alice.balances() == before
+    assert not visit("bob").get(path).select("form")
+
+
+# -- the approval page ----------------------------------------------------------
+
+
+def test_a_payer_logs_in_and_pays_once_from_the_chosen_account_however_many_tabs_are_open(cluster, visit):
+    request, link = ask(cluster, return_url="http://localhost:8000/thanks")
+    payer = Visitor(cluster.url)
+    page = payer.get(link).form(f"{link}/login", user="alice", password="alice123").submit().follow()
+    assert (page.texts(".amount"), page.texts("blockquote")) == (["₹2.50"], [HOSTILE])
+    assert page.select(".approval button[disabled]"), "only the script that prevents clickjacking enables it"
+    form, rival = page.form(bank="ICICI"), visit("bob").get(link).form()
+    assert payer.get(f"{link}/status").text == "open"
+    receipts = [form.submit().follow() for _ in range(2)]
+    assert [*map(state, receipts), state(rival.submit().follow())] == ["receipt", "receipt", "closed"]
+    assert receipts[0].attribute("a[rel=noreferrer]", "href").startswith("http://localhost:8000/thanks?")
+    assert [(paid.payer_account, paid.amount_minor) for paid in payments_for(cluster, request)] == [
+        ("alice@ICICI", 250)
+    ]
+    assert payer.get(f"{link}/status").text == "closed"
+    thief = payer.copy()
+    receipts[0].form("/logout").submit()
+    assert (dict(payer.cookies), state(thief.get(link))) == ({}, "closed")
+    secret = link.removeprefix("/pay/").encode()
+    assert not [log for log in cluster.config.folder.logs.rglob("*.*") if secret in log.read_bytes()]
+
+
+def test_an_approval_with_an_unknown_outcome_waits_and_continues_under_the_same_id(cluster, visit):
+    (request, link), payer = ask(cluster), visit("alice")
+    form = payer.get(link).form(bank="ICICI")
+    with cluster.gateway.intercepting("checkout.Approve", error=DeadlineExceeded("too slow")) as sent:
+        for page in (form.submit().follow(), payer.get(link), form.submit(bank="HDFC").follow()):
+            assert (state(page), page.select("form")) == ("waiting", [])
+    with cluster.gateway.down():
+        pages = payer.get(link), Visitor(cluster.url).get(link)
+    assert [(page.status, state(page)) for page in pages] == [(503, "waiting"), (503, "unavailable")]
+    assert not any("gateway.internal" in page.text for page in pages)
+    with cluster.gateway.losing_responses("checkout.Approve"):
+        assert state(payer.get(link)) == "receipt"
+    [paid] = payments_for(cluster, request)
+    assert [(order.payment_id, order.payer_account) for order in sent] == [(paid.payment_id, "alice@ICICI")] * 3
+
+
+def test_an_approval_that_is_in_flight_from_another_device_is_not_shown_as_paid_or_payable(cluster, visit):
+    def add_payment(view):
+        view.payment.outcome = "OUTCOME_PENDING"
+
+    with cluster.gateway.intercepting("checkout.GetOwnCheckout", edit=add_payment):
+        assert state(visit("alice").get(ask(cluster)[1])) == "waiting"
+
+
+def test_an_approval_that_has_failed_is_repeated_only_if_the_payer_presses_the_button_again(cluster, newcomer):
+    (_, link), payer = ask(cluster, "101"), log_in(cluster, newcomer)
+    form = payer.get(link).form()
+    declined = form.submit().follow()
+    cluster.alice.pay("alice@ICICI", f"{newcomer}@ICICI", "1", "INR")
+    with cluster.gateway.intercepting("checkout.Approve", error=NotStarted("overloaded")):
+        unsent = form.submit().follow()
+    shown = [(state(page), len(page.select(".notice.red"))) for page in (declined, unsent, payer.get(link))]
+    assert shown == [("form", 1), ("form", 1), ("form", 0)]
+    assert (state(form.submit().follow()), balance(cluster, f"{newcomer}@ICICI")) == ("receipt", 0)
+
+
+def test_an_attempt_is_not_sent_by_a_prefetch_or_for_another_link_session_or_account(cluster, visit):
+    (request, link), (_, other_link), payer = ask(cluster), ask(cluster), visit("alice").copy()
+    [attempt] = payer.get(link).form(bank="ICICI").submit().response.cookies.values()
+    payer.request("HEAD", link)
+    for headers in ({"Sec-Purpose": "prefetch;prerender"}, {"Purpose": "prefetch"}, {"X-Purpose": "preview"}):
+        payer.get(link, headers)
+    for user, path, value in (
+        ("alice", other_link, attempt),
+        ("bob", link, attempt),
+        ("alice", link, attempt.replace("ICICI", "HDFC")),
+        ("alice", link, attempt[:-64]),
+    ):
+        victim = visit(user).copy()
+        victim.cookies.set(flow_cookie_name("attempt", path.removeprefix("/pay/")), value)
+        assert state(victim.get(path)) == "form"
+    assert not payments_for(cluster, request)
+    assert state(payer.get(link)) == "receipt"
+
+
+def test_nobody_but_its_payer_can_approve_a_request_and_not_after_it_is_cancelled(cluster, visit):
+    request, link = ask(cluster, payer="bob")
+    for user, shown in (("alice", "another_payer"), ("dave", "login")):
+        assert state(visit(user).copy().post(link, bank="ICICI").follow()) == shown
+    form = visit("bob").get(link).form()
+    visit("shop").get("/account/requests").form(f"{request.request_id}/cancel").submit()
+    assert (state(form.submit().follow()), payments_for(cluster, request)) == ("closed", [])
+    for path in (link[:-5], f"/pay/{'A' * 43}"):
+        page = Visitor(cluster.url).get(path)
+        assert (page.status, state(page)) == (404, "unknown")
+
+
+def test_a_link_scanner_gets_no_cookie_and_nothing_private(cluster):
+    _, link = ask(cluster, payer="eve", end_to_end_id="SECRET", metadata={"note": "SECRET"})
+    page = (scanner := Visitor(cluster.url)).get(link)
+    assert not re.search(r"\beve\b|SECRET", page.text)
+    assert not re.search(r"2\.50|xss", page.text.partition("</head>")[0]), "a chat's preview quotes the head"
+    assert page.attribute("meta[name=referrer]", "content") == "strict-origin"
+    assert page.headers["cross-origin-opener-policy"] == "same-origin"
+    assert page.headers["x-robots-tag"] == "noindex, nofollow"
+    unusual = {"Range": "bytes=0-99", "Accept": "image/*;q=oops", "Sec-Purpose": "prefetch", "Cookie": "junk"}
+    assert scanner.get(link, unusual, link="y", user="z").text == page.text
+    assert [scanner.request(method, link).status for method in ("HEAD", "OPTIONS")] == [200, 405]
+    assert not scanner.cookies
+
+
+@pytest.mark.parametrize(("amount", "headline"), [("1", ["₹8.00"]), ("9", ["₹9.00", "₹8.00"])])
+def test_a_mandate_shows_its_limits_and_needs_a_new_login_and_explicit_consent(cluster, visit, amount, headline):
+    request, link = ask(cluster, amount, mandate=MONTHLY)
+    page = visit("bob").copy().post(link, bank="ICICI", grants_mandate=True).follow()
+    assert (state(page), page.texts("h1 .amount")) == ("login", headline)
+    assert re.findall(r"₹(\d)\.00", page.texts(".rows")[0]) == [amount, "5", "8"]
+    form = page.form(f"{link}/login", password="bob123").submit().follow().form()
+    assert (state(form.submit(grants_mandate=[]).follow()), payments_for(cluster, request)) == ("form", [])
+    assert state(form.submit().follow()) == "receipt"
+    mandate_id = cluster.shop.payment_request(request.request_id).mandate_id
+    path = f"/account/mandates/{mandate_id}"
+    assert visit("charlie").get(path).status == visit("charlie").post(f"{path}/revoke").status == 404
+    visit("bob").get("/account/mandates").form(f"{path}/revoke").submit()
+    assert cluster.shop.charge(mandate_id, "1", "INR").reason == "mandate_revoked"
+
+
+# -- a customer's and a merchant's screens --------------------------------------
+
+
+def test_a_customer_sees_nothing_of_another_but_an_auditor_does(cluster, visit):
+    paid = cluster.alice.pay("alice@ICICI", "shop@HDFC", "1", "INR", memo=HOSTILE).transaction_id
+    grant(cluster, "alice")
+    for tab in ("?", "/statement?", "/statement?output=csv&", "/mandates?", "/requests?"):
+        path = f"/account{tab}user=shop"
+        assert visit("charlie").get(path).code == "permission_denied"
+        page = visit("eve").get(path)
+        assert ("alice@ICICI" in page.text, page.select(POST_FORMS)) == (True, []), path
+    assert paid in visit("shop").get("/account/live").text
+    for user in ("charlie", "eve"):
+        assert paid not in visit(user).get("/account/live?user=shop").text
+    assert visit("charlie").get(f"/payments/{paid}").status == 404
+    for user in ("alice", "shop", "eve"):
+        page = visit(user).get(f"/payments/{paid}/live")
+        assert page.texts("#memo") == [HOSTILE]
+        assert bool(re.search("localhost|process|epoch|/settlement|explain", page.text)) == (user == "eve")
+
+
+def test_only_a_registered_merchant_that_was_paid_is_shown_by_name(cluster, visit):
+    for payee, amount in (("shop@HDFC", "1"), ("shop@HDFC", "9999999"), ("bob@HDFC", "1")):
+        cluster.alice.pay("alice@HDFC", payee, amount, "INR", memo="Example Shop")
+    titles = visit("alice").get("/account").texts("td.title")[:3]
+    assert ["Example Shop" in title for title in titles] == [False, False, True]
+    for path in ("/account/requests", "/account/webhooks"):
+        assert not visit("alice").get(path).select(POST_FORMS)
+
+
+def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster, visit, newcomer, monkeypatch):
+    account, memos, owner = f"{newcomer}@ICICI", [f"={number}" for number in range(26)], log_in(cluster, newcomer)
+    for memo in memos:
+        cluster.alice.send(PaymentOrder.create("alice@ICICI", account, "1", "INR", memo=memo))
+    exported = [f"'{memo}" for memo in memos]
+    monkeypatch.setattr("orchestrator.console.payments._EXPORT_PAGE_SIZE", 10)
+    page = visit("eve").get("/payments", q=account, kind="payment")
+    assert page.texts(".memo") + page.follow("[rel=next]").texts(".memo") == memos[::-1]
+    rows = read_csv(page.follow("[href*=export]"))[::-1]
+    assert [(row["payer"], row["payee"], row["amount"], row["memo"]) for row in rows] == [
+        ("alice@ICICI", account, "1.00", memo) for memo in exported
+    ]
+    monkeypatch.setattr("orchestrator.console.payments._EXPORT_PAGES_MAX", 2)
+    assert "-truncated.csv" in page.follow("[href*=export]").headers["content-disposition"]
+
+    days = {"first": rows[0]["time"][:10], "last": rows[-1]["time"][:10]}
+    page = owner.get("/account", counterparty="alice", **days)
+    assert page.texts(".memo") + page.follow("[href*='after=']").texts(".memo") == memos[::-1]
+    assert (page.texts(".balances strong"), set(page.texts("td.figure"))) == (["₹126.00"], {"+₹1.00"})
+    for query in ("kind=refund", "outcome=declined", "counterparty=bob", "last=2020-01-01", "first=2999-01-01"):
+        assert not owner.get(f"/account?{query}").select(".memo"), query
+
+    assert owner.get("/account/statement", **days).texts("td.figure")[-27:] == ["+₹1.00"] * 26 + ["₹126.00"]
+    rows = read_csv(owner.get("/account/statement", output="csv", **days))
+    assert [row["memo"] for row in rows if row["amount"] == "1.00"] == exported
+    document = owner.get("/account/statement", output="xml", version="08", bank="ICICI", **days).text
+    assert re.search(r"camt\.053\.001\.08.*CLBD.*>126\.00<", document, re.DOTALL)
+    assert owner.get("/account/statement?first=2999-01-01").status == 400
+
+
+def test_a_merchant_creates_one_request_with_the_terms_in_the_form(cluster, visit):
+    typed = {"amount": "3", "description": HOSTILE, "order_number": "A-1", "payer": "bob", "capture": "manual"}
+    typed |= {"expires_in_s": 86_400, "period": "month", "per_charge": "5", "per_period": "8"}
+    form = visit("shop").get("/account/requests?status=expired").form(**typed)
+    assert [form.submit(per_charge="much").status, form.submit(period="").status] == [400, 400]
+    with cluster.gateway.losing_responses("checkout.CreatePaymentRequest"):
+        assert form.submit().status == 503
+    links = form.submit().texts(".secret")
+    [request] = cluster.shop.payment_requests(end_to_end_id="A-1")
+    assert (request.amount_minor, request.payer, request.capture, request.mandate) == (
+        300,
+        "bob",
+        "manual",
+        MONTHLY,
+    )
+    assert (links, round((request.expires_at - request.created_at) / timedelta(hours=1))) == ([request.url], 24)
+
+
+def test_a_merchant_finds_an_order_and_only_the_merchant_sees_its_metadata(cluster, visit):
+    request, _ = ask(cluster, end_to_end_id="A-1042", idempotency_key="cart 7/b", metadata={"SECRET": HOSTILE})
+    paid, shop = cluster.alice.approve(request.url, "alice@ICICI").transaction_id, visit("shop")
+    refund = cluster.shop.refund(paid, "0.20", "INR", idempotency_key="return-1").transaction_id
+    for text in (" A-1042 ", "cart 7/b", request.request_id.upper(), paid, refund, "return-1"):
+        assert shop.get("/account/requests", q=text).texts("li code") == [request.transaction_id], text
+        assert not shop.get("/account/requests", q=text, status="open").select("li code"), text
+    assert not shop.get("/account/requests", q="A-104").select("li code")
+    assert ["SECRET" in visit(user).get(f"/payments/{paid}").text for user in ("shop", "alice")] == [True, False]
+    assert shop.get(f"/payments/{paid}").follow(f".facts [href$='{refund}']").select(f"[href$='{paid}']")
+    sales, refunds, net = (int(re.sub(r"\D", "", text)) for text in shop.get("/account/sales").texts("strong"))
+    assert (refunds, net) == (20, sales - 20)
+
+
+@pytest.mark.parametrize(("user", "path"), [("alice", "/account/api-keys"), ("dave", "/users/alice")])
+def test_an_api_key_needs_the_password_is_shown_once_and_can_be_revoked(cluster, visit, user, path):
+    typed = {"name": HOSTILE, "scope": ["read", "pay"], "daily_limit": "12", "days": 7, "password": "alice123"}
+    form = visit("alice").get("/account/api-keys").form(**typed)
+    assert [form.submit(password="wrong").status, form.submit(daily_limit="much").status] == [403, 400]
+    [secret] = form.submit().texts(".secret")
+    [key] = (key for key in cluster.alice.api_keys() if key.status == "active")
+    assert (set(key.scopes), key.daily_limit_minor) == ({"read", "pay"}, 1200)
+    assert round((key.expires_at - key.created_at) / timedelta(days=1)) == 7
+    assert visit("bob").post(f"/account/api-keys/{key.id}/revoke").status == 404
+    page = visit(user).get(path)
+    assert secret not in page.text
+    page.form(f"{key.id}/revoke").submit(reason="published")
+    assert {key.status for key in cluster.alice.api_keys()} == {"revoked"}
+
+
+def test_a_webhook_secret_needs_the_password_and_only_its_owner_controls_the_endpoint(cluster, visit, tmp_path):
+    shop, path = visit("shop"), "/account/webhooks"
+    with receiving(tmp_path / "requests") as receiver:
+        typed = {"url": receiver.url, "description": HOSTILE, "event_type": "refund.committed"}
+        form = shop.get(path).form(**typed, password="shop123")
+        assert [form.submit(password=password).status for password in ("", "wrong")] == [403, 403]
+        assert form.submit(url="https://169.254.169.254/").status == 400
+        with cluster.gateway.losing_responses("webhooks.ConfirmEndpointChange"):
+            assert form.submit().status == 503
+        [first_secret], page = form.submit().texts(".secret"), shop.get(path)
+        [endpoint] = page.texts(".items li")
+        assert ("refund.committed" in endpoint, first_secret in page.text) == (True, False)
+        rotation = page.form("/rotate", password="shop123")
+        assert rotation.submit(password="wrong").status == 403
+        for action in ("rotate", "enable", "test", "delete"):
+            assert visit("bob").post(rotation.url.replace("rotate", action), password="bob123").status == 404
+
+        receiver.respond = lambda _: (410, {})  # This status disables the endpoint.
+        page.form("/test").submit()
+        wait_until(lambda: shop.get(path).select("[action$=enable]"), "the first delivery")
+        receiver.respond = lambda _: (204, {})
+        [second_secret] = rotation.submit().texts(".secret")
+        shop.get(path).form("/enable").submit()
+        assert shop.get(f"{path}/attempts").form("/resend").submit().status == 200
+        wait_until(lambda: len(receiver.requests()) > 1, "the second delivery")
+    failed, resent, *_ = receiver.requests()
+    assert first_secret != second_secret
+    for secret in (first_secret, second_secret):
+        Webhook(secret).verify(failed["body"], resent["headers"])
+    assert not visit("bob").get(f"{path}/attempts").select("tr")
+    assert not page.form("/delete").submit().follow().select(".items li")
+
+
+# -- the screens for staff ------------------------------------------------------
+
+
+def test_staff_search_payments_by_key_party_amount_day_and_id(cluster, visit, newcomer):
+    account, get = f"{newcomer}@ICICI", visit("eve").get
+    paid = cluster.alice.pay("alice@HDFC", account, "9.87", "INR", idempotency_key="rent", memo=HOSTILE)
+    cluster.shop.pay("shop@HDFC", "bob@HDFC", "9999", "INR", idempotency_key="rent", end_to_end_id="INV-7")
+    day = cluster.alice.payment(paid.transaction_id).decided_at.date()
+    for query, amounts in {
+        "q=rent": ["₹9,999.00", "₹9.87"],
+        "q=rent&outcome=declined": ["₹9,999.00"],
+        "q=rent&bank=icici": ["₹9.87"],
+        "end_to_end_id=INV-7": ["₹9,999.00"],
+        f"q=+{newcomer.upper()}": ["₹9.87", "₹100.00"],
+        f"q=hdfc&amount=9.87&first={day}&last={day}": ["₹9.87"],
+        f"amount=9.87&first={day + timedelta(days=1)}": [],
+        f"amount=9.87&last={day - timedelta(days=1)}": [],
+        f"q={HOSTILE}": [],
+    }.items():
+        page = get(f"/payments?{query}")
+        assert (page.status, page.texts(".payments a")) == (200, amounts), query
+    assert get("/payments", q=paid.transaction_id).follow().texts("#memo") == [HOSTILE]
+    assert len(get("/payments", q=paid.payment_id.upper()).follow().select("a[href^='/payments/txn_']")) == 2
+    for query in (
+        "kind=gift",
+        "window=-1",
+        f"before={2**64}",
+        "bank=%00",
+        "amount=0",
+        "amount=a",
+        "last=9999-12-31",
+    ):
+        assert get(f"/payments?{query}").code == "invalid_request", query
+    assert [get(f"/payments{rest}").status for rest in ("/rent", "?window=99", f"/{uuid4()}")] == [400, 404, 404]
+
+
+def test_an_operator_deposits_freezes_and_closes_and_the_owner_does_not_see_why(cluster, visit, newcomer):
+    dave, account = visit("dave"), f"{newcomer}@ICICI"
+    for verb, amount, status, balance_minor, listed_as in (
+        ("deposit", "12.5", 200, 11_250, "active"),
+        ("freeze", "", 200, 11_250, "frozen"),
+        ("unfreeze", "", 200, 11_250, "active"),
+        ("close", "", 402, 11_250, "active"),
+        ("withdraw", "112.50", 200, 0, "active"),
+        ("close", "", 200, 0, "closed"),
+    ):
+        page = dave.get(f"/accounts/{account}", verb=verb, amount=amount).form(reason=f"why-{verb}").submit()
+        assert (page.status, balance(cluster, account)) == (status, balance_minor)
+        assert dave.get("/accounts", q=newcomer, status=listed_as).texts("tbody th") == [account]
+    assert not dave.get("/accounts", q=newcomer, status="active").select("tbody th")
+    assert [dave.get(f"/accounts/{account}?verb=deposit&amount={text}").status for text in "0a"] == [400, 400]
+    assert not visit("eve").get(f"/accounts/{account}?verb=freeze").select(POST_FORMS)
+    path = dave.get("/payments", q=newcomer, kind="freeze").attribute(".payments a", "href")
+    pages = dave.get(path), log_in(cluster, newcomer).get(path)
+    assert [(page.status, "why-freeze" in page.text) for page in pages] == [(200, True), (200, False)]
+
+
+def user_form(operator, user, verb, **query):
+    """Return the form that confirms a change to a user, with every password that it asks for."""
+    page = operator.get(f"/users/{user}", verb=verb, **query)
+    passwords = {"operator_password": "dave123", "password": NEW_PASSWORD, "repeated": NEW_PASSWORD}
+    typed = {field.name: passwords[field.name] for field in page.select("[type=password]")}
+    return page.form(reason=HOSTILE, **typed)
+
+
+def test_a_user_is_added_once_and_the_password_is_neither_shown_nor_stored(cluster, visit):
+    dave = visit("dave")
+    for query in ("name=bob", "name=a+b", "name=frank&bank=HDFC&opening=1.234"):
+        assert dave.get(f"/users/_new?verb=add&{query}").status == 400
+    form = user_form(dave, "_new", "add", name="Frank", bank=["HDFC", "ICICI"], opening=["", "1,250.5"])
+    assert form.submit(repeated="a typing error").status == 400
+    assert form.submit(password="frank2024!", repeated="frank2024!").status == 400
+    assert form.submit(operator_password="").status == 403
+    with cluster.gateway.losing_responses("admin.AddUser"):
+        assert form.submit().status == 503
+    receipt = form.submit()
+    assert shlex.split(receipt.texts(".command")[0])[-4:] == ["--reason", HOSTILE, "--by", "dave"]
+    assert form.submit(password=NEW_PASSWORD[::-1], repeated=NEW_PASSWORD[::-1]).status == 422
+    [account] = find_user(cluster, "frank").accounts
+    assert (account.bank, account.opening_minor) == ("ICICI", 125_050)
+    assert log_in(cluster, "frank", NEW_PASSWORD).get("/").location == "/account"
+    assert NEW_PASSWORD not in receipt.text
+    logs = b"".join(log.read_bytes() for log in cluster.config.folder.logs.rglob("*.*"))
+    assert not re.search(f"{NEW_PASSWORD}|dave123|argon2".encode(), logs)
+
+
+@pytest.mark.parametrize(
+    ("verb", "is_protective", "home"),
+    [
+        ("end-sessions", True, "/account"),
+        ("disable", True, None),
+        ("secure", True, None),
+        ("passwd", False, None),
+        ("role", False, "/overview"),
+    ],
+)
+def test_only_an_operator_changes_access_which_ends_the_users_sessions(cluster, visit, verb, is_protective, home):
+    victim = log_in(cluster, user := add_user(cluster, "ROLE_CUSTOMER"))
+    form = user_form(visit("dave"), user, verb, role="auditor")
+    assert not visit("eve").get(form.url, verb=verb).select(POST_FORMS)
+    for other in ("alice", "eve"):
+        own = {"csrf_token": visit(other).csrf_token("/"), "operator_password": f"{other}123"}
+        assert visit(other).post(form.url, **form.fields | own).code == "permission_denied"
+    assert is_logged_in(victim)
+    assert form.submit(operator_password="").status == (200 if is_protective else 403)
+    assert (form.submit().status, is_logged_in(victim)) == (200, False)
+    again = log_in(cluster, user)
+    assert (again and again.get("/").location) == home
+
+
+def test_a_password_reset_is_made_once_and_revokes_the_mandates_unless_they_are_kept(cluster, visit, newcomer):
+    dave, mandate_ids = visit("dave"), grant(cluster, newcomer, 2)
+    dave.get(f"/users/{newcomer}").form(mandate_ids[0], reason="unknown merchant").submit()
+    for changes, status in (({"keep_mandates": "true"}, "active"), ({}, "revoked")):
+        form = user_form(dave, newcomer, "passwd")
+        form.submit(**changes)
+        assert [cluster.shop.mandate(mandate_id).status for mandate_id in mandate_ids] == ["revoked", status]
+    owner = log_in(cluster, newcomer, NEW_PASSWORD)
+    assert (form.submit().status, is_logged_in(owner)) == (200, True)
+    assert (user_form(dave, newcomer, "passwd").submit().status, is_logged_in(owner)) == (200, False)
+
+
+def test_an_operator_sets_and_removes_limits_and_a_merchant_and_opens_an_account(cluster, visit, newcomer):
+    def change(verb, **query):
+        assert user_form(visit("dave"), newcomer, verb, **query).submit().status == 200
+        return find_user(cluster, newcomer)
+
+    for typed, stored in (("0", {"per_payment_minor": 0}), ("", {})):
+        limits = change("limits", per_payment=typed, per_day="1,000").limits
+        assert {field.name: minor for field, minor in limits.ListFields()} == stored | {"per_day_minor": 100_000}
+    merchant = change("merchant", merchant_name=HOSTILE, origins="https://a.example https://b.example").merchant
+    assert (merchant.name, merchant.origins) == (HOSTILE, ["https://a.example", "https://b.example"])
+    with cluster.client(newcomer) as client:
+        link = client.create_payment_request(f"{newcomer}@ICICI", "1", "INR").url
+    assert visit("alice").get(link).texts(".merchant bdi") == [HOSTILE]
+    assert not change("no-merchant").HasField("merchant")
+    accounts = change("open", bank="HDFC", opening="75").accounts
+    assert {account.bank: account.opening_minor for account in accounts} == {"HDFC": 7500, "ICICI": 10_000}
+    for query in ("verb=limits&per_day=much", "verb=open", "verb=merchant&merchant_name=A&origins=a"):
+        assert visit("dave").get(f"/users/{newcomer}?{query}").status == 400
+    assert visit("dave").get(f"/users/{newcomer[:-1]}").status == 404
+
+
+def test_an_operator_who_disables_themselves_is_logged_out_at_once(cluster):
+    operator = log_in(cluster, user := add_user(cluster, "ROLE_OPERATOR"))
+    assert user_form(operator, user, "disable").submit().location == "/login"
+    assert operator.get("/").status == 401
+
+
+@pytest.mark.parametrize(
+    ("module", "path", "cells"),
+    [
+        ("users", "/users", "tbody th"),
+        ("accounts", "/accounts", "tbody th"),
+        ("audit_log", "/audit-log?action=Login", ".records .facts"),
+    ],
+)
+def test_the_second_page_of_a_list_continues_the_first(visit, monkeypatch, module, path, cells):
+    visit("dave")  # With the logins of eve and the two clients, the audit log then fills two pages.
+    rows = visit("eve").get(path).texts(cells)
+    monkeypatch.setattr(f"orchestrator.console.{module}._PAGE_SIZE", 2)
+    first = visit("eve").get(path)
+    assert [first.texts(cells), first.follow("[rel=next], [href*='after=']").texts(cells)] == [rows[:2], rows[2:4]]
+
+
+def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_remains(cluster, visit):
+    dave = visit("dave")
+    dave.get("/settlement").form("/close").submit().follow().form("/settle", reference="earlier tests").submit()
+    cluster.alice.pay("alice@ICICI", "bob@HDFC", "4", "INR")
+    assert dave.get("/settlement/live").texts("[aria-label=Positions] td.number") == ["+₹4.00", "-₹4.00"]
+    assert not visit("eve").get("/settlement").select(POST_FORMS)
+    closing = dave.get("/settlement").form("/close")
+    assert [closing.submit().location for _ in range(2)] == ["/settlement/2"] * 2
+    page = dave.get("/settlement/2")
+    assert re.fullmatch(r"ICICI .* HDFC ₹4\.00", *page.texts("p.spread"))
+    form = page.form("/settle", reference=HOSTILE)
+    assert form.submit(reference="a\u202eb").status == 400
+    with cluster.gateway.intercepting(
+        "settlement.SettleWindow",
+        edit=lambda response: response.remaining.add(amount_minor="400", currency="INR", error="down"),
+    ):
+        assert form.submit().status == 503
+    assert HOSTILE in form.submit().follow().texts("dd")
+    assert dave.get("/settlement").texts("tbody .badge") == ["open", "settled", "settled"]
+
+
+@pytest.fixture
+def second_operator(cluster):
+    """Require a second approver, and return the browser of another operator than dave."""
+    operator = log_in(cluster, add_user(cluster, "ROLE_OPERATOR"))
+    with applied(cluster, "second_approver: true"):
+        yield operator
+
+
+def test_a_proposed_deposit_is_made_once_and_only_if_another_operator_accepts_it(cluster, visit, second_operator):
+    dave, before = visit("dave"), balance(cluster, "bob@HDFC")
+    for action, deposited_minor in (("/reject", 0), ("/accept", 500)):
+        waiting = dave.get("/accounts/bob@HDFC?verb=deposit&amount=5").form(reason=HOSTILE).submit()
+        link = waiting.attribute("a", "href")
+        assert waiting.form().submit().attribute("a", "href") == link
+        page = second_operator.get("/proposals").follow(f"[href='{link}']")
+        assert {"bob@HDFC", "₹5.00", HOSTILE} <= set(page.texts("dd"))
+        assert (dave.post(page.form("/accept").url).status, balance(cluster, "bob@HDFC")) == (403, before)
+        with cluster.gateway.losing_responses(f"proposals.{action[1:].title()}Proposal"):
+            assert page.form(action).submit().status == 503
+        assert not page.form(action).submit().follow().select(POST_FORMS)
+        page.form("/accept").submit()
+        assert balance(cluster, "bob@HDFC") == before + deposited_minor
+        dropped = dave.get(f"/proposals/0?{urlsplit(link).query}")
+        assert (dropped.status, bool(dropped.select(".notice.green"))) == (404, bool(deposited_minor))
+    assert waiting.form().submit().select("#receipt")
+    assert balance(cluster, "bob@HDFC") == before + 500
+
+
+def test_a_proposed_user_is_shown_with_the_opening_balance_and_without_a_password(cluster, visit, second_operator):
+    form = user_form(visit("dave"), "_new", "add", name="mule", bank="HDFC", opening="900")
+    assert form.submit(role="operator").response.is_client_error
+    waiting = form.submit()
+    page = second_operator.get(waiting.attribute("a", "href"))
+    assert "₹900.00" in page.text
+    assert not re.search(f"argon2|{NEW_PASSWORD}|dave123", waiting.text + page.text)
+    assert not cluster.admin.list_users(prefix="mule").users
+
+
+@pytest.mark.parametrize("verb", ["commit", "abort"])
+def test_a_resolution_names_the_attempt_on_the_screen_and_a_refusal_gives_no_receipt(cluster, visit, verb):
+    """The holds are invented, because real ones need a lost database, as in test_console_in_doubt.py."""
+    key = {"payment_id": uuid4().bytes, "payer": "alice", "epoch": 7}
+
+    def add_holds(collected):
+        for bank, epoch, debit, credit in (
+            ("ICICI", 7, "alice", "@HDFC/INR"),
+            ("HDFC", 7, "@ICICI/INR", "bob"),
+            ("HDFC", 8, "@ICICI/INR", "mallory"),
+        ):
+            hold = {"debit_account": debit, "credit_account": credit, "amount_minor": 700, "currency": "INR"}
+            collected.transactions.add(bank=bank, hold=hold | {"kind": 1, "key": key | {"epoch": epoch}})
+
+    with cluster.gateway.intercepting("operator.CollectInDoubt", edit=add_holds):
+        path = f"{visit('dave').get('/in-doubt').attribute('tbody a', 'href')}&verb={verb}"
+        page = visit("dave").get(path)
+        assert not visit("eve").get(path).select(POST_FORMS)
+    assert re.findall(r"\w+@\w+", *page.texts("h1")) == ["alice@ICICI", "bob@HDFC"]
+    form = page.form(reason=HOSTILE)
+    with cluster.gateway.intercepting("operator.ResolveInDoubt") as sent:
+        assert form.submit().status == visit("dave").get(path).status == 404
+        assert form.submit(verb="retry").select("#receipt")
+    assert sent == [ResolveInDoubtRequest(bank="ICICI", transaction=key, commit=verb == "commit", reason=HOSTILE)]
+    assert HOSTILE in visit("eve").get("/audit-log?user=dave&action=retry").texts("summary bdi")
+    assert not visit("eve").get("/audit-log?user=bob&action=retry").select(".records")
+
+
+def test_outside_a_demo_no_fault_is_injected_and_no_demo_password_is_offered_or_enabled(cluster, visit):
+    def offered(url):
+        return {field.value for field in Visitor(url).get("/login").select("[type=hidden][name=user]")}
+
+    address = f"localhost:{reserve_port()}"
+    config = cluster.config.model_copy(update={"demo": False, "allow_demo_passwords": False})
+    user_form(visit("dave"), "charlie", "disable").submit()
+    assert offered(cluster.url) == {"alice", "bob", "dave", "eve", "shop"}
+    form = user_form(visit("dave"), "charlie", "enable")
+    with serve_console(cluster.portal, config, address):
+        dave = Visitor(f"http://{address}", visit("dave").cookies)
+        assert not offered(dave.url)
+        assert {dave.post("/chaos", action=action).code for action in ("load on", "kill HDFC")} == {"demo_only"}
+        assert (dave.post(form.url, **form.fields).status, log_in(cluster, "charlie")) == (400, None)
+    form.submit()
+    visit("charlie").cookies.update(log_in(cluster, "charlie").cookies)
+
+
+def test_an_operator_pauses_and_resumes_a_bank_but_cannot_stop_the_web_servers(cluster, visit):
+    dave, bank = visit("dave"), psutil.Process(cluster.nodes()["HDFC"]["pid"])
+    wait_until(lambda: dave.get("/chaos").select("[value='pause HDFC']"), "the supervisor's first report")
+    assert not visit("eve").get("/overview").select("main button")
+    for action in ("kill api", "pause console-1", "kill", "cut gateway"):
+        assert dave.post("/chaos", action=action).code == "invalid_request"
+    assert dave.post("/chaos", action="cut HDFC").code == "fault_not_possible", "it needs `profile: test`"
+    for remedy in ("resume HDFC", "heal all"):
+        assert dave.post("/chaos", action="pause HDFC").status == 200
+        wait_until(lambda: bank.status() == psutil.STATUS_STOPPED, "the pause")
+        assert dave.post("/chaos", action=remedy).status == 200
+        assert bank.status() != psutil.STATUS_STOPPED
