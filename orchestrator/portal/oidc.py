@@ -17,15 +17,20 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from fastapi import APIRouter, Path, Request, Response
 
-from interbank import ClientError, NotFound, Rejected, Unauthenticated
+from interbank import ClientError, NotFound, Unauthenticated
 from interbank.deadlines import deadlines
 from interbank.v1 import oidc_pb2 as pb
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S
-from nodes.http_server.problems import to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
 from orchestrator.portal import approval, cookie_jar
 from orchestrator.portal.pages import page, redirect
-from orchestrator.portal.sessions import adopt_session, login_page, login_scope, source_address
+from orchestrator.portal.sessions import (
+    adopt_session,
+    describe_login_failure,
+    login_page,
+    login_scope,
+    source_address,
+)
 from orchestrator.portal.state import Console, CurrentConsole
 from orchestrator.portal.targets import APPROVAL_PAGE, allowed_target
 
@@ -118,10 +123,8 @@ def _decode_login(value: str) -> tuple[str, str]:
 
 
 async def _show_failure(request: Request, console: Console, target: str, error: ClientError) -> Response:
-    """Show the login again, with the reason. Only the gateway's own errors are free of internal addresses."""
-    is_explained = isinstance(error, Rejected | Unauthenticated) or error.retry_after_s
-    message = error.message if is_explained else "you cannot be logged in at the moment; try again shortly"
-    status = to_problem(error).status
+    """Show the login again, with the reason."""
+    status, message = describe_login_failure(error)
     if link := APPROVAL_PAGE.fullmatch(target):
         return await approval.show_login(request, console, link[1], status, message)
     return await login_page(request, console, target, status, message)
