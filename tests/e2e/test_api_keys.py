@@ -8,7 +8,6 @@ from uuid import uuid4
 import grpc
 import httpx
 import pytest
-from playwright.sync_api import expect
 
 import interbank
 from interbank.api_key_format import new_api_key
@@ -17,7 +16,6 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import dial_blocking, load_client_tls
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc
 from tests.support import webhooks
-from tests.support.browser import assert_finished, button
 from tests.support.logs import read_lines
 from tests.support.payment_files import csv_file
 from tests.support.running_cluster import RunningCluster
@@ -259,42 +257,6 @@ def test_the_shell_creates_lists_and_revokes_keys(cluster):
     assert (created["scopes"], created["daily_limit_minor"]) == (["read", "pay"], 1250)
     listed = cluster.shell("bob", f"key revoke {created['id']}", "key ls").splitlines()[-1]
     assert listed.split()[:4] == [created["id"], "revoked", "read,pay", "₹12.50"]
-
-
-def test_in_the_console_a_customer_creates_and_revokes_keys_and_only_an_operator_those_of_others(
-    cluster, http, open_page
-):
-    page = open_page(cluster, "charlie", "/account/api-keys")
-    secrets = []
-    for name in ("<b>first</b>", "second"):
-        page.get_by_label("Name").fill(name)
-        page.get_by_label("read: Read").check()
-        page.get_by_label("Your password").fill("wrong")
-        button(page, "Create key").click()
-        expect(page.get_by_text("The password is wrong")).to_be_visible()
-        page.get_by_label("Your password").fill("charlie123")
-        button(page, "Create key").click()
-        secrets.append(page.locator(".secret").inner_text())
-        assert_finished(page)
-        page.get_by_role("link", name="Done").click()
-    expect(page.get_by_text("<b>first</b>")).to_be_visible()
-    assert_finished(page)
-    assert [http(each).get("/v1/balances").status_code for each in secrets] == [200, 200]
-    assert not any(each in page.content() for each in secrets)
-    page.once("dialog", lambda dialog: dialog.accept())
-    button(page, "Revoke").first.click()
-    expect(page.get_by_text("revoked", exact=True)).to_be_visible()
-
-    operator = open_page(cluster, "dave", "/users/charlie")
-    assert_finished(operator)
-    path = operator.locator("form[action$='/revoke']").get_attribute("action")
-    for other in (page, open_page(cluster, "eve", "/users/charlie")):
-        form = {"csrf_token": other.locator("[name=csrf_token]").first.input_value(), "reason": "why"}
-        assert other.request.post(path, form=form).status == 403
-    operator.get_by_label("Reason to revoke it").fill("published")
-    button(operator, "Revoke").click()
-    expect(operator.get_by_text("./cluster user revoke-key charlie")).to_be_visible()
-    assert [http(each).get("/v1/balances").status_code for each in secrets] == [401, 401]
 
 
 @pytest.mark.timeout(300)

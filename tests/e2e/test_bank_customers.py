@@ -11,14 +11,13 @@ from pathlib import Path
 from uuid import uuid4
 
 import grpc
-import httpx
 import pytest
 from playwright.sync_api import expect
 
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.ports import reserve_port
 from tests.support.browser import assert_finished, button
-from tests.support.running_cluster import DEADLINE_S, RunningCluster, call
+from tests.support.running_cluster import RunningCluster, call
 from tests.support.tools import require_programs, skip_for_lack_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -154,27 +153,6 @@ def test_logins_in_two_tabs_each_return_to_their_own_payment_even_if_repeated_or
     first.goto("/login/HDFC/callback?code=stolen&state=unknown")
     expect(first.get_by_text("was not started here")).to_be_visible()
     expect(first.get_by_role("main")).not_to_contain_text("₹")
-
-
-def test_another_site_cannot_begin_a_login_which_a_hostile_provider_would_complete_unseen(cluster, open_page):
-    page = open_page(cluster, "", "/login")
-    link = f'<a href="{cluster.console_url}/login/ICICI?next=/account">Win</a>'
-    page.route("http://shop.example/", lambda route: route.fulfill(content_type="text/html", body=link))
-    page.goto("http://shop.example/")
-    go_to_provider(page, "Win")
-    expect(page).to_have_url(f"{cluster.console_url}/login?next=%2Faccount")
-
-
-@pytest.mark.parametrize(
-    "target",
-    ["/login/ICICI", "/a/../%6cogin%2fICICI", "/a\\..\\login\\ICICI", "/in-doubt/%252e%252e/login%252FICICI/"],
-)
-def test_the_page_after_a_login_is_never_a_provider(cluster, target):
-    form, url = {"user": "bob", "password": "bob123"}, cluster.console_url
-    response = httpx.post(
-        f"{url}/login", params={"next": target}, data=form, headers={"origin": url}, timeout=DEADLINE_S
-    )
-    assert response.headers["location"] == "/"
 
 
 def test_an_operator_with_a_subject_logs_in_only_at_the_provider(cluster, open_page):

@@ -1,4 +1,4 @@
-"""The screens In doubt and Audit log, in a browser, on a console that has only the files of an export."""
+"""The In doubt screen, in a browser, on a console that has only the files of an export."""
 
 import shutil
 import subprocess
@@ -13,9 +13,9 @@ from playwright.sync_api import expect
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.processes import describe_process
-from tests.e2e.test_console_account import HOSTILE, assert_finished, button, confirm
 from tests.e2e.test_recover import LOST, insert_holds
-from tests.support.browser import is_submission
+from tests.support.browser import assert_finished, button, confirm, is_submission
+from tests.support.pages import HOSTILE
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
 
@@ -30,7 +30,7 @@ def cluster(tmp_path_factory):
     with RunningCluster(tmp_path_factory.mktemp("cluster"), is_web=True, has_sbi=False) as cluster:
         path, host = cluster.folder / "cluster.yaml", tmp_path_factory.mktemp("console")
         cluster.run("up")
-        cluster.shell("alice", *["pay bob@HDFC 1 from ICICI"] * 55)
+        cluster.shell("alice", "pay bob@HDFC 1 from ICICI")
         cluster.run("down")
         config = load_config(path)
         path.write_text(path.read_text().replace(f"console:\n  address: {config.console.address}\n", ""))
@@ -59,21 +59,6 @@ def cluster(tmp_path_factory):
                 console.kill()
 
 
-def test_an_auditor_sees_what_is_in_doubt_and_the_gateway_refuses_them_a_resolution(cluster, open_page):
-    page = open_page(cluster, "eve", "/in-doubt")
-    expect(page.get_by_role("rowheader")).to_have_text(
-        ["Payment from ICICI to bob@HDFC", "Payment from alice@ICICI to HDFC"]
-    )
-    expect(page.get_by_text("needs an operator")).to_have_count(2)
-    assert_finished(page)
-    page.goto(f"{DETAILS}&verb=abort")
-    expect(page.locator(".facts")).to_contain_text("HDFC and ICICI")
-    expect(page.locator("main").get_by_role("button")).to_have_count(0)
-    form = {"csrf_token": page.locator("[name=csrf_token]").input_value(), "of": "alice", "epoch": "1"}
-    response = page.request.post(DETAILS, form=form | {"verb": "abort", "reason": "mine"})
-    assert (response.status, response.json()["code"]) == (403, "permission_denied")
-
-
 def test_with_a_second_approver_a_resolution_waits_and_shows_its_amount(cluster, open_page):
     def apply(setting):
         path = cluster.folder / "cluster.yaml"
@@ -93,6 +78,7 @@ def test_with_a_second_approver_a_resolution_waits_and_shows_its_amount(cluster,
 
 def test_an_operator_retries_and_resolves_and_a_form_sent_again_decides_once(cluster, open_page):
     page = open_page(cluster, "dave", "/in-doubt")
+    assert_finished(page)
     page.get_by_role("link", name="Payment from alice@ICICI").click()
     button(page, "Retry…").click()
     confirm(page, "case 7")
@@ -113,21 +99,3 @@ def test_an_operator_retries_and_resolves_and_a_form_sent_again_decides_once(clu
     expect(page.get_by_text("Nothing is in doubt")).to_be_visible()
     [resolved] = [line for line in cluster.run("audit").stdout.splitlines() if LOST in line]
     assert "dave" in resolved
-
-
-def test_the_audit_log_is_filtered_and_paged_newest_first(cluster, open_page):
-    page = open_page(cluster, "eve", "/audit-log")
-    rows = page.locator(".records tr")
-    expect(rows.first).to_contain_text("SearchAuditLog")
-    assert_finished(page)
-    page.get_by_label("User").fill("Alice")
-    page.get_by_label("Action").fill("pay")
-    button(page, "Search").click()
-    expect(rows).to_have_count(50)
-    page.get_by_role("link", name="Older").click()
-    expect(rows).to_have_count(5)
-    expect(page.get_by_role("link", name="Older")).to_have_count(0)
-    for action, reason in ("retry", "case 7"), ("resolve", HOSTILE):
-        page.goto(f"/audit-log?user=dave&action={action}")
-        expect(rows.locator("summary")).to_contain_text([reason])
-        expect(rows).to_have_count(1)

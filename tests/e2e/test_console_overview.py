@@ -139,16 +139,6 @@ def test_pauses_and_cuts_are_shown_and_healed(cluster, open_page):
     assert [post(page, action).status for action in ("kill console", "kill", "cut gateway")] == [400] * 3
 
 
-@pytest.mark.ci
-def test_an_auditor_only_watches_and_a_customer_sees_neither_screen(cluster, open_page):
-    auditor, customer = open_page(cluster, "eve"), open_page(cluster, "bob")
-    expect(auditor.locator("#node-HDFC")).to_contain_text("Serving")
-    expect(auditor.locator("main button")).to_have_count(0)
-    for page, paths in ((auditor, ["/chaos"]), (customer, ["/chaos", "/overview"])):
-        assert {page.request.get(path + suffix).status for path in paths for suffix in ("", "/live")} == {403}
-        assert post(page, "heal all").status == 403
-
-
 def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(cluster, open_page, tmp_path):
     with exported_console(cluster, tmp_path, demo=False) as console:
         page = open_page(console, "dave")

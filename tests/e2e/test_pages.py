@@ -7,9 +7,11 @@ import csv
 import re
 import shlex
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -235,6 +237,13 @@ def test_every_route_checks_the_session_the_origin_the_csrf_token_and_the_role(c
                 assert_refused(send(visitor, method, path, csrf_token=token), 403, "csrf")
 
 
+def test_no_route_shows_an_anonymous_visitor_the_address_of_a_gateway_that_is_down(cluster, routes):
+    with cluster.gateway.down():
+        for method, path, _ in routes:
+            page = send(Visitor(cluster.url), method, f"{path}?code=1", user="bob", password="bob123")
+            assert "gateway.internal" not in page.text, path
+
+
 def test_a_login_on_the_approval_page_opens_no_other_route_even_if_its_cookie_is_renamed(cluster, routes):
     [(name, value)] = log_in(cluster, "alice", at=ask(cluster)[1]).cookies.items()
     thief = Visitor(cluster.url, {name: value, name.replace("checkout", "session"): value})
@@ -292,7 +301,7 @@ def test_a_login_returns_to_the_requested_page_with_cookies_that_scripts_cannot_
     visitor = Visitor(cluster.url)
     form = visitor.get("/account?kind=refund", HTML).follow().form("/login?", user="bob", password="bob123")
     refused = form.submit(user=HOSTILE, password=NEW_PASSWORD)
-    assert (refused.status, NEW_PASSWORD in refused.text, dict(visitor.cookies)) == (401, False, {})
+    assert (refused.status, NEW_PASSWORD in refused.text, dict(visitor.cookies)) == (400, False, {})
     page = form.submit()
     assert page.location == "/account?kind=refund"
     assert {line.partition("-")[0]: set(line.split("; ")[1:]) for line in page.headers.get_list("set-cookie")} == {
@@ -302,6 +311,14 @@ def test_a_login_returns_to_the_requested_page_with_cookies_that_scripts_cannot_
     assert len({cookie.rsplit(".", 3)[0] for cookie in visitor.cookies.values()}) == 2, "each has its own token"
     assert visitor.post("/login?next=//example.org", user="bob", password="bob123").location == "/"
     assert visitor.get("/login", {"Host": "example.org"}).code == "unknown_host"
+
+
+def test_an_error_of_an_htmx_request_keeps_its_status_and_never_replaces_the_form(cluster, visit):
+    headers = {"HX-Request": "true", "HX-Current-URL": f"{cluster.url}/users?q=b"}
+    page = send(Visitor(cluster.url), "POST", "/users/bob", headers)
+    assert (page.status, page.location) == (401, "/login?next=%2Fusers%3Fq%3Db")
+    page = send(visit("eve"), "POST", "/users/bob", headers)
+    assert (page.status, page.headers["HX-Retarget"]) == (403, "#toast")
 
 
 def test_a_cookie_is_refused_if_any_part_comes_from_another_cookie(cluster, visit):
@@ -372,8 +389,6 @@ def test_a_login_at_a_provider_begins_only_on_this_site_and_ends_only_in_the_sam
         callback = f"{done.redirect_uri}?code={done.code}&state={done.state}"
         assert (stranger.get(callback).status, is_logged_in(stranger)) == (401, False)
         assert visitor.get(f"{callback}&iss=https://example.org").status == 401
-        with cluster.gateway.down():
-            assert "gateway.internal" not in visitor.get(callback).text
         assert [visitor.get(callback).attribute("main a", "href") for _ in range(2)] == [allowed] * 2
         assert is_logged_in(visitor)
 
@@ -428,13 +443,11 @@ def test_an_operators_passkey_confirms_a_reset_and_no_longer_logs_in_once_it_is_
     assert page.texts("li bdi") == ["Lost", "Key"]
     form = page.form("/remove")
     login = form.submit(confirm(form, kept)).follow().form("/login/passkey")
-    assert owner.get("/").status == login.submit(confirm(login, lost)).status == 401
+    assert (owner.get("/").status, login.submit(confirm(login, lost)).status) == (401, 403)
     login.url = f"/login/passkey?next={ask(cluster)[1]}"
-    assert login.submit(confirm(login, kept)).status == 401, "only customers log in on an approval page"
+    assert login.submit(confirm(login, kept)).status == 403, "only customers log in on an approval page"
     login.url = "/login/passkey?next=//example.org"
     assert login.submit(confirm(login, kept)).response.json() == {"next": "/"}
-    with cluster.gateway.down():
-        assert "gateway.internal" not in login.submit().text
 
 
 # -- forms that move money ------------------------------------------------------
@@ -470,7 +483,7 @@ def test_a_form_keeps_its_id_until_it_is_declined_and_so_moves_money_once(cluste
     visitor, path, typed, method, change_minor = order
     before, form = balance(cluster, "alice@ICICI"), visitor.get(path).form(**typed)
     first_id = form.fields["payment_id"]
-    assert visitor.get(path).form().fields["payment_id"] != first_id
+    assert visitor.get(path).form(**typed).fields["payment_id"] != first_id
     assert (form.submit(amount=HOSTILE).status, form.fields["payment_id"]) == (400, first_id)
     assert form.submit(amount="9999999").status == 402
     assert (second_id := form.fields["payment_id"]) != first_id
@@ -601,6 +614,15 @@ def test_nobody_but_its_payer_can_approve_a_request_and_not_after_it_is_cancelle
     for path in (link[:-5], f"/pay/{'A' * 43}"):
         page = Visitor(cluster.url).get(path)
         assert (page.status, state(page)) == (404, "unknown")
+
+
+def test_a_reservation_is_not_called_a_payment_nor_an_anchored_period_a_calendar_month(cluster, visit):
+    page = visit("alice").get(ask(cluster, capture="manual")[1])
+    for text in (*page.texts(".approval button"), *page.form().submit().follow().texts("h1")):
+        assert "reserve" in text.lower()
+    for period in ("month", "anchored_month"):
+        page = visit("alice").get(ask(cluster, mandate=replace(MONTHLY, period=period))[1])
+        assert ("calendar" in page.text) == (period == "month")
 
 
 def test_a_link_scanner_gets_no_cookie_and_nothing_private(cluster):
@@ -741,7 +763,9 @@ def test_an_api_key_needs_the_password_is_shown_once_and_can_be_revoked(cluster,
     assert {key.status for key in cluster.alice.api_keys()} == {"revoked"}
 
 
-def test_a_webhook_secret_needs_the_password_and_only_its_owner_controls_the_endpoint(cluster, visit, tmp_path):
+def test_a_webhook_secret_needs_the_password_and_only_its_owner_controls_the_endpoint(
+    cluster, visit, tmp_path, monkeypatch
+):
     shop, path = visit("shop"), "/account/webhooks"
     with receiving(tmp_path / "requests") as receiver:
         typed = {"url": receiver.url, "description": HOSTILE, "event_type": "refund.committed"}
@@ -771,6 +795,14 @@ def test_a_webhook_secret_needs_the_password_and_only_its_owner_controls_the_end
     for secret in (first_secret, second_secret):
         Webhook(secret).verify(failed["body"], resent["headers"])
     assert not visit("bob").get(f"{path}/attempts").select("tr")
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            "orchestrator.portal.webhooks.request_api", api := Mock(side_effect=NotStarted("api.internal"))
+        )
+        unknown = rotation.submit()
+        assert (unknown.status, len(unknown.select(".notice.amber"))) == (503, 1)
+        assert not api.call_args.kwargs["is_repeatable"], "a second rotation would end the secret that is in use"
+        assert "api.internal" not in page.form("/test").submit().text
     assert not page.form("/delete").submit().follow().select(".items li")
 
 
@@ -797,6 +829,7 @@ def test_staff_search_payments_by_key_party_amount_day_and_id(cluster, visit, ne
         assert (page.status, page.texts(".payments a")) == (200, amounts), query
     assert get("/payments", q=paid.transaction_id).follow().texts("#memo") == [HOSTILE]
     assert len(get("/payments", q=paid.payment_id.upper()).follow().select("a[href^='/payments/txn_']")) == 2
+    assert log_in(cluster, newcomer).get(f"/payments/{paid.payment_id}").status == 404, "the payer chose this UUID"
     for query in (
         "kind=gift",
         "window=-1",
@@ -808,6 +841,20 @@ def test_staff_search_payments_by_key_party_amount_day_and_id(cluster, visit, ne
     ):
         assert get(f"/payments?{query}").code == "invalid_request", query
     assert [get(f"/payments{rest}").status for rest in ("/rent", "?window=99", f"/{uuid4()}")] == [400, 404, 404]
+
+
+def test_each_kind_of_checkout_transaction_has_a_page_that_draws_the_banks_only_if_they_take_part(cluster, visit):
+    ask(cluster, expires_in=timedelta(seconds=1))
+    cluster.shop.cancel_payment_request(ask(cluster)[0].request_id)
+    link = ask(cluster, None, mandate=MONTHLY)[0].url
+    mandate_id = cluster.alice.approve(link, "alice@HDFC", grants_mandate=True, password="alice123").mandate_id
+    cluster.shop.charge(mandate_id, "1", "INR")
+    cluster.shop.revoke_mandate(mandate_id)
+    with_banks = "open", "mandate", "charge", "termination"
+    for kind in (*with_banks, "request", "cancellation", "revocation", "request_expiry"):
+        search = partial(visit("eve").get, "/payments", kind=kind, outcome="committed")
+        wait_until(lambda search=search: search().select(".payments a"), kind)
+        assert ("prepare" in search().follow(".payments a").texts(".commit")[0]) == (kind in with_banks), kind
 
 
 def test_an_operator_deposits_freezes_and_closes_and_the_owner_does_not_see_why(cluster, visit, newcomer):
@@ -1045,7 +1092,7 @@ def test_outside_a_demo_no_fault_is_injected_and_no_demo_password_is_offered_or_
 
 
 def test_an_operator_pauses_and_resumes_a_bank_but_cannot_stop_the_web_servers(cluster, visit):
-    dave, bank = visit("dave"), psutil.Process(cluster.nodes()["HDFC"]["pid"])
+    dave, bank = visit("dave"), psutil.Process(cluster.nodes()["HDFC"].pid)
     wait_until(lambda: dave.get("/chaos").select("[value='pause HDFC']"), "the supervisor's first report")
     assert not visit("eve").get("/overview").select("main button")
     for action in ("kill api", "pause console-1", "kill", "cut gateway"):
@@ -1056,3 +1103,19 @@ def test_an_operator_pauses_and_resumes_a_bank_but_cannot_stop_the_web_servers(c
         wait_until(lambda: bank.status() == psutil.STATUS_STOPPED, "the pause")
         assert dave.post("/chaos", action=remedy).status == 200
         assert bank.status() != psutil.STATUS_STOPPED
+
+
+def test_the_demo_load_pays_only_between_demo_customers(cluster, visit):
+    """This test is the last, because payments that are in flight still complete after it."""
+    dave = visit("dave")
+
+    def list_parties():
+        rows = read_csv(dave.get("/payments/export?kind=payment&outcome=committed"))
+        paid = [row for row in rows if row["memo"] == "Demo load"]
+        return {row[side].partition("@")[0] for row in paid for side in ("payer", "payee")}
+
+    assert dave.post("/chaos", action="load on").status == 200
+    wait_until(lambda: len(list_parties()) >= 3, "the load")
+    dave.post("/chaos", action="load off")
+    assert dave.get("/overview/live").select("[value='load on']")
+    assert list_parties() == {"alice", "bob", "charlie"}

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import signal
 
 import pytest
@@ -17,7 +16,6 @@ from tests.support.timing import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 HOSTILE = "<img src=x onerror=alert(1)> {{7*7}}"
-PASSWORD = "plover-quince-Xylem"
 
 
 @pytest.fixture(scope="module")
@@ -106,25 +104,6 @@ def test_a_deposit_waits_until_another_operator_accepts_it(cluster, open_page):
     expect(dave.locator(".receipt")).to_contain_text("Deposited ₹500.00 into bob@HDFC")
     assert balance(cluster) == before + 50_000
     assert ("dave", "olga") in [(record["user"], record.get("approver")) for record in audited(cluster, "deposit")]
-
-
-def test_a_new_user_is_shown_with_the_opening_balance_and_without_a_password(cluster, open_page):
-    def add(role):
-        page = open_page(cluster, "dave", f"/users/_new?verb=add&name=Mule&role={role}&bank=HDFC&opening=9000000")
-        for label in ("Password", "Password again"):
-            page.get_by_label(label, exact=True).fill(PASSWORD)
-        page.get_by_label("Your own password").fill("dave123")
-        confirm(page, "a new colleague")
-        return page
-
-    expect(add("operator").locator(".answer")).to_contain_text("the console cannot create, promote or enable")
-    olga = open_page(cluster, "olga", proposal_link(add("customer")))
-    assert facts(olga)["New account"] == "At HDFC, with an opening balance of ₹90,00,000.00"
-    assert not re.search(f"argon2|{PASSWORD}|dave123", olga.content() + str(audited(cluster, "propose")))
-    assert_finished(olga)
-    button(olga, "Reject").click()
-    expect(olga.locator(".notice")).to_contain_text("Rejected by olga. Nothing has changed.")
-    assert "mule" not in cluster.run("user", "ls").stdout
 
 
 def test_a_refusal_by_the_bank_is_explained_to_both_operators(cluster, open_page):

@@ -1,0 +1,332 @@
+"""The console's scripts, layout and accessibility, and real outages. test_pages.py tests its routes."""
+
+import os
+import re
+import shlex
+import signal
+import ssl
+from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
+
+import httpx
+import pytest
+import segno
+from playwright.sync_api import expect
+
+from interbank import MandateTerms
+from interbank.models import new_payment_id
+from orchestrator.chaos.failpoints import Crash, armed, get_failpoint
+from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.admin_client import connect_bank
+from tests.support.browser import assert_accessible, assert_finished, button
+from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+HOSTILE = "<img src=x onerror=alert(1)> {{7*7}} <b hx-get=/logout>'$(id)'</b>"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    # Some tests wait until calls to a silent node time out.
+    with RunningCluster(
+        tmp_path_factory.mktemp("console"), is_test=True, is_web=True, payment_timeout_s=3
+    ) as cluster:
+        config = cluster.folder / "cluster.yaml"
+        config.write_text(config.read_text().replace("  SBI:\n", "  SBI:\n    net_debit_cap: 1,000.00\n"))
+        cluster.run("up")
+        cluster.handle = ClusterHandle(ClusterFolder(cluster.folder))
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def alice(cluster):
+    with cluster.client("alice") as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def api(cluster):
+    """``api(user, path, **body)`` calls the HTTP API, to prepare and to check what the browser does."""
+    certs = cluster.folder / "certs"
+    context = ssl.create_default_context(cafile=certs / "ca/ca.crt")
+    context.load_cert_chain(certs / "client/shell.crt", certs / "client/shell.key")
+    tokens = {}
+    with httpx.Client(base_url=f"{cluster.api_url}/v1", verify=context, trust_env=False, timeout=30) as client:
+
+        def call(user, path, **body):
+            if user not in tokens:
+                tokens[user] = client.post("/sessions", json={"user": user, "password": f"{user}123"}).json()[
+                    "token"
+                ]
+            headers = {"Authorization": f"Bearer {tokens[user]}", "Idempotency-Key": str(uuid4())}
+            response = client.request("POST" if body else "GET", path, json=body or None, headers=headers)
+            assert response.is_success, response.text
+            return response.json()
+
+        yield call
+
+
+def send(api, payer, payee, rupees, memo=""):
+    accounts = {"payer_account": payer, "payee_account": payee}
+    body = accounts | {"amount_minor": f"{rupees}00", "currency": "INR", "memo": memo}
+    return api(payer.partition("@")[0], "/payments", **body)["transaction_id"]
+
+
+def outcomes(api, memo):
+    return [each["outcome"] for each in api("alice", "/payments")["data"] if each["memo"] == memo]
+
+
+def fill_payment(page, amount, memo):
+    page.get_by_label("From").select_option("ICICI")
+    page.get_by_label("To", exact=True).fill("bob@HDFC")
+    page.get_by_label("Amount").fill(amount)
+    page.get_by_label("Memo").fill(memo)
+
+
+# -- sessions -------------------------------------------------------------------
+
+
+def test_a_login_returns_to_the_page_that_was_asked_for_and_a_logout_ends_every_tab(cluster, open_page):
+    page = open_page(cluster, "", "/account?after=")
+    page.get_by_label("User").fill("bob")
+    page.get_by_label("Password").fill("not his password")
+    page.keyboard.press("Enter")
+    expect(page.locator(".notice")).to_be_visible()
+    assert "not his password" not in page.content()
+    assert_finished(page)
+    button(page, "Log in as bob").click()
+    expect(page).to_have_url("/account?after=")
+
+    cookies, tab = page.context.cookies(), page.context.new_page()
+    tab.goto("/account/statement")
+    button(tab, "Log out").click()
+    expect(page).to_have_url("/login?next=%2Faccount%3Fafter%3D")
+    page.context.add_cookies(cookies)
+    assert page.request.get("/account").status == 401
+
+
+# -- the customer's screen ------------------------------------------------------
+
+
+def test_a_double_click_pays_once_and_a_hostile_memo_stays_text(cluster, open_page, api):
+    page, payee = open_page(cluster, "alice"), open_page(cluster, "bob")
+    fill_payment(page, "12.50", HOSTILE)
+    button(page, "Pay").dblclick()
+    expect(page.get_by_role("heading", name="Paid ₹12.50 to bob@HDFC")).to_be_visible()
+    expect(payee.get_by_role("row").filter(has_text=HOSTILE)).to_contain_text("+₹12.50")
+    cluster.run(*shlex.split(page.locator(".command").inner_text())[1:], password="alice123")  # a replay
+    assert outcomes(api, HOSTILE) == ["committed"]
+    assert_finished(payee)
+    payee.get_by_role("link", name="Statement").click()
+    expect(payee.get_by_role("cell", name=HOSTILE)).to_be_visible()
+    assert page.locator("main img, main b").count() == payee.locator("main img, main b").count() == 0
+
+
+def test_errors_keep_what_was_typed_and_only_a_decline_changes_the_id(cluster, open_page, api):
+    page = open_page(cluster, "alice")
+    key = page.locator("[name=payment_id]")
+    first = key.input_value()
+    fill_payment(page, "ten", "typo")
+    button(page, "Pay").click()
+    expect(page.locator(".answer")).to_contain_text("'ten' is not an amount")
+    assert key.input_value() == first
+    page.get_by_label("Amount").fill("999999")
+    button(page, "Pay").click()
+    expect(page.locator(".answer")).to_contain_text("Declined: insufficient funds")
+    assert_accessible(page)
+    page.get_by_label("Amount").fill("10")
+    page.keyboard.press("Enter")
+    expect(page.locator(".receipt")).to_be_focused()
+    assert outcomes(api, "typo") == ["committed", "declined"]
+
+
+def test_a_form_whose_answer_was_lost_pays_once_when_it_is_sent_again(cluster, open_page, api):
+    page = open_page(cluster, "alice")
+    page.route("**/transactions", lambda route: (route.fetch(), route.abort()), times=1)
+    fill_payment(page, "3", "lost")
+    button(page, "Pay").click()
+    expect(page.locator("#toast")).to_contain_text("No response")
+    page.get_by_label("Amount").fill("4")
+    button(page, "Pay").click()
+    expect(page.locator(".answer")).to_contain_text("already sent with different values")
+    page.get_by_label("Amount").fill("3")
+    button(page, "Pay").click()
+    expect(page.locator(".receipt")).to_contain_text("Paid ₹3.00")
+    assert outcomes(api, "lost") == ["committed"]
+
+
+def test_a_phone_shows_all_of_a_customers_pages_without_scrolling_sideways(cluster, open_page, api):
+    paid = send(api, "alice@HDFC", "bob@HDFC", 1, "W" * 140)
+    cluster.shell("bob", "pay alice@HDFC 999999999999 from HDFC memo yacht", expect=3)
+    page = open_page(cluster, "bob", viewport={"width": 390, "height": 844})
+    expect(page.get_by_role("row").filter(has_text="yacht")).to_contain_text("declined insufficient funds")
+    cut_off = "all => all.filter(it => it.scrollWidth > it.clientWidth + 1).map(it => it.className)"
+    for path in ("/account", "/account/statement", "/account/webhooks", "/security", f"/payments/{paid}"):
+        page.goto(path)
+        assert not page.locator("html, .card, .scroll, td, button").evaluate_all(cut_off), path
+    expect(button(page, "Refund")).to_be_in_viewport()
+
+
+def test_a_merchant_copies_a_new_link_sees_it_listed_and_cancels_it(cluster, open_page):
+    page = open_page(cluster, "shop", "/account/requests", permissions=["clipboard-read", "clipboard-write"])
+    page.get_by_label("Amount in INR").fill("250")
+    button(page, "Create link").click()
+    button(page, "Copy link").click()
+    expect(button(page, "Copied")).to_be_visible()
+    link = page.evaluate("navigator.clipboard.readText()")
+    modules = page.get_by_role("img", name="QR code of the link").locator("path").last.get_attribute("d")
+    assert f'd="{modules}"' in segno.make_qr(link).svg_inline(omitsize=True, light="#fff", border=3)
+    assert_finished(page)
+    page.on("dialog", lambda dialog: dialog.accept())
+    button(page, "Cancel").click()
+    expect(page.get_by_role("list", name="Payment requests")).to_contain_text("cancelled")
+
+
+def test_the_other_screens_are_accessible_and_fit_a_phone(cluster, open_page, alice, api):
+    api("shop", "/webhook_endpoints", url="http://127.0.0.1:9/")
+    with cluster.client("shop") as shop:
+        shop.create_api_key("web shop", "read", password="shop123")
+        terms = MandateTerms(per_charge_minor=500, per_period_minor=800, period="anchored_month")
+        links = [shop.create_payment_request("shop@HDFC", "1", "INR", mandate=terms).url for _ in range(2)]
+    paid = alice.approve(links[0], "alice@HDFC", grants_mandate=True, password="alice123").transaction_id
+    for user, paths in {
+        "": links[1],
+        "shop": "/account /account/statement /account/mandates /account/webhooks"
+        f" /account/api-keys /payments/{paid}",
+        "eve": f"/payments /payments/{paid} /accounts /users /audit-log /chaos",
+        "dave": "/accounts/bob@HDFC?verb=freeze /users/_new /users/shop /users/shop?verb=passwd",
+    }.items():
+        page = open_page(cluster, user, "/login")
+        for path in paths.split():
+            assert page.goto(path).status == (403 if path == "/chaos" else 200)
+            expect(page.get_by_text("Loading…")).to_have_count(0)
+            assert_finished(page)
+        page.close()
+
+
+# -- settlement -----------------------------------------------------------------
+
+
+def test_an_operator_closes_one_window_and_settles_it_while_an_auditor_watches(cluster, open_page, api):
+    page, auditor = open_page(cluster, "dave", "/settlement"), open_page(cluster, "eve", "/settlement")
+    send(api, "alice@SBI", "bob@HDFC", 400)
+    position = auditor.get_by_label("Positions").get_by_role("row").filter(has_text=re.compile(r"^\s*SBI"))
+    expect(position).to_contain_text("₹400.00 to HDFC")
+    expect(auditor.get_by_role("meter")).to_have_attribute("value", re.compile("39500|40000"))
+    assert auditor.locator("main button").count() == 0
+    assert_finished(page)
+
+    with page.expect_request("**/close") as sent:
+        button(page, "Close window 1").dblclick()
+    expect(page.get_by_text("SBI pays HDFC")).to_be_visible()
+    assert page.request.fetch(sent.value).ok
+    assert page.get_by_role("link", name="transfer").get_attribute("href") == "/payments?window=1"
+    assert_finished(page)
+    page.get_by_label("Reference").fill("a\u202eb")
+    button(page, "Settle window 1").click()
+    expect(page.locator("#toast")).to_contain_text("reference", ignore_case=True)
+    page.get_by_label("Reference").fill(HOSTILE)
+    button(page, "Settle window 1").click()
+    expect(page.get_by_text("SBI paid HDFC")).to_be_visible()
+    expect(page.locator("dd", has_text="by dave")).to_have_count(2)
+    expect(auditor.get_by_label("Windows").locator(".badge")).to_have_text(["open", "settled"])
+    expect(auditor.get_by_role("cell", name=HOSTILE)).to_be_visible()
+    expect(position).to_contain_text("nothing")
+
+
+# -- outages --------------------------------------------------------------------
+
+
+def steps(page):
+    return page.get_by_role("list", name="The steps of the diagram").get_by_role("listitem")
+
+
+def test_a_crash_between_the_decision_and_the_posting_is_drawn_on_its_bank(cluster, open_page, alice):
+    with armed(cluster.handle, Crash("HDFC", get_failpoint("bank.decision.received")), DEADLINE_S):
+        paid = alice.pay("alice@ICICI", "bob@HDFC", "5.00", "INR")
+        page = open_page(cluster, "bob", f"/payments/{paid.transaction_id}")
+        expect(steps(page)).to_contain_text(
+            ["HDFC: prepared", "decision: commit", "HDFC: crashed", "HDFC: restarted", "HDFC: posted"]
+        )
+    crash, lifeline = (
+        page.locator(f"svg.full {each}").bounding_box() for each in (".outage", "text:text-is('HDFC')")
+    )
+    assert crash["x"] + crash["width"] / 2 == pytest.approx(lifeline["x"] + lifeline["width"] / 2, abs=2)
+
+
+def test_no_payment_is_shown_while_the_gateway_is_down_and_its_crash_is_drawn_afterwards(
+    cluster, open_page, alice
+):
+    page, payment_id = open_page(cluster, "dave", "/payments"), new_payment_id()
+    starts = cluster.nodes()["gateway"].starts
+    cluster.handle.control("pause", "SBI", hold=True)
+    with ThreadPoolExecutor() as threads, connect_bank(cluster.handle.config, "ICICI") as bank:
+        paying = threads.submit(
+            alice.pay,
+            "alice@ICICI",
+            "charlie@SBI",
+            "6",
+            "INR",
+            idempotency_key=payment_id,
+            timeout=DEADLINE_S,
+        )
+        assert cluster.handle.poll(lambda: bank.is_prepared(payment_id))
+        cluster.handle.control("kill", "gateway")
+        assert cluster.handle.poll(lambda: cluster.nodes()["gateway"].starts > starts)
+        cluster.handle.control("pause", "gateway", hold=True)  # before it listens
+        cluster.handle.control("resume", "SBI")
+        page.reload()
+        expect(page.get_by_text("The payments cannot be listed")).to_be_visible()
+        page.goto(f"/payments/{payment_id}")
+        expect(page.get_by_role("link", name="Try again")).to_be_visible()
+        cluster.handle.control("resume", "gateway")
+        paying.result()
+    wait_until(lambda: page.reload().ok, "the console has reconnected")
+    expect(steps(page)).to_contain_text(["gateway: crashed", "gateway: paused", "decision: commit"])
+
+
+def test_the_console_stops_cleanly_while_a_page_is_open(cluster, open_page):
+    page = open_page(cluster, "eve", "/settlement")
+    expect(page.get_by_role("group", name="Positions")).to_be_visible()
+    cluster.run("restart", "console")
+    assert "Traceback" not in (cluster.folder / "logs/console.stderr").read_text()
+
+
+def test_a_page_is_live_though_one_of_its_scripts_arrives_late(cluster, open_page, api):
+    page = open_page(cluster, "bob")
+
+    def wait_for_htmx(route):
+        page.wait_for_function("() => window.htmx", polling=10)
+        page.evaluate("() => new Promise((resolve) => setTimeout(resolve))")  # after any timer that htmx has set
+        route.continue_()
+
+    page.route("**/hx-sse.min.js", wait_for_htmx)
+    page.reload()
+    send(api, "alice@HDFC", "bob@HDFC", 1, "late script")
+    expect(page.get_by_role("cell", name="late script")).to_be_visible()
+
+
+# -- Last, because it leaves the API and the gateway paused ---------------------
+
+
+def test_a_page_says_when_it_has_lost_the_console_the_api_or_the_gateway(cluster, open_page, api):
+    nodes, page = cluster.nodes(), open_page(cluster, "bob")
+    page.route("**/account/live*", lambda route: route.abort())
+    page.reload()
+    expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
+    page.unroute_all()
+    expect(page.locator("#connection")).to_be_empty()
+    os.kill(nodes["console"].pid, signal.SIGKILL)
+    expect(page.locator("#connection")).to_contain_text("The connection to the console is lost")
+    send(api, "alice@HDFC", "bob@HDFC", 1, "meanwhile")
+    expect(page.get_by_role("cell", name="meanwhile")).to_be_visible()
+    expect(page.locator("#connection")).to_be_empty()
+
+    cluster.run("chaos", "pause", "api", "--hold")
+    deliveries = open_page(cluster, "bob", "/account/webhooks")
+    cluster.run("chaos", "pause", "gateway", "--hold")
+    expect(deliveries.get_by_text("The HTTP API is unavailable")).to_be_visible()
+    expect(page.locator("#connection")).to_contain_text("This page may be out of date: the gateway")
