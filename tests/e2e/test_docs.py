@@ -27,10 +27,18 @@ from pathlib import Path
 
 import click
 import pytest
-from tenacity import Retrying, stop_after_delay, wait_fixed
+from tenacity import Retrying, wait_fixed
 
 from orchestrator.cli.main import cluster as cluster_command
-from tests.support.running_cluster import RunningCluster, call, environment, forked_command, require_postgres
+from orchestrator.waiting import Deadline, communicate
+from tests.support.running_cluster import (
+    DEADLINE_S,
+    RunningCluster,
+    call,
+    environment,
+    forked_command,
+    require_postgres,
+)
 from tests.support.tools import require_programs
 
 ROOT = Path(__file__).parents[2]
@@ -102,10 +110,16 @@ class Reader:
     def run(self, *command, expect=0, stdin="", password=""):
         # Background jobs keep a pipe open, so the output goes to a file.
         with (self.cluster.folder.parent / "output").open("w+") as output:
-            status = subprocess.run(
-                command, cwd=self.cluster.folder, env=environment(password), input=stdin, text=True,
-                stdout=output, stderr=subprocess.STDOUT, timeout=100, check=False,
-            ).returncode  # fmt: skip
+            with subprocess.Popen(
+                command, cwd=self.cluster.folder, env=environment(password), text=True,
+                stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT,
+            ) as process:  # fmt: skip
+                try:
+                    process.stdin.write(stdin)
+                    communicate(process, DEADLINE_S)
+                finally:
+                    process.kill()
+            status = process.returncode
             output.seek(0)
             text = output.read()
         assert expect in (None, status), f"{command} exited with {status}:\n{text}"
@@ -122,8 +136,10 @@ class Reader:
             if is_lasting:
                 self.functions += f"{self.cluster.with_own_ports(command)}\n"
             # The gateway checks the ledgers a moment after its start, which is sooner than a reader can type.
-            patience_s = 30 if re.fullmatch(r"\S*cluster status", command) else 0
-            for attempt in Retrying(stop=stop_after_delay(patience_s), wait=wait_fixed(0.2), reraise=True):
+            deadline = Deadline(None if re.fullmatch(r"\S*cluster status", command) else 0)
+            for attempt in Retrying(
+                stop=lambda _, end=deadline: end.has_expired(), wait=wait_fixed(0.2), reraise=True
+            ):
                 with attempt:
                     output = self.run(
                         "bash", "-o", "pipefail", "-c", script, expect=int(status[1]) if status else 0
