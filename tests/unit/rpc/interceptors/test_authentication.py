@@ -25,13 +25,13 @@ from tests.support.raw_http2 import (
 from tests.support.stub_gateway import (
     BEARER,
     CODE,
-    eventually,
     exchange,
     fails,
     login,
     open_stream,
     pay,
 )
+from tests.support.timing import until
 
 
 def revoke_shell(gateway):
@@ -83,7 +83,7 @@ async def test_a_revocation_ends_a_stream_that_is_blocked_in_a_write(gateway):
         connection.send(ZERO_WINDOW + headers + message(request))
         await gateway.lines("stream_response")
         revoke_shell(gateway)
-        await eventually(lambda: gateway.denials)
+        await until(lambda: gateway.denials)
         connection.send(frame(WINDOW_UPDATE, (1000).to_bytes(4)))
         assert await asyncio.to_thread(any, (b"was revoked" in payload for _, payload in connection.frames()))
 
