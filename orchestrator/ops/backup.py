@@ -12,7 +12,7 @@ Every backup is written under a temporary name. It is renamed only after it has 
 import asyncio
 import os
 import shutil
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -26,11 +26,13 @@ from interbank import ClientError, Unavailable
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
+from nodes.common.location import Location
 from nodes.common.platform import fsync, fsync_directory
 from nodes.common.progress import Progress
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
+from nodes.storage.errors import DatabaseError, SchemaVersionError
 from nodes.storage.increment import read_bank_increments, read_gateway_increments, write_increment
 from nodes.storage.interface import Database
 from nodes.storage.webhooks import DumpPage, copy_webhooks, load_webhooks
@@ -112,6 +114,17 @@ def announce_backup(config: ClusterConfig) -> None:
             gateway.record_backup()
 
 
+def require_supported_schemas(locations: Iterable[Location]) -> None:
+    """Raise `SchemaVersionError` if a database belongs to an unsupported release. This changes nothing."""
+    for location in locations:
+        try:
+            database_at(location).check_schema()
+        except SchemaVersionError:
+            raise
+        except DatabaseError:
+            pass  # A missing or damaged database is what a restore replaces, and fails the audit of a backup.
+
+
 def _is_running(config: ClusterConfig) -> bool:
     return bool(config.deployment) or is_responding(config.folder.control_socket)
 
@@ -153,6 +166,8 @@ def _copy_cluster(
     staging.root.mkdir(mode=0o700)
     staging.state.mkdir(mode=0o700)
     with cluster_read_lock(folder.state), nullcontext() if config.deployment else postgres.running(config):
+        if not _is_running(config):  # Opening the outbox would migrate it, even if the backup is then refused.
+            require_supported_schemas([config.database(GATEWAY)])
         if folder.outbox.exists():
             # The outbox is copied first, so that the snapshot contains every outcome in it.
             with open_outbox(folder.outbox) as outbox:

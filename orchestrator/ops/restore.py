@@ -48,7 +48,7 @@ from nodes.recovery.rules import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from nodes.storage.copy import copy_node, read_node
-from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain, SchemaVersionError
+from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.increment import read_bank_increments, read_gateway_increments
@@ -60,7 +60,14 @@ from orchestrator.config.lock import cluster_lock, is_held
 from orchestrator.config.paths import API, ClusterFolder
 from orchestrator.config.users import read_users
 from orchestrator.ops.audit import bank_databases
-from orchestrator.ops.backup import audit_copy, copy_configuration, copy_file, relative_users_path, require_clean
+from orchestrator.ops.backup import (
+    audit_copy,
+    copy_configuration,
+    copy_file,
+    relative_users_path,
+    require_clean,
+    require_supported_schemas,
+)
 from orchestrator.ops.manifest import MANIFEST, Backup, Contents, find_chain, verify_file, verify_keys
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
@@ -140,7 +147,7 @@ def restore_backup(
     config = load_config(backup.config)
     with stopped(folder), ExitStack() as server:
         for each in (ClusterFolder(chain[0].path) if chain else backup, folder):
-            _require_current_schema(each, config.banks)
+            require_supported_schemas(map(each.database, (GATEWAY, API, *config.banks)))
         is_new = not folder.has_certificates
         includes_configuration = is_new or (
             folder.restoring.exists() and folder.restoring.read_bytes() == _WITH_CONFIGURATION
@@ -156,6 +163,9 @@ def restore_backup(
                     " export again"
                 )
             server.enter_context(postgres.running(current))
+            require_supported_schemas(
+                current.database(name) for name, node in current.stores.items() if node.database
+            )
             # A file here is from before the export, and so older than the backup.
             gateway = None if current.deployment and not current.gateway.database else current.database(GATEWAY)
         staging = ClusterFolder(folder.state / "restored", folder.config_name)
@@ -191,16 +201,6 @@ def restore_backup(
     return RestoreResult(
         contents, verified, previous, includes_configuration, previous_databases, access, unrestored
     )
-
-
-def _require_current_schema(folder: ClusterFolder, banks: Iterable[str]) -> None:
-    for node in (GATEWAY, API, *banks):
-        try:
-            database_at(folder.database(node)).check_schema()
-        except SchemaVersionError:
-            raise
-        except DatabaseError:
-            pass  # A missing or damaged database is what a restore replaces, and fails the audit of a backup.
 
 
 def _require_banks(current: ClusterConfig, saved: ClusterConfig) -> None:

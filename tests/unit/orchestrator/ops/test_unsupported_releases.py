@@ -11,9 +11,10 @@ from nodes.storage.errors import SchemaVersionError
 from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.backup import take_backup
 from orchestrator.ops.restore import restore_backup
 from orchestrator.supervisor.up import prepare
-from tests.compatibility import RELEASES
+from tests.compatibility import FROM_1_0
 from tests.compatibility.recording import restore
 from tests.support.running_cluster import RunningCluster
 
@@ -22,7 +23,7 @@ VERSIONS_OF_1_1 = {"gateway": 10, "SBI": 5, "api": 3}
 
 @pytest.fixture
 def folder(tmp_path):
-    restore(RELEASES[0], RunningCluster(tmp_path / "cluster", is_web=True), None)
+    restore(FROM_1_0, RunningCluster(tmp_path / "cluster", is_web=True), None)
     return ClusterFolder(tmp_path / "cluster")
 
 
@@ -51,6 +52,11 @@ def test_one_old_database_prevents_a_start_and_a_restore_in_either_direction(fol
     assert_refused(tmp_path, lambda: prepare(load_config(folder.config)))
     assert_refused(tmp_path, lambda: restore_backup(current, folder.root, "dave"))
     assert_refused(tmp_path, lambda: restore_backup(folder, current.root, "dave"))
+
+
+def test_a_refused_backup_does_not_migrate_the_outbox(folder):
+    mark_as_old(folder, "gateway")
+    assert_refused(folder.root, lambda: take_backup(load_config(folder.config), folder.root / "saved"))
 
 
 def test_the_http_api_does_not_checkpoint_a_database_that_it_refuses(folder):
