@@ -157,6 +157,11 @@ class OutboxWorker:
         self._thread = threading.Thread(target=self._run, daemon=True, name="outbox-worker")
         self._thread.start()
 
+    @property
+    def is_probing(self) -> bool:
+        """Whether the worker needs a response from the gateway before it sends any payment."""
+        return self._needs_probe
+
     def wake(self) -> None:
         """Start a round, or cut a back-off short."""
         with self._changed:
@@ -230,11 +235,12 @@ class OutboxWorker:
     def _probe(self) -> None:
         """Check that the gateway responds and that the session is valid, renewing it if necessary."""
         try:
-            self._ping()
-        except Unauthenticated:
-            if self._is_stopping or not self._renew_session():
-                raise
-            self._ping()
+            try:
+                self._ping()
+            except Unauthenticated:
+                if self._is_stopping or not self._renew_session():
+                    raise
+                self._ping()
         except UNREACHABLE as error:
             self._record_error(str(error))
             raise

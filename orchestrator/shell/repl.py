@@ -14,7 +14,7 @@ from prompt_toolkit.patch_stdout import patch_stdout
 from orchestrator.output.console import fit_terminal
 from orchestrator.shell.commands import Interpreter
 from orchestrator.shell.parser import MENU, ParseError, complete, parse
-from orchestrator.shell.rendering import describe_pending, relabel_fields
+from orchestrator.shell.rendering import describe_left_behind, relabel_fields
 from orchestrator.shell.session import ShellSession
 
 
@@ -69,9 +69,7 @@ def run_repl(interpreter: Interpreter, session: ShellSession, history: Path, ban
         except EOFError:
             break
     session.close()
-    for line in fit_terminal(
-        describe_pending(session.pending.items, f"are sent when {session.user} logs in again")
-    ):
+    for line in fit_terminal(describe_left_behind(session.pending.items)):
         click.echo(line)
 
 
