@@ -8,6 +8,7 @@ commands:
   unfreeze: psql -c "UPDATE connector_link SET status = 'active' WHERE user_name = '$ACCOUNT'"
   open: psql -c "INSERT INTO connector_link VALUES ('$ACCOUNT', open_account('$ACCOUNT'))"
   close: psql -c "UPDATE connector_link SET status = 'closed' WHERE user_name = '$ACCOUNT'"
+  unlink: psql -c "DELETE FROM connector_link WHERE user_name = '$ACCOUNT'"
   restart: ./postgres-fault crash $(cat server.pid)
   pause: ./postgres-fault pause
   resume: ./postgres-fault resume

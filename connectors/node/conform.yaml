@@ -8,6 +8,7 @@ commands:
   unfreeze: ./bank unfreeze "$ACCOUNT"
   open: number=$(date +%s%N) && ./bank open "$number" && ./bank link "$number" "$ACCOUNT"
   close: ./bank close "$ACCOUNT"
+  unlink: ./bank unlink "$ACCOUNT"
   restart: ./bank crash
 # These cases do not apply, because the ledger has no holds of its own and runs inside the connector's process.
 not_applicable: [held-funds, paused-ledger, lost-connection]

@@ -119,6 +119,10 @@ export class Ledger {
     this.#record({ kind: "link", number: account.number, name });
   }
 
+  unlink(who) {
+    this.#record({ kind: "unlink", number: this.#customer(who).number });
+  }
+
   freeze(who) {
     this.#setStatus(who, "frozen");
   }
@@ -179,6 +183,10 @@ export class Ledger {
       case "link":
         account.name = record.name;
         this.#byName.set(record.name, account);
+        break;
+      case "unlink":
+        this.#byName.delete(account.name);
+        delete account.name;
         break;
       case "status":
         account.status = record.status;

@@ -33,7 +33,7 @@ function connector(method, url, body) {
 
 function counter(method, url, body) {
   const [command, ...args] = list(body);
-  check(["open", "link", "freeze", "unfreeze", "close", "deposit", "withdraw"].includes(command), "no such command");
+  check(["open", "link", "unlink", "freeze", "unfreeze", "close", "deposit", "withdraw"].includes(command), "no such command");
   ledger[command](...args);
   return {};
 }

@@ -13,6 +13,7 @@ commands:
   unfreeze: psql -c "UPDATE accounts SET status = 'active' WHERE user_name = '$ACCOUNT'"
   open: psql -c "INSERT INTO accounts (user_name) VALUES ('$ACCOUNT')"
   close: psql -c "UPDATE accounts SET status = 'closed' WHERE user_name = '$ACCOUNT'"
+  unlink: psql -c "UPDATE accounts SET user_name = NULL WHERE user_name = '$ACCOUNT'"
   restart: ./postgres-fault crash
   pause: ./postgres-fault pause
   resume: ./postgres-fault resume

@@ -31,6 +31,8 @@ commands:
   # `open` creates an empty account and links it to a new user. `close` closes an account created by `open`.
   # open: ./bank open "$ACCOUNT"
   # close: ./bank close "$ACCOUNT"
+  # Remove the link between a user and an account created by `open`.
+  # unlink: ./bank unlink "$ACCOUNT"
   # Kill the ledger's database and the connector's server with SIGKILL, and start them again in the background.
   # restart: ./bank crash
   # Suspend and resume the ledger. The connector must keep running while the ledger is suspended.
@@ -45,5 +47,5 @@ pause_s: 35
 
 # The test cases to skip because they do not apply to your ledger. List foreign-account if the ledger has only one
 # currency, and held-funds if it has neither holds nor overdrafts. List paused-ledger and lost-connection if the
-# ledger runs in the same process as the connector.
+# ledger runs in the same process as the connector, and unlinking-account if a link is never removed.
 not_applicable: []

@@ -30,6 +30,8 @@ def summarize(results: Sequence[Result]) -> str:
         )
     if counts["not run"]:
         return f"{figures} A case that was not run does not count as passed."
+    if skipped := [result.case.name for result in results if result.outcome == "skipped"]:
+        return f"{figures} The connector conforms, but these cases were not tested: {', '.join(skipped)}."
     return f"{figures} The connector conforms."
 
 

@@ -504,9 +504,7 @@ def closing_account(probe: Probe) -> None:
     probe.require("open", "close")
     probe.begin()
     start = probe.begin_list()
-    _open(probe, name := f"kit-{secrets.token_hex(8)}")
-    earlier = [probe.new(CLEARING, name, 10), probe.new(name, SUSPENSE, 11), probe.new(name, SUSPENSE, 10)]
-    probe.expect((earlier[0], APPLIED), (earlier[1], "insufficient_funds"), (earlier[2], APPLIED))
+    name, earlier = _open_and_use(probe)
     listed = probe.check_list(start)
     probe.run_command("close", ACCOUNT=name)
     _expect_status(probe, name, "closed")
@@ -517,6 +515,26 @@ def closing_account(probe: Probe) -> None:
     probe.attempt([replace(refused, credit=probe.first)])
     probe.expect((refused, "account_closed"), (probe.new(SUSPENSE, UNAPPLIED, 10), APPLIED))
     expect_unchanged(listed, probe.check_list(start), "the command `close`")
+
+
+@case(
+    "rules 2, 5 and 7",
+    "Unlinking an account takes effect immediately, and does not change earlier answers or the list of transfers.",
+    "The link is cached, or is checked before the transfer ID is looked up. Or the list finds the names of a"
+    " transfer's accounts through the current links.",
+)
+def unlinking_account(probe: Probe) -> None:
+    probe.require("open", "unlink")
+    probe.begin()
+    start = probe.begin_list()
+    name, earlier = _open_and_use(probe)
+    listed = probe.check_list(start)
+    probe.run_command("unlink", ACCOUNT=name)
+    for transfer in earlier:
+        probe.send([transfer])
+        probe.attempt([replace(transfer, amount_minor=12)])
+    _expect_unknown(probe, name)
+    expect_unchanged(listed, probe.check_list(start), "the command `unlink`")
 
 
 @case(
@@ -681,6 +699,14 @@ def huge_amounts(probe: Probe) -> None:
 def _open(probe: Probe, name: str) -> None:
     probe.run_command("open", ACCOUNT=name)
     _expect_status(probe, name, "active")
+
+
+def _open_and_use(probe: Probe) -> tuple[str, list[Transfer]]:
+    """Open an account, and return its name with a credit, a refused debit and a debit that empties it."""
+    _open(probe, name := f"kit-{secrets.token_hex(8)}")
+    sent = [probe.new(CLEARING, name, 10), probe.new(name, SUSPENSE, 11), probe.new(name, SUSPENSE, 10)]
+    probe.expect((sent[0], APPLIED), (sent[1], "insufficient_funds"), (sent[2], APPLIED))
+    return name, sent
 
 
 def _expect_available(probe: Probe) -> None:

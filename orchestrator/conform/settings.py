@@ -42,6 +42,10 @@ HINTS = {
     "commands.unfreeze": "a shell command that unfreezes $ACCOUNT",
     "commands.open": "a shell command that creates an empty account, and links it to the new user $ACCOUNT",
     "commands.close": "a shell command that closes the empty account $ACCOUNT",
+    "commands.unlink": (
+        "a shell command that removes the link between the user $ACCOUNT and their empty account. If your ledger"
+        " never removes a link, add unlinking-account to `not_applicable`"
+    ),
     "commands.restart": "a shell command that kills the ledger and the connector's server, and starts them again",
     "commands.pause": (
         "a shell command that suspends the ledger but not the connector, as `kill -STOP` does. If the ledger and"
@@ -95,6 +99,7 @@ class Commands(_Section):
     unfreeze: str = ""
     open: str = ""
     close: str = ""
+    unlink: str = ""
     restart: str = ""
     pause: str = ""
     resume: str = ""
@@ -110,7 +115,9 @@ class Settings(_Section):
     commands: Annotated[Commands, BeforeValidator(lambda value: value or {})] = Commands()
     pause_s: Annotated[float, Field(gt=0, le=120)] = 35
     """The longest time for which the ledger is paused, in seconds. The default exceeds the common timeouts."""
-    not_applicable: tuple[Literal["foreign-account", "held-funds", "paused-ledger", "lost-connection"], ...] = ()
+    not_applicable: tuple[
+        Literal["foreign-account", "held-funds", "unlinking-account", "paused-ledger", "lost-connection"], ...
+    ] = ()
     """The cases to skip, because they test a feature that this ledger does not have."""
 
 

@@ -19,7 +19,7 @@ from tests.support.memory_ledger import MemoryLedger
 
 FAULTS = defaultdict(list)
 ACCOUNTS = Accounts(first="alice", second="bob", closed="carol", unlinked="treasury", foreign="dan", held="erin")
-COMMANDS = "withdraw", "freeze", "unfreeze", "open", "close", "restart", "pause", "resume", "disconnect"
+COMMANDS = "withdraw", "freeze", "unfreeze", "open", "close", "unlink", "restart", "pause", "resume", "disconnect"
 
 
 class Correct(MemoryLedger):
@@ -90,6 +90,10 @@ class Correct(MemoryLedger):
 
     def close(self, ACCOUNT):  # noqa: N803
         self.statuses[ACCOUNT] = "closed"
+        return True
+
+    def unlink(self, ACCOUNT):  # noqa: N803
+        del self.balances[ACCOUNT]
         return True
 
     def pause(self):
@@ -593,6 +597,7 @@ hides(
 )
 hides("all-pairs", "ListsOnlyCustomers", lambda _, sent: sent.debit[0] == sent.credit[0] == "@")
 hides("closing-account", "HidesClosedAccounts", lambda self, sent: self.statuses.get(sent.credit) == "closed")
+hides("unlinking-account", "HidesUnlinkedAccounts", lambda self, sent: sent.credit not in self.balances)
 hides("frozen-account", "HidesFrozenAccounts", lambda self, sent: self.statuses.get(sent.debit) == "frozen")
 hides("references", "HidesCorrections", lambda _, sent: sent.reference.startswith("correction"))
 lists("distinct-ids", "DropsLeadingZeros", lambda sent: replace(sent, id=sent.id.lstrip("0")))
@@ -775,6 +780,15 @@ checks_first("huge-amounts", "ChecksTheRangeBeforeTheId", "declined")
 identifies_by("KeepsHalfOfTheId", lambda sent: sent.id[16:])
 identifies_by("SetsTheVersionOfAUuid", lambda sent: sent.id[:12] + sent.id[13:])
 identifies_by("IdentifiesByTheReference", lambda sent: sent.reference)
+
+
+@fails("unlinking-account")
+class ChecksTheLinkBeforeTheId(Correct):
+    """Stores its refusals and compares the content, so only the removal of a link reveals the mistake."""
+
+    def _answer(self, transfer):
+        stored = super()._answer(transfer)
+        return stored if {transfer.debit, transfer.credit} <= self.balances.keys() else "account_not_found"
 
 
 @fails("closing-account")

@@ -14,6 +14,7 @@ from interbank.connector import CLEARING, Transfer
 from interbank.http_connector import BODY_MAX, HttpConnector
 from nodes.common.errors import ConfigError
 from orchestrator.cli.conform import conform
+from orchestrator.conform.report import summarize
 from orchestrator.conform.run import CASES, run_cases
 from orchestrator.conform.settings import HINTS, Accounts, Commands, create_folder
 from orchestrator.conform.target import Endpoint
@@ -122,6 +123,11 @@ def test_settings_of_release_1_1_are_told_what_to_add_and_a_skipped_case_is_show
     file.write_text(json.dumps(settings | {"not_applicable": ["kills"]}))
     with pytest.raises(ConfigError, match=r"not_applicable.*'foreign-account'"):
         conform.main([str(folder)], standalone_mode=False)
+
+
+def test_the_summary_names_the_cases_that_were_skipped():
+    target = Correct().target(not_applicable=["unlinking-account"])
+    assert "unlinking-account" in summarize(run(target, "funds", "unlinking-account"))
 
 
 def test_every_optional_setting_has_a_hint():
