@@ -24,7 +24,8 @@ class RpcError(Exception):
 
     ``about`` is written only to the audit log. It identifies an existing user whom the call concerns although the
     caller has not authenticated as that user, for example after a wrong password. ``audit_fields`` contains extra
-    fields for the audit log line that records a denial.
+    fields for the audit log line that records a denial. ``cause`` is written only to the request log. It tells an
+    operator what went wrong if ``message`` must not reveal that to the caller.
     """
 
     code = grpc.StatusCode.INTERNAL
@@ -39,6 +40,7 @@ class RpcError(Exception):
         *,
         about: str = "",
         audit_fields: Mapping[str, str] | None = None,
+        cause: str = "",
     ) -> None:
         super().__init__(message)
         self.message = message
@@ -46,6 +48,7 @@ class RpcError(Exception):
         self.retry_after_s = retry_after_s
         self.about = about
         self.audit_fields = audit_fields or {}
+        self.cause = cause
 
     def trailing_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
         """Return the error details as trailing metadata, or an empty tuple if there are no details."""

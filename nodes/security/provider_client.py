@@ -245,8 +245,8 @@ class ProviderClient:
         except (httpx.InvalidURL, OSError, UnicodeError) as error:
             if "CERTIFICATE_VERIFY_FAILED" in str(error):
                 advice = f"check the names and dates in the certificate of {request.url.host}, or set `ca`"
-                raise ProviderError("has a TLS certificate that is not trusted", advice) from None
-            raise ProviderError("cannot be reached", _NETWORK_ADVICE) from None
+                raise ProviderError("has a TLS certificate that is not trusted", advice) from error
+            raise ProviderError("cannot be reached", _NETWORK_ADVICE) from error
         self.last_date = dict(response.headers).get(b"date", b"").decode("latin-1")
         return response.status_code, body
 
@@ -282,8 +282,8 @@ def _decode(status: int, body: bytes, kind: type[_Value], what: str, advice: str
         raise ProviderError(f"has returned HTTP status {status} instead of its {what}", advice)
     try:
         return json.decode(body, type=kind)
-    except (ValueError, RecursionError):
-        raise ProviderError(f"has sent an invalid {what}", advice) from None
+    except (ValueError, RecursionError) as error:
+        raise ProviderError(f"has sent an invalid {what}", advice) from error
 
 
 class _Cached(Generic[_Value]):

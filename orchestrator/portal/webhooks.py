@@ -179,7 +179,8 @@ async def _call_api(console: Console, session: Session, method: str, path: str, 
     try:
         async with request_api(console.config, console.server.tls, method, f"/v1/{path}", **options) as response:
             await response.aread()
-    except Unavailable:  # its message has internal addresses
+    except Unavailable as error:  # its message has internal addresses
+        console.server.log.warning("api_unavailable", cause=error.message)
         raise Unavailable("the HTTP API is unavailable; try again later") from None
     if response.is_client_error:
         raise Problem(response.status_code, response.json()["code"], response.json()["detail"])

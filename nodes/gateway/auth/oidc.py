@@ -184,11 +184,13 @@ class OidcLogins:
             with party.in_flight.hold(source_of(host)):
                 yield party
         except IdTokenError as error:
-            raise Unauthenticated(f"the ID token from {_describe(name)} {error}") from None
+            raise Unauthenticated(f"the ID token from {_describe(name)} {error}", cause=_cause_of(error)) from None
         except CodeRefused as error:
-            raise Unauthenticated(f"{_describe(name)} {error}") from None
+            raise Unauthenticated(f"{_describe(name)} {error}", cause=_cause_of(error)) from None
         except ProviderError as error:
-            raise Unavailable(f"{_describe(name)} {error}", retry_after_s=RETRY_AFTER_S) from None
+            raise Unavailable(
+                f"{_describe(name)} {error}", retry_after_s=RETRY_AFTER_S, cause=_cause_of(error)
+            ) from None
 
 
 async def _find_user(identity: ProviderIdentity, state: GatewayState) -> User | None:
@@ -207,3 +209,9 @@ def _encode(value: bytes) -> str:
 
 def _is_equal(presented: str, expected: str) -> bool:
     return hmac.compare_digest(presented.encode(), expected.encode())
+
+
+def _cause_of(error: IdTokenError | ProviderError) -> str:
+    """Return the details that only an operator may see: the underlying error, and any advice."""
+    advice = error.advice if isinstance(error, ProviderError) else ""
+    return "; ".join(str(part) for part in (error.__cause__, advice) if part)

@@ -36,8 +36,12 @@ _BODY = struct.Struct("!16sd32s")
 """The random bytes, the deadline in seconds since the start of the term, and the digest."""
 _LOGIN, _REGISTRATION = (sha256(purpose).digest() for purpose in (b"login", b"registration"))
 _NOT_ACCEPTED = (
-    "this passkey was not accepted, perhaps because it was removed or belongs to another account: use another"
-    " passkey"
+    "this passkey was not accepted: use another passkey, or ask an operator to look up the reason in the log"
+)
+"""It gives no reason, because the reason could tell a stranger whether a user exists or is disabled."""
+_NOT_ADDED = (
+    "this passkey was not added, because the device's response is invalid or unsupported: use another device or"
+    " password manager"
 )
 
 
@@ -151,9 +155,9 @@ class PasskeyVerifier:
     def _parse(self, text: str) -> Credential:
         try:
             return webauthn.parse_credential(text)
-        except CredentialError:
+        except CredentialError as error:
             raise _refusal(
-                "the browser's passkey response cannot be read: try again, or use another browser"
+                "the browser's passkey response cannot be read: try again, or use another browser", str(error)
             ) from None
 
     @contextmanager
@@ -175,8 +179,8 @@ class PasskeyVerifier:
             raise _refusal(self._explain_origin())
         try:
             yield
-        except CredentialError:
-            raise _refusal(_NOT_ACCEPTED) from None
+        except CredentialError as error:
+            raise _refusal(_NOT_ADDED if digest == _REGISTRATION else _NOT_ACCEPTED, str(error)) from None
         self._spent[body] = None
         self._limiter.refund(*_limit_keys(caller))
 
@@ -189,8 +193,8 @@ class PasskeyVerifier:
         return f"passkeys do not work at this address: open this page at {self._origins[0]}"
 
 
-def _refusal(message: str) -> PermissionDenied:
-    return PermissionDenied(message, [(PASSKEY_FIELD, message)])
+def _refusal(message: str, cause: str = "") -> PermissionDenied:
+    return PermissionDenied(message, [(PASSKEY_FIELD, message)], cause=cause)
 
 
 def _session_of(caller: Caller) -> str:
