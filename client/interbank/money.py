@@ -64,13 +64,18 @@ _ONE_SEPARATOR = re.compile(r"([1-9][0-9]{0,2})([.,])([0-9]{3})")
 _DECIMAL_COMMA = re.compile(r"([0-9]+|[1-9][0-9]{0,2}(?:[.\s][0-9]{3})+),([0-9]+)")
 
 
+def fold_currency(text: str) -> str:
+    """Return a currency code in upper case, without validating it. Text that is not ASCII is left unchanged."""
+    return text.upper() if text.isascii() else text
+
+
 def normalize_currency(text: str) -> str:
     """Validate an ISO 4217 currency code, and return it in upper case.
 
     Raises:
         ValueError: The code is unknown or withdrawn, or the currency has no minor unit.
     """
-    code = text.upper() if text.isascii() else text
+    code = fold_currency(text)
     if code in EXPONENTS:
         return code
     if any(code == currency.code for currency in Currency):
@@ -176,6 +181,7 @@ def format_amount(minor: int, currency: str) -> str:
     is not negative. An unknown currency, which a tampered database may contain, is formatted without decimal
     places.
     """
+    currency = fold_currency(currency)
     exponent = EXPONENTS.get(currency, 0)
     whole, fraction = divmod(abs(minor), 10**exponent)
     digits = _LAKH_COMMAS.sub(",", str(whole)) if currency in _LAKH_CURRENCIES else f"{whole:,}"
@@ -188,6 +194,7 @@ def format_money(minor: int, currency: str) -> str:
     For example, the result is ``"₹1,00,000.00"`` or ``"-CHF 100,000.00"``. The number is formatted by
     `format_amount`.
     """
+    currency = fold_currency(currency)
     return (
         ("-" if minor < 0 else "") + _SYMBOLS.get(currency, f"{currency} ") + format_amount(abs(minor), currency)
     )

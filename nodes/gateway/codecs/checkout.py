@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from interbank.money import EXPONENTS, PAYMENT_MAX
+from interbank.money import EXPONENTS, PAYMENT_MAX, fold_currency
 from interbank.names import USER_NAME_RULE, fold_user, format_transaction_id, is_user_name, split_account
 from interbank.v1 import checkout_pb2 as pb
 from nodes.core.mandates import ENDS_AT_MAX_US, MANDATE_PREFIX, format_mandate_id
@@ -63,7 +63,7 @@ def parse_request(
         )
     duration_s = message.expires_in.seconds if message.HasField("expires_in") else REQUEST_DEFAULT_S
     payer, has_mandate = fold_user(message.payer), message.HasField("mandate")
-    currency = message.currency.upper() or default_currency
+    currency = fold_currency(message.currency) or default_currency
     rules = [
         (
             "amount_minor",

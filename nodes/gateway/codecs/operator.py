@@ -1,6 +1,6 @@
 """Validates operators' requests about accounts, settlement windows and in-doubt attempts."""
 
-from interbank.money import EXPONENTS
+from interbank.money import EXPONENTS, fold_currency
 from interbank.names import USER_NAME_RULE, is_user_name, split_account
 from interbank.sanitize import validate_memo
 from interbank.v1 import account_pb2, settlement_pb2
@@ -26,11 +26,11 @@ def parse_change(request: account_pb2.ChangeAccountRequest) -> Transaction:
         raise invalid_fields(("account", "must be an account in the form user@BANK, such as bob@HDFC"))
     if kind in STATUS_CHANGES and request.amount_minor:
         raise invalid_fields(("amount_minor", "must be 0 when freezing, unfreezing or closing an account"))
-    if request.currency not in EXPONENTS:
+    if (currency := fold_currency(request.currency)) not in EXPONENTS:
         raise invalid_fields(("currency", "must be a current ISO 4217 code, such as INR"))
     bank = THE_BANK, account[1]
     accounts = (*bank, *account) if kind in FROM_BANK else (*account, *bank)
-    amount = request.amount_minor, request.currency
+    amount = request.amount_minor, currency
     return Transaction(
         payment_id, *accounts, *amount, request.memo, kind, other_initiator=BY_OPERATOR, actor=request.actor
     )
