@@ -1,8 +1,12 @@
 """The HTTP reference is generated from the OpenAPI document, so every part of it needs a description."""
 
+import re
+
+import httpx
 import pytest
 
 from nodes.http_api import descriptions
+from nodes.http_api.main import create_app
 from nodes.http_api.schemas import OPEN_ENUMS
 from tests.compatibility.openapi import current_document
 
@@ -61,3 +65,12 @@ def test_every_value_of_an_open_enum_is_explained():
     for name, values in OPEN_ENUMS.items():
         missing = [value for value in values if f"\n- `{value}`: " not in descriptions.ENUMS[name]]
         assert missing == [], f"explain these values of {name} in nodes/http_api/descriptions.py"
+
+
+async def test_the_sidebar_lists_each_tag_and_each_operation_once(document):
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(create_app(None))) as client:
+        sidebar, body = (await client.get("https://api/docs")).text.split("</nav>")
+    assert re.findall("<b>(.*?)</b>", sidebar)[:-1] == list(descriptions.TAGS)
+    for path in document["paths"].values():
+        for name in (operation["operationId"] for operation in path.values()):
+            assert sidebar.count(f'"#{name}"') == body.count(f'id="{name}"') == 1
