@@ -1,30 +1,30 @@
-"""The small HTTP client, against the API behind nginx with a certificate from another CA."""
+"""The small HTTP client, with scripted responses, and with the API behind nginx under another CA."""
 
 import json
 import re
 import shlex
+import ssl
 import subprocess
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from unittest.mock import Mock
 from uuid import uuid4
 
 import httpx
 import pytest
+import urllib3
 from standardwebhooks import Webhook
 
 import interbank_http
 from interbank.sanitize import validate_memo
 from interbank_http import Client, verify_webhook
-from orchestrator.chaos.harness.cluster import ClusterHandle
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from tests.integrations.shop_support import Response, ShopCluster
+from tests.integrations.shop_support import ShopCluster
 from tests.support.running_cluster import ROOT
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
 
 SECRET = f"whsec_{'A' * 43}="
-PASSWORD = "a long test password"
 API_KEY = f"ibk_shop_{'0' * 56}"
 NGINX = """daemon off; master_process off; pid nginx.pid; events {{}}
 http {{
@@ -84,6 +84,7 @@ def test_only_a_recent_webhook_with_the_right_signature_is_accepted():
     ("arguments", "setting"),
     [
         (("http://api.example.org", API_KEY), "url"),
+        (("https://api.example.org@evil.example", API_KEY), "url"),
         (("api.example.org", API_KEY), "url"),
         (("https://api.example.org:port", API_KEY), "url"),
         (("https://api.example.org", API_KEY[:-1]), "api_key"),
@@ -94,6 +95,102 @@ def test_a_malformed_setting_is_named_and_the_key_is_not_repeated(arguments, set
     with pytest.raises(interbank_http.SettingsError) as raised:
         Client(*arguments)
     assert (raised.value.setting, "0" * 8 in str(raised.value)) == (setting, False)
+
+
+@pytest.fixture
+def scripted(monkeypatch):
+    """Provide a function that returns a client and the requests that it sends. A response of None is lost."""
+
+    def scripted(*responses):
+        answers = [
+            urllib3.HTTPResponse(json.dumps(response[1]).encode(), status=response[0])
+            if response
+            else urllib3.exceptions.ProtocolError()
+            for response in responses
+        ]
+        monkeypatch.setattr(urllib3.PoolManager, "request", request := Mock(side_effect=answers))
+        return Client("https://api", API_KEY, attempts=2), request.call_args_list
+
+    monkeypatch.setattr("interbank_http.client._PAUSE_S", 0)
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", Mock())  # it would take most of the time
+    return scripted
+
+
+def problem(status, code, retry="no"):
+    return status, {"status": status, "code": code, "detail": "", "retry": retry}
+
+
+@pytest.mark.parametrize(
+    ("response", "error", "attempts"),
+    [
+        (None, interbank_http.OutcomeUnknown, 2),
+        ((200, "<html>"), interbank_http.OutcomeUnknown, 2),
+        *(((status, ""), interbank_http.OutcomeUnknown, 2) for status in (204, 404)),
+        *(((status, {"code": 1}), interbank_http.OutcomeUnknown, 2) for status in (302, 400)),
+        (problem(429, "rate_limited", "same_key"), interbank_http.OutcomeUnknown, 2),
+        (problem(421, "unknown_host"), interbank_http.OutcomeUnknown, 2),
+        (problem(401, "unauthenticated", "same_key"), interbank_http.AccessDenied, 1),
+        (problem(403, "permission_denied"), interbank_http.AccessDenied, 1),
+        (problem(402, "declined", "new_key"), interbank_http.Declined, 1),
+        (problem(400, "invalid_request"), interbank_http.ApiError, 1),
+    ],
+)
+def test_a_refund_is_never_reported_as_refused_while_it_may_have_happened(scripted, response, error, attempts):
+    client, sent = scripted(response, response)
+    with pytest.raises(interbank_http.Error) as raised:
+        client.post("refunds", body={}, idempotency_key="ü")
+    assert raised.type is error
+    assert isinstance(raised.value, interbank_http.OutcomeUnknown) != isinstance(
+        raised.value, interbank_http.ApiError
+    )
+    assert [call.kwargs["headers"]["Idempotency-Key"].encode("latin-1") for call in sent] == [
+        "ü".encode()
+    ] * attempts
+
+
+@pytest.mark.parametrize(("action", "attempts"), [("cancel", 2), ("revoke", 2), ("rotate_secret", 1)])
+def test_a_post_without_a_key_is_repeated_only_if_that_is_harmless(scripted, action, attempts):
+    client, sent = scripted(None, None)
+    with pytest.raises(interbank_http.OutcomeUnknown):
+        client.post("things", "1", action)
+    assert len(sent) == attempts
+
+
+def test_a_list_reads_every_page_escapes_its_path_and_follows_no_redirect(scripted):
+    client, sent = scripted(
+        (200, {"data": [], "has_more": True, "next_cursor": "c"}), (200, {"data": [1], "has_more": False})
+    )
+    assert list(client.list("a/b?", kind=["x", "y"], user=None)) == [1]
+    assert (sent[1].args[1], sent[1].kwargs["redirect"]) == (
+        "https://api/v1/a%2Fb%3F?kind=x&kind=y&cursor=c",
+        False,
+    )
+
+
+def test_the_certificate_and_the_host_name_of_the_api_are_verified(scripted):
+    context = scripted()[0]._pool.connection_pool_kw["ssl_context"]
+    assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expectations", "setting"),
+    [
+        ({"merchant": None}, {}, "api_key"),
+        ({"accounts": ["shop@HDFC", "shop@SBI"]}, {}, "payee_account"),
+        ({}, {"scopes": ["read", "webhooks"]}, "api_key"),
+        ({}, {"currency": "EUR"}, "currency"),
+        ({}, {"payee_account": "shop@ICICI"}, "payee_account"),
+        ({}, {"return_url": "http://shop.example/"}, "return_url"),
+    ],
+)
+def test_the_check_compares_the_shops_settings_with_its_key(scripted, changes, expectations, setting):
+    merchant = {"name": "Shop", "origins": ["https://shop.example"]}
+    key = {"user": "shop", "accounts": ["shop@HDFC"], "scopes": ["read"], "currency": "INR", "merchant": merchant}
+    client, _ = scripted((200, key), (200, key | changes))
+    assert client.check(currency="inr", payee_account="Shop@hdfc", return_url="https://Shop.example:443/a") == key
+    with pytest.raises(interbank_http.SettingsError) as raised:
+        client.check(**expectations)
+    assert raised.value.setting == setting
 
 
 @pytest.fixture(scope="module")
@@ -166,61 +263,19 @@ def test_through_nginx_events_stream_links_are_public_and_nobody_logs_in(cluster
 
 
 @with_cluster
-def test_a_request_without_an_account_is_repeated_although_the_merchant_now_has_two(cluster, shop):
-    cluster.run("user", "add", "grocer", "--account=ICICI", "--merchant=Grocer", stdin=f"{PASSWORD}\n")
-    with ClusterHandle(ClusterFolder(cluster.folder), PASSWORD).connect("grocer") as owner:
-        key = owner.create_api_key("shop", ["requests"], password=PASSWORD).secret
-    grocer, body = Client(cluster.public_url, key), {"amount_minor": "100"}
-    first = grocer.post("payment_requests", body=body, idempotency_key="first")
-    cluster.run("user", "set", "grocer", "--account=HDFC")
-    assert grocer.post("payment_requests", body=body, idempotency_key="first") == first | {"replayed": True}
-    with pytest.raises(interbank_http.ApiError, match=r"payee_account: is required, because grocer has .*HDFC"):
-        grocer.post("payment_requests", body=body, idempotency_key="second")
-    with pytest.raises(interbank_http.SettingsError, match="Choose the account"):
-        grocer.check()
-
-
-@with_cluster
 def test_the_check_names_the_setting_that_is_wrong(cluster, shop):
     def client(url=cluster.public_url, key=cluster.api_key):
         return Client(url, key, attempts=1)
 
-    customers_key = cluster.customer.create_api_key("test", ["requests"], password="alice123").secret
-    for checked, expectations, setting, advice in [
-        (client(f"https://localhost:{reserve_port()}"), {}, "url", "Connection refused"),
-        (client(f"{cluster.public_url}/api"), {}, "url", "Not Found"),
-        (client(cluster.api_url), {}, "ca_pem", "ca.crt"),
-        (client(key=API_KEY), {}, "api_key", "misspelled"),
-        (client(key=customers_key), {}, "api_key", "not a merchant"),
-        (shop, {"scopes": ["read", "webhooks"]}, "api_key", "needs: webhooks"),
-        (shop, {"currency": "EUR"}, "currency", "only in INR"),
-        (shop, {"payee_account": "shop@ICICI"}, "payee_account", "shop@HDFC"),
-        (shop, {"return_url": "https://Shop.example:443/done"}, "return_url", "--origin https://shop.example`"),
+    for checked, setting, advice in [
+        (client(f"https://localhost:{reserve_port()}"), "url", "Connection refused"),
+        (client(f"{cluster.public_url}/api"), "url", "Not Found"),
+        (client(cluster.api_url), "ca_pem", "ca.crt"),
+        (client(key=API_KEY), "api_key", "misspelled"),
     ]:
         with pytest.raises(interbank_http.SettingsError, match=advice) as raised:
-            checked.check(**expectations)
+            checked.check()
         assert raised.value.setting == setting
-
-
-@with_cluster
-def test_a_refund_is_made_once_and_is_never_reported_as_refused_while_it_may_have_happened(cluster, shop):
-    key = sell(cluster, shop)
-    refund = {"body": {"request_id": key, "amount_minor": "100"}, "idempotency_key": f"{key}/refund"}
-    with cluster.proxy_to_api() as proxy:
-        flaky = Client(proxy.url, cluster.api_key, attempts=2)
-        with proxy.losing_responses("POST", "refunds"), pytest.raises(interbank_http.OutcomeUnknown):
-            flaky.post("refunds", **refund)
-        for page in Response(404, [], b"<html>"), Response(200, [], b"<html>"), Response(400, [], b'{"a": 1}'):
-            with (
-                proxy.intercepting("POST", "refunds", lambda _, page=page: page),
-                pytest.raises(interbank_http.OutcomeUnknown),
-            ):
-                flaky.post("refunds", **refund)
-        with pytest.raises(interbank_http.OutcomeUnknown, match="refunds"):
-            Client(proxy.url, cluster.create_api_key("requests")).post("refunds", **refund)
-        with proxy.losing_responses("POST", "refunds", times=1):
-            assert flaky.post("refunds", **refund)["replayed"]
-    assert shop.get("payment_requests", key)["refunded_minor"] == "100"
 
 
 @with_cluster

@@ -8,7 +8,7 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from tenacity import Retrying
 
-from interbank import FailedPrecondition, InvalidArgument, NotFound, retry
+from interbank import NotFound, retry
 from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import account_pb2, payment_pb2
@@ -68,19 +68,6 @@ def authorize(client, payer, seconds=600):
     payment = call(client, "Authorize", **fields, duration=Duration(seconds=seconds))
     assert not payment.reason
     return payment.payment_id
-
-
-def test_a_key_funds_once_and_refuses_a_changed_request(admin):
-    request = order(Kind.DEPOSIT, "u0@HDFC", 500)
-    assert [admin.change_account(request).replayed for _ in range(2)] == [False, True]
-    for changed in (Kind.DEPOSIT, "u0@HDFC", 501), (Kind.WITHDRAWAL, "u0@HDFC", 500):
-        with pytest.raises(FailedPrecondition):
-            admin.change_account(order(*changed, payment_id=request.payment_id))
-    assert change(admin, Kind.WITHDRAWAL, "u0@HDFC", 501) is Reason.INSUFFICIENT_FUNDS
-    assert change(admin, Kind.WITHDRAWAL, "u0@HDFC", 200) is Reason.NONE
-    assert balance(admin, "u0@HDFC").posted_minor == 300
-    with pytest.raises(InvalidArgument, match="ID of an authorization"):
-        void(admin, request.payment_id)
 
 
 def test_an_unknown_account_is_declined_and_an_unknown_bank_is_not_found(admin):

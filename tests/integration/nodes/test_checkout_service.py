@@ -12,7 +12,6 @@ from interbank.feed import Event
 from interbank.names import PeerKind, payment_id_from_key, transaction_id_from_key
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, feed_pb2, feed_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.core.models import Kind, Reason
-from nodes.core.roles import Role
 from tests.support.running_nodes import DEADLINE_S, UserClient
 from tests.support.timing import wait_until
 
@@ -357,25 +356,6 @@ def test_an_audit_reads_more_large_records_than_fit_into_one_message(nodes, part
     stream = payment_pb2_grpc.PaymentServiceStub(bob.channel).PayMany(batches, metadata=bob.metadata)
     assert sum(bool(result.outcome) for response in stream for result in response.results) == 4000
     assert nodes.audit().findings == []
-
-
-@pytest.mark.slow
-def test_after_a_restart_the_limits_and_the_status_of_a_payer_without_a_session_apply(nodes, parties):
-    bob, _, charlie, _ = parties
-    mandate_id = charlie.approve(bob.create(amount_minor=0, mandate=MANDATE)).mandate_id
-    charlie("Logout", everywhere=True)
-    nodes.change_user("charlie", limits={"per_payment_minor": 5})
-    nodes.kill("gateway")
-    nodes.start("gateway")
-    with nodes.channel("gateway", nodes.client_files, PeerKind.CLIENT) as channel:
-        bob = Party(channel, "bob")
-        assert [bob.charge(mandate_id, each).reason for each in (6, 5)] == [
-            Reason.USER_LIMIT_EXCEEDED,
-            Reason.NONE,
-        ]
-        for change in ({"is_disabled": True}, {"is_disabled": False, "role": Role.AUDITOR}):
-            nodes.change_user("charlie", **change)
-            assert bob.charge(mandate_id, 1).reason == Reason.PAYER_DISABLED
 
 
 def test_only_a_client_that_knows_an_anchored_period_grants_it_and_the_merchant_reads_its_bounds(parties):

@@ -166,3 +166,7 @@ def test_negative_amounts_have_a_sign():
 
 def test_an_unknown_currency_in_a_tampered_database_is_written_without_decimals():
     assert format_amount(1234, "XYZ") == "1,234"
+
+
+def test_an_amount_has_its_decimals_even_if_its_currency_is_in_lower_case():
+    assert (format_amount(150, "inr"), format_money(150, "inr")) == ("1.50", "₹1.50")

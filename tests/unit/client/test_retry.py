@@ -27,7 +27,7 @@ from interbank import (
     Unavailable,
     retry,
 )
-from interbank.connection import REQUEST_BYTES_MAX
+from interbank.connection import BATCH_MAX, REQUEST_BYTES_MAX
 from interbank.names import Identity, PeerKind, payment_id_from_key
 from interbank.v1 import payment_pb2 as pb
 
@@ -170,3 +170,19 @@ def test_an_interrupted_attempt_may_have_moved_money(scripted):
     with pytest.raises(TimeoutError):
         pay()
     assert (pay(0.05)).may_have_moved
+
+
+def test_an_order_whose_id_is_already_in_the_batch_begins_the_next_batch():
+    first, other = (PaymentOrder(ID, *ACCOUNTS, amount_minor, "INR") for amount_minor in (1, 2))
+    assert list(retry.split_batches([first, other, other])) == [[first], [other], [other]]
+
+
+def test_a_full_batch_ends_and_an_invalid_order_keeps_its_place():
+    orders = [PaymentOrder(str(number), *ACCOUNTS, 1, "INR") for number in range(BATCH_MAX + 2)]
+    invalid = PaymentOrder(ID, *ACCOUNTS, 1.5, "INR")
+    full, rest, error, last = retry.split_batches([*orders[:-1], invalid, orders[-1]])
+    assert (full, rest, error.payment_id, last) == (orders[:-2], orders[-2:-1], ID, orders[-1:])
+
+
+def test_an_order_is_the_same_with_its_currency_in_either_case():
+    assert PaymentOrder(ID, *ACCOUNTS, 1, "inr") == PaymentOrder(ID, *ACCOUNTS, 1, "INR")

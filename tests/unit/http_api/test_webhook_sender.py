@@ -137,3 +137,10 @@ async def test_nothing_is_sent_while_the_gateway_cannot_be_asked(backlog):
     assert len(backlog.sent) == REQUESTS_PER_USER + 1
     check.side_effect = None
     await until(lambda: len(backlog.sent) == 161)
+
+
+async def test_queued_events_are_not_sent_once_the_gateway_withdraws_the_grant(backlog):
+    backlog.webhooks.CheckEndpoint.return_value = CheckEndpointResponse()
+    backlog.answer.set()
+    await until(lambda: not [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "_attempt"])
+    assert len(backlog.sent) == REQUESTS_PER_USER + 1

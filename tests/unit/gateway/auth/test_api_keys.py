@@ -166,6 +166,8 @@ async def test_a_user_has_a_bounded_number_of_active_keys(keys):
         ({"scopes": [99]}, "scopes"),
         ({"scopes": ["SCOPE_PAY"]}, "daily_limit_minor"),
         ({"daily_limit_minor": 1}, "daily_limit_minor"),
+        ({"scopes": ["SCOPE_PAY"], "daily_limit_minor": -1}, "daily_limit_minor"),
+        ({"expires_in": {"seconds": 3651 * 86_400}}, "expires_in"),
         ({"expires_in": {"seconds": 0}}, "expires_in"),
     ],
 )

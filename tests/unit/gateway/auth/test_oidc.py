@@ -418,3 +418,10 @@ async def test_the_provider_for_staff_is_for_no_customer_and_a_subject_for_one_u
 async def test_the_console_cannot_find_the_users_without_a_password(gateway):
     request = admin_pb2.MatchUsersRequest(candidates=[{"name": "carol"}])
     assert not (await gateway.administered.call("MatchUsers", request)).users
+
+
+async def test_the_network_error_of_an_unreachable_provider_is_kept_for_the_log(gateway):
+    gateway.provider.documents[DISCOVERY] = gateway.provider.discovery | {"jwks_uri": "https://localhost:1/keys"}
+    with pytest.raises(Unavailable) as raised:
+        await gateway.log_in("HDFC", "1")
+    assert ("Errno" in raised.value.cause, "Errno" in raised.value.message) == (True, False)

@@ -1,13 +1,19 @@
-"""Which earlier file makes a new one a duplicate."""
+"""How the gateway resolves the accounts of a payment file, and makes sure that the file is paid only once."""
 
+import asyncio
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from interbank.payment_files import file_payment_id
 from nodes.core.records import RegisteredFile
+from nodes.core.registry import Bank
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.services.files import find_duplicate
+from nodes.rpc.errors import RpcError
+from tests.unit.gateway.administered import BANKS
+from tests.unit.gateway.services.calling import payment
 
 HOUR_US = 3600 * 10**6
 
@@ -45,3 +51,58 @@ async def test_a_file_counts_for_three_days_unless_all_its_payments_were_decline
 
     found = await find_duplicate(Store(), RegisteredFile("alice", "new", b""), count)
     assert (found and found.name) == duplicate
+
+
+async def register(services, user, name, content=b"c", payments=b"p", **options):
+    """Return "new", "replayed", or the field for which the file is refused."""
+    hashes = {"sha256": content * 32, "payments_sha256": payments * 32}
+    try:
+        response = await services.call(user, "RegisterFile", name=name, count=1, **hashes, **options)
+    except RpcError as error:
+        return error.violations[0][0]
+    return "replayed" if response.replayed else "new"
+
+
+async def test_a_name_keeps_its_content_and_the_same_payments_need_force_under_another_name(services):
+    for user, name, options, expected in [
+        ("alice", "", {}, "name"),
+        ("alice", "a", {"content": b""}, "sha256"),
+        ("alice", "a", {"content": b"x", "dry_run": True}, "new"),
+        ("alice", "a", {}, "new"),
+        ("alice", "a", {}, "replayed"),
+        ("alice", "a", {"content": b"x", "force": True}, "sha256"),
+        ("alice", "a", {"content": b"x", "dry_run": True}, "sha256"),
+        ("alice", "b", {"content": b"x"}, "force"),
+        ("alice", "b", {"payments": b"x"}, "force"),
+        ("alice", "b", {"force": True}, "new"),
+        ("alice", "b", {}, "replayed"),
+        ("bob", "a", {"dates_sha256": b"1" * 32}, "new"),
+        ("bob", "b", {"content": b"x", "dates_sha256": b"2" * 32}, "new"),
+    ]:
+        assert await register(services, user, name, **options) == expected, (user, name, options)
+
+
+async def test_of_concurrent_registrations_of_the_same_payments_one_succeeds_and_outlasts_a_restart(services):
+    alice = await services.log_in("alice")
+    submit = partial(register, services, alice)
+    assert await asyncio.gather(*map(submit, "aba"), submit("a", b"x")) == ["new", "force", "replayed", "sha256"]
+    await services.fail_over()
+    assert await submit("a") == "replayed"
+
+
+async def test_an_outcome_is_found_only_for_the_same_order_of_the_same_user(services):
+    await services.call("alice", "Pay", **(order := payment()))
+    orders = [order, order | {"amount_minor": 6}, order | {"payee_account": "bob@ICICI"}, payment()]
+    for user, expected in ("alice", [True, False, False, False]), ("bob", [False] * 4):
+        found = await services.call(user, "FindOutcomes", payments=orders)
+        assert [bool(result.outcome) for result in found.results] == expected
+
+
+async def test_an_account_resolves_by_name_iban_or_bic_only_if_it_exists(services):
+    iban = "DE89370400440532013000"
+    await services.enrolling.declare(BANKS | {"HDFC": Bank("HDFC", bic="HDFCINBBXXX")})
+    await services.gateway.add("carol", accounts=[{"bank": "HDFC", "iban": iban}])
+    known = ["Carol@hdfc", f"iban:{iban.lower()}", "carol@bic:HDFCINBB"]
+    unknown = ["carol@ICICI", "zed@HDFC", "carol@bic:HDFCINBB123", f"iban:{iban[:-1]}1"]
+    found = await services.call("bob", "ResolveAccounts", accounts=known + unknown)
+    assert [result.account for result in found.results] == ["carol@HDFC"] * 3 + [""] * 4

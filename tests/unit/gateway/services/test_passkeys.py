@@ -1,20 +1,17 @@
 """Once a user has a passkey, no password and no session moves that user's money."""
 
-import asyncio
 import json
 from dataclasses import replace
 from uuid import uuid4
 
 import pytest
 
-from interbank.v1 import admin_pb2, api_key_pb2, checkout_pb2, passkey_pb2, payment_pb2
+from interbank.v1 import api_key_pb2, checkout_pb2, payment_pb2
 from nodes.core.passkeys import PASSKEYS_MAX
 from nodes.core.roles import Role
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.gateway.auth.passkeys import PasskeyRequired
 from nodes.gateway.auth.session_scope import SessionScope
-from nodes.gateway.services.api_keys import ApiKeyService
-from nodes.gateway.services.passkeys import PasskeyService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import (
     FailedPrecondition,
@@ -28,37 +25,16 @@ from nodes.security.webauthn import CEREMONY_S
 from tests.support.authenticator import PRESENT, Authenticator
 from tests.unit.gateway.administered import ORIGINS, entry, hash_cheaply
 from tests.unit.gateway.enrolling import CONSOLE, CONTEXT
-from tests.unit.gateway.services.test_takeover import TERMS, Switch
-from tests.unit.gateway.support import settle
+from tests.unit.gateway.services.calling import Services, approval, payment
+from tests.unit.gateway.services.test_takeover import TERMS
 
 ORIGIN, OTHER_PORT, OTHER_HOST, IP_ADDRESS = ORIGINS
 COMMITTED = payment_pb2.OUTCOME_COMMITTED
 NEW_HASH = hash_cheaply("new")
 
 
-class Passkeys(Switch):
-    """Calls any service by the name of its method. HDFC votes yes on whatever a call starts."""
-
-    async def call(self, session, method, credential="", **fields):
-        gateway = self.gateway
-        services = {
-            passkey_pb2: PasskeyService(gateway.engine, gateway.audit, gateway.access),
-            api_key_pb2: ApiKeyService(gateway.engine, gateway.access),
-            payment_pb2: self.payments,
-            checkout_pb2: self.checkout,
-            admin_pb2: gateway.admin,
-        }
-        messages = next(module for module in services if hasattr(module, f"{method}Request"))
-        if method in ("CompletePasskeyLogin", "AddPasskey"):
-            fields["credential"] = credential
-        set_caller(session._replace(passkey_credential=credential))
-        request = getattr(messages, f"{method}Request")(**fields)
-        task = asyncio.create_task(getattr(services[messages], method)(request, CONTEXT))
-        while not task.done():
-            await settle(gateway.engine)
-            self.consents += [each.prepare.consent for each in gateway.engine.coordinator.in_flight.values()]
-            self.vote()
-        return task.result()
+class Passkeys(Services):
+    """Also answers the gateway's passkey challenges."""
 
     async def challenge(self, session, method, **fields) -> str:
         with pytest.raises(PasskeyRequired) as refusal:
@@ -91,10 +67,6 @@ class Passkeys(Switch):
         done = await self.call(CONSOLE, "CompletePasskeyLogin", device.sign(await self.login_options()), **fields)
         return self.as_token(done.login.token)
 
-    async def fail_over(self):
-        await self.enrolling.start()
-        await self.connect()
-
     @property
     def decisions(self):
         return self.gateway.engine.coordinator.last_sequence
@@ -102,22 +74,7 @@ class Passkeys(Switch):
 
 @pytest.fixture
 async def switch(enrolling):
-    switch, merchant = Passkeys(enrolling), {"merchant": {"name": "Shop"}, "accounts": [{"bank": "HDFC"}]}
-    switch.consents = []
-    await enrolling.declare(staff=None)
-    await switch.gateway.change("alice", **merchant)
-    await switch.gateway.add("bob", **merchant)
-    await switch.connect()
-    return switch
-
-
-def payment(payer="alice", payee="bob", **changes):
-    accounts = {"payer_account": f"{payer}@HDFC", "payee_account": f"{payee}@HDFC"}
-    return {"payment_id": str(uuid4()), **accounts, "amount_minor": 5, "currency": "INR", **changes}
-
-
-def approval(link, **changes):
-    return {"payment_id": str(uuid4()), "link": link, "payer_account": "alice@HDFC", **changes}
+    return await Passkeys(enrolling).start()
 
 
 # -- the first passkey ----------------------------------------------------------
@@ -345,6 +302,16 @@ async def test_the_audit_log_names_the_passkey_of_a_confirmation(switch):
         "confirm",
         {"passkey": passkey.id, "payment_id": order["payment_id"]},
     )
+
+
+async def test_a_malformed_public_key_is_refused_with_its_cause_and_keeps_the_password(switch):
+    alice, device = await switch.log_in("alice", CONSOLE), Authenticator(ORIGIN)
+    device.public_key = device.public_key[:-8] + bytes(8)
+    begun = await switch.call(alice, "BeginPasskeyRegistration", origin=ORIGIN, name="Phone", password="alice123")
+    with pytest.raises(PermissionDenied, match="not added") as refusal:
+        await switch.call(alice, "AddPasskey", device.create(begun.options), name="Phone")
+    assert "public key" in refusal.value.cause
+    assert await switch.log_in("alice")
 
 
 # -- logins ---------------------------------------------------------------------

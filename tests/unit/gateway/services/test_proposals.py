@@ -184,6 +184,11 @@ async def test_a_deposit_runs_once_as_proposed_and_under_both_names(desk):
     assert {"user": "dave", "approver": "olga"}.items() <= recorded.args[0].audit_fields.items()
 
 
+async def test_a_deposit_that_is_proposed_again_with_its_currency_in_lower_case_is_one_proposal(desk):
+    first, again = [await desk.propose("ChangeAccount", **DEPOSIT | {"currency": code}) for code in ("inr", "INR")]
+    assert first.id == again.id
+
+
 async def test_a_proposer_cannot_accept_from_any_session_but_can_withdraw(desk):
     proposal = await desk.propose("ChangeAccount", **DEPOSIT)
     for session in (desk.dave, await desk.log_in("DAVE", "dave123")):

@@ -8,6 +8,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.connection import REQUEST_ID_KEY
 from interbank.v1 import payment_pb2, payment_pb2_grpc
+from nodes.rpc.errors import PermissionDenied
 from nodes.rpc.interceptors import logging
 from nodes.telemetry import log_file
 from nodes.telemetry.logs import format_time
@@ -112,3 +113,11 @@ async def test_a_line_has_the_time_and_the_request_id_of_its_own_call(gateway, m
     first, second = await gateway.lines("rpc")
     assert (first["request_id"], second["request_id"]) == ("first", "second")
     assert first["ts"] < between < second["ts"]
+
+
+async def test_the_cause_of_an_error_is_logged_and_not_sent_to_the_caller(gateway):
+    gateway.payments.error = PermissionDenied("refused", cause="a malformed key")
+    async with gateway.channel() as channel:
+        error = await fails(login(channel))
+    [line] = await gateway.lines("rpc")
+    assert (line["cause"], error.details()) == ("a malformed key", "refused")

@@ -1,0 +1,79 @@
+"""The gateway's services without a network, called by the names of their methods."""
+
+import asyncio
+from datetime import UTC
+from uuid import uuid4
+
+import pytest
+
+from interbank.v1 import account_pb2, admin_pb2, api_key_pb2, checkout_pb2, file_pb2, passkey_pb2, payment_pb2
+from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.api_keys import ApiKeyService
+from nodes.gateway.services.files import FileService
+from nodes.gateway.services.passkeys import PasskeyService
+from nodes.rpc.context import set_caller
+from nodes.rpc.errors import RpcError
+from tests.unit.gateway.enrolling import CONTEXT
+from tests.unit.gateway.services.test_takeover import Switch
+from tests.unit.gateway.support import settle
+
+
+def payment(payer="alice", payee="bob", **changes):
+    accounts = {"payer_account": f"{payer}@HDFC", "payee_account": f"{payee}@HDFC"}
+    return {"payment_id": str(uuid4()), **accounts, "amount_minor": 5, "currency": "INR", **changes}
+
+
+def approval(link, **changes):
+    return {"payment_id": str(uuid4()), "link": link, "payer_account": "alice@HDFC", **changes}
+
+
+async def refusal(call) -> str:
+    """Return the status code with which a call fails, followed by the fields that the error names."""
+    with pytest.raises(RpcError) as raised:
+        await call
+    return " ".join([raised.value.code.name, *dict(raised.value.violations)])
+
+
+class Services(Switch):
+    """HDFC votes yes on whatever a call starts. A ``session`` is a caller, or the name of a user to log in."""
+
+    async def start(self):
+        self.consents, merchant = [], {"merchant": {"name": "Shop"}, "accounts": [{"bank": "HDFC"}]}
+        await self.enrolling.declare(staff=None)
+        await self.gateway.change("alice", **merchant)
+        await self.gateway.add("bob", **merchant)
+        await self.connect()
+        return self
+
+    async def fail_over(self):
+        await self.enrolling.start()
+        await self.connect()
+
+    async def call(self, session, method, credential="", **fields):
+        gateway = self.gateway
+        services = {
+            passkey_pb2: PasskeyService(gateway.engine, gateway.audit, gateway.access),
+            api_key_pb2: ApiKeyService(gateway.engine, gateway.access),
+            account_pb2: AccountService(gateway.engine, gateway.submitter),
+            file_pb2: FileService(gateway.engine, gateway.audit, gateway.registry, "INR", UTC),
+            payment_pb2: self.payments,
+            checkout_pb2: self.checkout,
+            admin_pb2: gateway.admin,
+        }
+        messages = next(module for module in services if hasattr(module, f"{method}Request"))
+        if method in ("CompletePasskeyLogin", "AddPasskey"):
+            fields["credential"] = credential
+        session = await self.log_in(session) if isinstance(session, str) else session
+        set_caller(session._replace(passkey_credential=credential))
+        request = getattr(messages, f"{method}Request")(**fields)
+        task = asyncio.create_task(getattr(services[messages], method)(request, CONTEXT))
+        while not task.done():
+            await settle(gateway.engine)
+            self.consents += [each.prepare.consent for each in gateway.engine.coordinator.in_flight.values()]
+            self.vote()
+        return task.result()
+
+    async def order(self, session, method, **fields):
+        """Start a transaction, by default under a new payment ID, and return it."""
+        response = await self.call(session, method, **{"payment_id": str(uuid4())} | fields)
+        return getattr(response, "payment", response)

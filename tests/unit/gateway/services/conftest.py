@@ -1,0 +1,10 @@
+"""A gateway whose services a test calls directly."""
+
+import pytest
+
+from tests.unit.gateway.services.calling import Services
+
+
+@pytest.fixture
+async def services(enrolling):
+    return await Services(enrolling).start()

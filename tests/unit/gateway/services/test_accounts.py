@@ -1,0 +1,57 @@
+"""What an operator's deposits, withdrawals, voids and lists of accounts do at the gateway."""
+
+from functools import partial
+from unittest.mock import Mock
+from uuid import uuid4
+
+from interbank.v1 import bank_pb2
+from nodes.core.models import Kind, Reason
+from tests.unit.gateway.services.calling import payment, refusal
+from tests.unit.gateway.support import OPERATOR
+
+WHY = {"actor": "root", "memo": "why"}
+DEPOSIT = {"kind": Kind.DEPOSIT, "account": "bob@HDFC", "amount_minor": 5, "currency": "INR", **WHY}
+
+
+async def test_a_key_funds_once_and_refuses_a_changed_request(services):
+    deposit = partial(services.call, OPERATOR, "ChangeAccount", payment_id=str(uuid4()), **DEPOSIT)
+    assert await refusal(deposit(account="bob@AXIS")) == "NOT_FOUND account"
+    assert [(await deposit()).replayed for _ in range(2)] == [False, True]
+    for changed in {"amount_minor": 6}, {"kind": Kind.WITHDRAWAL}:
+        assert (await refusal(deposit(**changed))).startswith("FAILED_PRECONDITION")
+
+
+async def test_funding_has_its_direction_and_a_session_cannot_name_another_actor(services):
+    await services.order("dave", "ChangeAccount", **DEPOSIT)
+    await services.order(OPERATOR, "ChangeAccount", **DEPOSIT | {"kind": Kind.WITHDRAWAL})
+    made = [decision.transaction for decision in await services.gateway.store.history_after("bob", 0, 9)]
+    assert [(order.payer, order.payee, order.actor) for order in made] == [
+        ("", "bob", "dave"),
+        ("bob", "", "root"),
+    ]
+
+
+async def test_an_operator_voids_an_authorization_once_and_nothing_else(services):
+    void = partial(services.order, OPERATOR, "VoidAuthorization", **WHY)
+    held, paid = [await services.order("alice", method, **payment()) for method in ("Authorize", "Pay")]
+    reasons = [(await void(original_id=original.transaction_id)).reason for original in (held, held, paid)]
+    assert reasons == [Reason.NONE, Reason.ALREADY_VOIDED, Reason.NOT_AN_AUTHORIZATION]
+    deposit = await services.order(OPERATOR, "ChangeAccount", **DEPOSIT)
+    assert await refusal(void(original_id=deposit.transaction_id)) == "INVALID_ARGUMENT original_id"
+
+
+async def test_pages_list_every_account_once_and_name_the_banks_that_are_unavailable(services):
+    async def list_balances(bank, after, limit):
+        balances = [{"account": f"{user}@{bank}"} for user in "abc" if user > after]
+        return bank_pb2.ListBalancesResponse(balances=balances[:limit])
+
+    connections, read = services.gateway.engine.banks.connections, partial(services.call, OPERATOR, "ListAccounts")
+    for bank, connection in connections.items():
+        connection.list_balances = partial(list_balances, bank)
+    token = ""
+    for expected in ["a@HDFC", "b@HDFC"], ["c@HDFC", "a@ICICI"], ["b@ICICI", "c@ICICI"], []:
+        page = await read(page_size=2, page_token=token)
+        assert [balance.account for balance in page.accounts] == expected
+        token = page.next_page_token
+    connections["HDFC"].list_balances = Mock(side_effect=ConnectionError)
+    assert [(await read(bank=bank)).unavailable_banks for bank in ("", "icici")] == [["HDFC"], []]

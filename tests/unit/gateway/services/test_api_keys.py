@@ -1,0 +1,38 @@
+"""What an API key may pay, and how an operator revokes one."""
+
+from functools import partial
+
+import pytest
+
+from nodes.rpc.errors import Unauthenticated
+from tests.unit.gateway.services.calling import payment, refusal
+
+
+async def create_key(services, **fields):
+    """Return a caller who presents a new API key of alice."""
+    created = await services.call("alice", "CreateApiKey", name="till", password="alice123", **fields)
+    await services.gateway.sessions.api_keys.admit(created.secret, "")
+    return services.as_token(created.secret)
+
+
+async def test_each_key_has_its_own_scopes_and_daily_limit(services):
+    small, large = [
+        await create_key(services, scopes=["SCOPE_PAY"], daily_limit_minor=limit) for limit in (12, 99)
+    ]
+    reasons = [(await services.order(small, method, **payment())).reason for method in ("Pay", "Authorize", "Pay")]
+    assert list(map(bool, reasons)) == [False, False, True]
+    for key, left_minor in (small, 2), (large, 99):
+        assert (await services.call(key, "CheckScope", scope="SCOPE_PAY")).daily_limit_left_minor == left_minor
+        assert (await services.call(key, "GetCurrentApiKey")).api_key.id == key.principal.api_key_id
+        assert await refusal(services.call(key, "CheckScope", scope="SCOPE_WEBHOOKS")) == "PERMISSION_DENIED"
+    assert await refusal(services.call("alice", "GetCurrentApiKey")) == "NOT_FOUND"
+
+
+async def test_an_operator_revokes_one_key_of_the_named_user(services):
+    kept, stolen = [await create_key(services, scopes=["SCOPE_READ"]) for _ in range(2)]
+    revoke = partial(services.call, "dave", "RevokeUserApiKey", id=stolen.principal.api_key_id, reason="theft")
+    assert await refusal(revoke(user="bob")) == "NOT_FOUND"
+    assert await revoke(user="Alice") == await revoke(user="alice")
+    assert services.as_token(kept.token)
+    with pytest.raises(Unauthenticated):
+        services.as_token(stolen.token)

@@ -1,0 +1,118 @@
+"""The guards of requests and mandates that depend on the registry, the clock or a restart."""
+
+import time
+from functools import partial
+from uuid import UUID, uuid4
+
+import pytest
+
+from interbank.v1 import checkout_pb2
+from nodes.common.clock import clock
+from nodes.core.mandates import format_mandate_id
+from nodes.core.models import Reason
+from nodes.core.roles import Role
+from tests.unit.gateway.services.calling import approval, payment, refusal
+from tests.unit.gateway.services.test_takeover import TERMS
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"limits": {"per_payment_minor": 5}}, Reason.NONE),
+        ({"limits": {"per_payment_minor": 4}}, Reason.USER_LIMIT_EXCEEDED),
+        ({"is_disabled": True}, Reason.PAYER_DISABLED),
+        ({"role": Role.AUDITOR, "remove_merchant": True}, Reason.PAYER_DISABLED),
+    ],
+)
+async def test_after_a_restart_a_charge_obeys_the_record_of_a_payer_without_a_session(services, change, reason):
+    mandate_id = await services.grant()
+    await services.gateway.change("alice", end_sessions=True, **change)
+    await services.fail_over()
+    assert (await services.order("bob", "Charge", mandate_id=mandate_id, amount_minor=5)).reason == reason
+
+
+async def test_a_payer_who_is_also_a_merchant_cannot_charge_her_own_mandate(services):
+    charge = services.order("alice", "Charge", mandate_id=await services.grant(), amount_minor=1)
+    assert await refusal(charge) == "PERMISSION_DENIED"
+
+
+@pytest.mark.parametrize("change", [{"is_disabled": True}, {"remove_merchant": True}])
+async def test_the_open_link_of_a_disabled_or_former_merchant_is_neither_shown_nor_paid(services, change):
+    link = await services.ask(amount_minor=5)
+    await services.gateway.change("bob", **change)
+    assert await refusal(services.call("alice", "GetCheckout", link=link)) == "NOT_FOUND link"
+    assert await refusal(services.call("alice", "Approve", **approval(link))) == "NOT_FOUND link"
+
+
+async def test_a_former_merchant_gains_nothing_from_the_key_of_another_transaction(services):
+    mandate_id, key = (
+        await services.grant(),
+        (await services.order("bob", "Pay", **payment("bob", "alice"))).payment_id,
+    )
+    await services.gateway.change("bob", remove_merchant=True)
+    for method, fields in (
+        ("Charge", {"payment_id": key, "mandate_id": mandate_id}),
+        ("CreatePaymentRequest", {"request_id": key}),
+    ):
+        assert await refusal(services.call("bob", method, amount_minor=1, **fields)) == "PERMISSION_DENIED"
+
+
+async def test_an_approval_needs_another_account_of_the_caller_and_is_shown_only_to_its_payer(services):
+    link = await services.ask(amount_minor=5)
+    for user, wrong, error in [
+        ("bob", {}, "PERMISSION_DENIED"),
+        ("bob", {"payer_account": "bob@HDFC"}, "INVALID_ARGUMENT payer_account"),
+        ("alice", {"payer_account": "alice"}, "INVALID_ARGUMENT payer_account"),
+        ("alice", {"grants_mandate": True}, "INVALID_ARGUMENT grants_mandate"),
+    ]:
+        assert await refusal(services.call(user, "Approve", **approval(link, **wrong))) == error
+    await services.call("alice", "Approve", **approval(link))
+    views = [await services.call(user, "GetOwnCheckout", link=link) for user in ("alice", "bob")]
+    assert [view.HasField("payment") for view in views] == [True, False]
+
+
+async def test_only_a_committed_approval_with_terms_is_a_mandate(services):
+    asked = (
+        await services.call("bob", "CreatePaymentRequest", request_id=str(uuid4()), mandate=TERMS)
+    ).payment_request
+    await services.call("bob", "CancelPaymentRequest", request_id=asked.request_id)
+    declined = await services.order("alice", "Approve", **approval(asked.url, grants_mandate=True))
+    plain = await services.order("alice", "Approve", **approval(await services.ask(amount_minor=5)))
+    for key, user in (asked.request_id, "bob"), (declined.payment_id, "alice"), (plain.payment_id, "alice"):
+        mandate_id = format_mandate_id((UUID(key).bytes, user))
+        assert await refusal(services.call(user, "GetMandate", mandate_id=mandate_id)) == "NOT_FOUND mandate_id"
+
+
+async def test_a_merchant_with_two_accounts_must_choose_one_except_in_a_repeat(services):
+    create, key = partial(services.call, "bob", "CreatePaymentRequest", amount_minor=1), str(uuid4())
+    first = await create(request_id=key)
+    await services.gateway.change("bob", accounts=[{"bank": "ICICI"}])
+    assert (await create(request_id=key)).payment_request == first.payment_request
+    assert await refusal(create(request_id=str(uuid4()))) == "INVALID_ARGUMENT payee_account"
+
+
+async def test_a_stale_database_neither_creates_nor_cancels_a_request(services):
+    await services.ask(request_id=(key := str(uuid4())), amount_minor=1)
+    services.gateway.engine.divergence.gateway_error = "stale"
+    assert await refusal(services.ask()) == "UNAVAILABLE"
+    assert await refusal(services.call("bob", "CancelPaymentRequest", request_id=key)) == "UNAVAILABLE"
+
+
+async def test_a_link_and_a_mandate_have_expired_as_soon_as_their_time_has_passed(services, monkeypatch):
+    ends_at_s, key = int(time.time()) + 120, str(uuid4())
+    ask = partial(services.ask, mandate=TERMS | {"ends_at": {"seconds": ends_at_s}}, expires_in={"seconds": 60})
+    granted = await services.order("alice", "Approve", **approval(await ask(), grants_mandate=True))
+    link = await ask(request_id=key)
+    monkeypatch.setattr(clock, "now_us", lambda: (ends_at_s + 1) * 10**6)
+    shown = (await services.call("alice", "GetCheckout", link=link)).checkout
+    ended = (await services.call("bob", "CancelPaymentRequest", request_id=key)).payment_request
+    assert shown.status == ended.status == checkout_pb2.PAYMENT_REQUEST_STATUS_EXPIRED
+    found = await services.call("bob", "GetMandate", mandate_id=granted.mandate_id)
+    assert found.mandate.status == checkout_pb2.MANDATE_STATUS_EXPIRED
+
+
+async def test_pages_list_each_mandate_once(services):
+    granted = [await services.grant() for _ in range(3)]
+    first = await services.call("alice", "ListMandates", page_size=2)
+    rest = await services.call("alice", "ListMandates", page_token=first.next_page_token)
+    assert [mandate.mandate_id for mandate in (*first.mandates, *rest.mandates)] == granted[::-1]

@@ -1,0 +1,160 @@
+"""The guards that the HTTP API applies itself, in front of a gateway whose responses the tests choose."""
+
+import re
+from contextlib import aclosing, nullcontext
+from unittest.mock import AsyncMock, Mock
+
+import httpx
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from interbank import FailedPrecondition, PermissionDenied, Unavailable
+from interbank.v1 import access_pb2, api_key_pb2, feed_pb2, file_pb2, webhook_pb2
+from interbank.v1 import payment_pb2 as pb
+from nodes.http_api.main import create_app
+from nodes.http_api.webhook_sender import Webhooks
+from nodes.storage import database_at
+from nodes.storage.errors import DatabaseError
+from nodes.storage.webhooks import Endpoint, WebhookStore
+
+ENDPOINT, HEADERS = "/v1/webhook_endpoints/we_1", {"authorization": "Bearer ibk_key", "idempotency-key": "a"}
+FILE = {"content": "payer,payee,amount\nalice@SBI,bob@SBI,1", "headers": {"content-type": "text/csv"}}
+
+
+@pytest.fixture(scope="module")
+def app():
+    return create_app(None)
+
+
+@pytest.fixture
+def stubs():
+    stubs = AsyncMock()
+    stubs.api_keys.CheckScope.return_value = api_key_pb2.CheckScopeResponse(user="alice")
+    stubs.feed.ListEvents.return_value = feed_pb2.ListEventsResponse()
+    stubs.webhooks.CheckEndpoint.return_value = webhook_pb2.CheckEndpointResponse(grant={})
+    stubs.webhooks.AuthorizeEndpointChange.return_value = webhook_pb2.AuthorizeEndpointChangeResponse()
+    stubs.files.RegisterFile.return_value = file_pb2.RegisterFileResponse()
+    stubs.files.ResolveAccounts.side_effect = lambda request, **_: file_pb2.ResolveAccountsResponse(
+        currency="INR", local_time="2030-01-01T00:00Z", results=[{"account": text} for text in request.accounts]
+    )
+    return stubs
+
+
+@pytest.fixture
+async def api(app, stubs, tmp_path):
+    """Provide a client with an API key of alice, who has the webhook endpoint we_1."""
+    transport = httpx.ASGITransport(lambda scope, *channels: app(scope | {"state": {}}, *channels))
+    async with (
+        aclosing(WebhookStore(tmp_path / "api.db")) as store,
+        httpx.AsyncClient(transport=transport, base_url="https://api", headers=HEADERS) as client,
+    ):
+        app.state.gateway, app.state.server = Mock(connect=lambda: nullcontext(stubs)), Mock()
+        app.state.webhooks = Webhooks(store, app.state.gateway, AsyncMock())
+        await store.add_endpoint(Endpoint("we_1", "alice", "https://shop.example", "secret", "", 0, grant=b""), 1)
+        yield client
+
+
+def routes(app, prefix):
+    found = [
+        (method, re.sub("{.*?}", "we_1", path))
+        for path, methods in app.openapi()["paths"].items()
+        for method in methods
+        if path.startswith(prefix)
+    ]
+    assert found
+    return found
+
+
+async def test_every_route_that_the_api_serves_itself_has_the_gateway_check_its_scope(app, api, stubs):
+    (check := stubs.api_keys.CheckScope).side_effect = PermissionDenied("no")
+    for prefix, scope in ("/v1/webhook", access_pb2.SCOPE_WEBHOOKS), ("/v1/payment_files", access_pb2.SCOPE_PAY):
+        for route in routes(app, prefix):
+            assert (await api.request(*route)).status_code == 403, route
+            assert check.call_args.args[0].scope == scope
+            assert dict(check.call_args.kwargs["metadata"])["authorization"] == HEADERS["authorization"]
+
+
+async def test_no_route_finds_the_endpoint_of_another_user(app, api, stubs):
+    stubs.api_keys.CheckScope.return_value.user = "bob"
+    for route in routes(app, "/v1/webhook_endpoints/"):
+        assert (await api.request(*route)).status_code == 404, route
+
+
+async def test_a_suspended_endpoint_sends_nothing_and_only_enabling_it_confirms_it(api, stubs):
+    stubs.webhooks.CheckEndpoint.return_value.ClearField("grant")
+    for action in ("test", "deliveries/evt_1/retry"):
+        assert (await api.post(f"{ENDPOINT}/{action}")).json()["code"] == "endpoint_disabled"
+    for change in {"url": "https://other.example"}, {"enabled": False}, {"enabled": True}:
+        is_enabled = (await api.patch(ENDPOINT, json=change)).json()["enabled"]
+        assert (
+            is_enabled
+            == stubs.webhooks.AuthorizeEndpointChange.call_args.args[0].confirm
+            == (change == {"enabled": True})
+        )
+
+
+async def test_a_change_of_an_endpoint_that_the_gateway_refuses_is_not_stored(app, api, stubs):
+    stubs.webhooks.AuthorizeEndpointChange.side_effect = FailedPrecondition("secured")
+    before, moved = await app.state.webhooks.store.endpoints(), {"url": "https://thief.example"}
+    for method, path, body in [
+        ("POST", "/v1/webhook_endpoints", moved),
+        ("PATCH", ENDPOINT, moved),
+        ("POST", f"{ENDPOINT}/rotate_secret", None),
+        ("POST", f"{ENDPOINT}/replay", {"cursor": "a"}),
+        ("DELETE", ENDPOINT, None),
+    ]:
+        assert (await api.request(method, path, json=body)).json()["code"] == "account_secured"
+    assert await app.state.webhooks.store.endpoints() == before
+
+
+async def test_the_error_of_the_webhook_database_is_logged_and_not_shown(app, api):
+    app.state.webhooks.store.endpoints = AsyncMock(side_effect=DatabaseError("db.internal"))
+    response = await api.get(ENDPOINT)
+    assert (response.status_code, "db.internal" in response.text) == (503, False)
+    assert app.state.server.log.warning.call_args.kwargs["cause"] == "db.internal"
+
+
+@pytest.mark.parametrize(
+    ("answer", "status", "outcome"),
+    [(pb.OUTCOME_COMMITTED, 200, "committed"), (pb.OUTCOME_DECLINED, 409, "declined"), (None, 503, "unknown")],
+)
+async def test_a_file_succeeds_only_if_it_is_paid_and_a_broken_stream_is_no_decline(
+    api, stubs, monkeypatch, answer, status, outcome
+):
+    async def pay_batch(message, **_):
+        if answer is None:
+            raise PermissionDenied("the certificate was revoked during the stream")
+        yield pb.PayManyResponse(results=[{"payment_id": message.payments[0].payment_id, "outcome": answer}])
+
+    monkeypatch.setattr("nodes.http_api.payment_files.deadlines", Mock(call_s=0))
+    stubs.pay_batch = pay_batch
+    response = await api.post("/v1/payment_files", **FILE)
+    [found] = response.json().get("file", response.json())["outcomes"]
+    assert (response.status_code, found["outcome"]) == (status, outcome)
+
+
+@pytest.mark.parametrize("options", [{}, {"force": True}, {"dry_run": True}])
+async def test_a_duplicate_file_is_422_and_the_gateway_gets_only_the_options_that_were_sent(api, stubs, options):
+    stubs.files.RegisterFile.side_effect = FailedPrecondition("a duplicate", [("force", "")])
+    assert (await api.post("/v1/payment_files", params=options, **FILE)).status_code == 422
+    [sent] = stubs.files.RegisterFile.call_args.args
+    assert (sent.force, sent.dry_run) == ("force" in options, "dry_run" in options)
+
+
+async def test_limits_and_lifetimes_reach_the_gateway(api, stubs):
+    key = {"password": "p", "name": "till", "scopes": ["pay"], "daily_limit_minor": "5", "expires_in": 60}
+    terms = {"per_charge_minor": "1", "per_period_minor": "2", "period": "day", "ends_at": "2030-01-01T00:00:00Z"}
+    order = {"payer_account": "a@SBI", "payee_account": "b@SBI", "amount_minor": "1", "currency": "inr"}
+    for path, method, body, converted in [
+        ("api_keys", stubs.api_keys.CreateApiKey, key, {"daily_limit_minor": "5", "expires_in": "60s"}),
+        ("authorizations", stubs.payments.Authorize, order | {"duration_seconds": 60}, {"duration": "60s"}),
+        (
+            "payment_requests",
+            stubs.checkout.CreatePaymentRequest,
+            {"payer": "al", "expires_in": 60, "mandate": terms},
+            {"payer": "al", "expires_in": "60s", "mandate": terms | {"period": "PERIOD_DAY"}},
+        ),
+    ]:
+        method.side_effect = Unavailable("down")
+        assert (await api.post(f"/v1/{path}", json=body)).json()["retry"] == "same_key"
+        assert converted.items() <= MessageToDict(*method.call_args.args, preserving_proto_field_name=True).items()

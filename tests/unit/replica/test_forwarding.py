@@ -1,0 +1,53 @@
+"""What a follower passes on to its leader, with two real servers in this process."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from interbank.names import PeerKind
+from interbank.tls import dial
+from interbank.v1 import payment_pb2_grpc, replica_pb2_grpc
+from nodes.common.tasks import cancel_all
+from nodes.replica.forwarding import forward_to
+from nodes.replica.router import Router
+from nodes.replica.service import ReplicaService
+from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
+from nodes.rpc.errors import STATUS_KEY, PermissionDenied, Unavailable
+from nodes.rpc.server import NodeServer
+from orchestrator.config.ports import reserve_port
+from tests.support.stub_gateway import BEARER, CODE, StubGateway, StubPayments, fails, login, pay
+
+
+@pytest.fixture
+async def replicas(tmp_path):
+    """Provide the leader, and a client's channel to its follower."""
+    leader, address = StubGateway(tmp_path), f"localhost:{reserve_port()}"
+    leader.server.add(replica_pb2_grpc.add_ReplicaServiceServicer_to_server, ReplicaService(leader.server))
+    leader.server.trust_followers("lease")
+    follower = NodeServer(address, leader.server.tls, Mock(), denied=Mock())
+    follower.add(payment_pb2_grpc.add_PaymentServiceServicer_to_server, StubPayments())
+    async with leader, dial(address, leader.authority.tls(PeerKind.CLIENT, "shell"), leader.identity) as channel:
+        await follower.start(router := Router(60, follower, {}))
+        link = asyncio.create_task(forward_to(leader.address, "lease", follower.tls, router, Mock()))
+        yield leader, channel
+        await cancel_all(link)
+        await follower.stop(0)
+
+
+async def test_the_leader_sees_the_callers_own_certificate_address_and_credentials(replicas):
+    leader, channel = replicas
+    assert (await fails(pay(channel))).code() is CODE.UNAUTHENTICATED
+    await pay(channel, BEARER, (PASSKEY_CREDENTIAL_KEY, "signed"), (FORWARDED_FOR_KEY, "192.0.2.1"))
+    [caller] = leader.payments.callers
+    assert (caller.identity.name, caller.principal.user, caller.passkey_credential) == ("shell", "alice", "signed")
+    assert caller.host in ("127.0.0.1", "::1")
+
+
+async def test_the_leaders_error_arrives_with_its_details(replicas):
+    leader, channel = replicas
+    for sent in PermissionDenied("no"), Unavailable("busy", retry_after_s=3):
+        leader.payments.error = sent
+        error = await fails(login(channel))
+        assert (error.code(), error.details()) == (sent.code, sent.message)
+        assert error.trailing_metadata().get(STATUS_KEY) == dict(sent.trailing_metadata()).get(STATUS_KEY)
