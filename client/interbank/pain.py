@@ -21,7 +21,6 @@ from uuid import uuid4
 from xml.parsers import expat
 
 from interbank.errors import FailedPrecondition
-from interbank.money import fold_currency
 from interbank.sanitize import describe_character, escape_unprintable, quote
 
 Fields = dict[str, tuple[int, str]]
@@ -242,7 +241,7 @@ class Reader:
         fields["batch_id"] = batch["batch_id"]
         fields["date"] = batch["date"]
         for role, scope in (("payer", batch), ("payee", fields)):
-            if (stated := scope.get(f"{role}_currency")) and fold_currency(stated[1]) != fields["currency"][1]:
+            if (stated := scope.get(f"{role}_currency")) and stated[1] != fields["currency"][1]:
                 problem = f"the {role}'s account is in {stated[1]}, but the amount is in {fields['currency'][1]}"
                 self._defer(stated[0], "AM03", f"{problem}; currencies are not converted, so correct one of them")
         for name in batch.keys() & ("payer_bank", "payer_bic"):
@@ -338,7 +337,7 @@ class _Walker:
         elif node.field:
             self._text, self.parser.CharacterDataHandler = "", self._keep_text
             if "Ccy" in attributes:
-                self._scopes[-1]["currency"] = line, fold_currency(attributes["Ccy"])
+                self._scopes[-1]["currency"] = line, attributes["Ccy"]
 
     def _end(self, _: str) -> None:
         if self._skipped_depth:

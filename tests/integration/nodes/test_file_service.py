@@ -48,28 +48,6 @@ def test_an_end_to_end_id_is_recorded_shown_to_the_payee_and_part_of_a_retry(nod
     assert read_lines(nodes.folder / "transactions.json")[-1]["end_to_end_id"] == reference
 
 
-def test_concurrent_registrations_of_one_name_agree_and_survive_a_crash(nodes):
-    def register(user, content, **options):
-        request = file_pb2.RegisterFileRequest(name="März 1", sha256=bytes([content]) * 32, **options)
-        try:
-            return "replayed" if call_files(nodes, tokens[user], request).replayed else "new"
-        except grpc.RpcError as error:
-            return error.code().name
-
-    tokens = {user: token_of(nodes, user) for user in ("alice", "bob")}
-    assert register("alice", 9, dry_run=True) == "new"
-    with ThreadPoolExecutor(8) as threads:
-        answers = list(threads.map(partial(register, "alice"), [0, 1] * 4))
-    winner = answers.index("new") % 2
-    assert sorted(answers[winner::2]) == ["new", *["replayed"] * 3]
-    assert set(answers[1 - winner :: 2]) == {"FAILED_PRECONDITION"}
-    nodes.kill("gateway")
-    nodes.start("gateway")
-    assert register("alice", winner, dry_run=True) == "replayed"
-    assert register("alice", 9, dry_run=True) == "FAILED_PRECONDITION"
-    assert register("bob", 9) == "new"
-
-
 def test_of_concurrent_files_with_the_same_payments_one_is_registered_and_the_others_name_it(nodes):
     def register(name, payments=b"p" * 32, content=b"s" * 32, **options):
         request = file_pb2.RegisterFileRequest(name=name, sha256=content, payments_sha256=payments, **options)

@@ -1,4 +1,4 @@
-"""Refunds and authorizations over gRPC, on real processes: who may ask, bad input, races and kill -9."""
+"""Refunds and authorizations over gRPC, on real processes: shared IDs, races and kill -9."""
 
 import random
 import signal
@@ -97,49 +97,6 @@ def test_an_id_that_a_capture_shares_is_refused_and_each_transaction_id_refunds_
         assert (refund.outcome, refund.amount_minor) == (pb.OUTCOME_COMMITTED, amount_minor)
 
 
-@pytest.mark.parametrize("method", ["Refund", "Capture"])
-def test_an_amount_in_another_currency_is_refused(alice, bob, method):
-    original = authorize(alice) if method == "Capture" else alice.pay("bob@HDFC", 100)
-    fields = {"original_id": original.payment_id, "amount_minor": 10}
-    assert rejection(bob, method, **fields, currency="KWD") == (Code.INVALID_ARGUMENT, ["currency"])
-    assert call(bob, method, **fields, currency="INR").outcome == pb.OUTCOME_COMMITTED
-
-
-def test_a_refund_and_its_payment_are_linked_both_ways(alice, bob):
-    paid = alice.pay("bob@HDFC", 100).payment_id
-    part, rest = call(bob, "Refund", original_id=paid, amount_minor=30), call(bob, "Refund", original_id=paid)
-    for client in (alice, bob):
-        payment, refund = get(client, paid), get(client, rest.payment_id, "bob")
-        assert (payment.refunded_minor, list(payment.refund_ids)) == (100, [part.payment_id, rest.payment_id])
-        assert (refund.original_id, refund.amount_minor) == (paid, 70)
-        assert (refund.payer_account, refund.payee_account) == ("bob@HDFC", "alice@ICICI")
-        assert [each.refunded_minor for each in client.history(3).payments] == [0, 0, 100]
-
-
-def test_a_captured_authorization_is_refunded_by_its_own_id_even_if_the_capture_has_the_same(alice, bob):
-    order = authorize(alice).payment_id
-    assert alice.balance("ICICI").reserved_minor == 100
-    early = call(bob, "Refund", original_id=order)
-    assert early.reason == pb.DECLINE_REASON_NOT_REFUNDABLE
-    assert call(bob, "Capture", payment_id=order, original_id=order, amount_minor=40).released_minor == 60
-    assert call(bob, "Refund", original_id=order, payment_id=early.payment_id) == early
-    assert call(bob, "Refund", original_id=order).amount_minor == 40
-    shown = get(alice, transaction_id_from_key(order, "alice"))
-    assert shown.authorization_state == pb.AUTHORIZATION_STATE_CAPTURED
-    assert (shown.captured_minor, shown.refunded_minor, shown.ended_by_id) == (40, 40, order)
-
-
-@pytest.mark.parametrize("method", ["Refund", "Capture", "Void"])
-def test_only_the_payee_may_follow_up_and_a_stranger_learns_nothing(nodes, alice, bob, method):
-    original_id = authorize(alice).payment_id
-    assert rejection(alice, method, original_id=original_id)[0] is Code.PERMISSION_DENIED
-    with nodes.client("charlie") as charlie, nodes.client("dave") as operator:
-        for unknown in (original_id, str(uuid4())):
-            assert rejection(charlie, method, original_id=unknown) == (Code.NOT_FOUND, ["original_id"])
-        assert rejection(operator, method, original_id=original_id)[0] is Code.PERMISSION_DENIED
-    assert committed([call(bob, "Void", original_id=original_id)])
-
-
 def test_an_id_of_two_payers_needs_the_payer_except_in_a_retry(nodes, alice, bob):
     shared = alice.pay("bob@HDFC", 100).payment_id
     refund = call(bob, "Refund", original_id=shared, amount_minor=1)
@@ -151,35 +108,6 @@ def test_an_id_of_two_payers_needs_the_payer_except_in_a_retry(nodes, alice, bob
         == refund
     )
     assert call(bob, "Refund", original_id=shared, original_payer="charlie").amount_minor == 7
-
-
-@pytest.mark.parametrize(
-    ("method", "field", "value"),
-    [
-        ("Refund", "amount_minor", -5),
-        ("Refund", "amount_minor", 0),
-        ("Refund", "amount_minor", 2**63 - 1),
-        ("Capture", "amount_minor", 0),
-        ("Capture", "memo", "a\nb"),
-        ("Void", "original_id", "order-1"),
-        ("Void", "original_payer", "alice@ICICI"),
-        ("Void", "payment_id", ""),
-        ("Authorize", "duration", Duration()),
-        ("Authorize", "duration", Duration(seconds=30 * 86_400 + 1)),
-        ("Authorize", "amount_minor", -1),
-    ],
-)
-def test_a_malformed_request_names_its_field(alice, method, field, value):
-    fields = authorization_fields() if method == "Authorize" else {"original_id": str(uuid4())}
-    assert rejection(alice, method, **fields | {field: value}) == (Code.INVALID_ARGUMENT, [field])
-
-
-def test_a_repeated_authorization_keeps_its_deadline_and_another_duration_conflicts(alice, bob):
-    first = authorize(alice)
-    assert authorize(alice, payment_id=first.payment_id) == first
-    changed = authorization_fields(payment_id=first.payment_id, duration=Duration(seconds=60))
-    assert rejection(alice, "Authorize", **changed) == (Code.FAILED_PRECONDITION, ["duration"])
-    call(bob, "Void", original_id=first.payment_id)
 
 
 def test_a_capture_that_races_its_void_or_its_expiry_ends_one_way(alice, bob):

@@ -24,10 +24,10 @@ async def replicas(tmp_path):
     """Provide the leader, and a client's channel to its follower."""
     leader, address = StubGateway(tmp_path), f"localhost:{reserve_port()}"
     leader.server.add(replica_pb2_grpc.add_ReplicaServiceServicer_to_server, ReplicaService(leader.server))
-    leader.server.trust_followers("lease")
     follower = NodeServer(address, leader.server.tls, Mock(), denied=Mock())
     follower.add(payment_pb2_grpc.add_PaymentServiceServicer_to_server, StubPayments())
     async with leader, dial(address, leader.authority.tls(PeerKind.CLIENT, "shell"), leader.identity) as channel:
+        leader.server.trust_followers("lease")
         await follower.start(router := Router(60, follower, {}))
         link = asyncio.create_task(forward_to(leader.address, "lease", follower.tls, router, Mock()))
         yield leader, channel

@@ -11,7 +11,7 @@ from tests.unit.gateway.services.calling import payment, refusal
 async def create_key(services, **fields):
     """Return a caller who presents a new API key of alice."""
     created = await services.call("alice", "CreateApiKey", name="till", password="alice123", **fields)
-    await services.gateway.sessions.api_keys.admit(created.secret, "")
+    await services.gateway.access.api_keys.admit(created.secret, "")
     return services.as_token(created.secret)
 
 

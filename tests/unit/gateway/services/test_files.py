@@ -12,7 +12,7 @@ from nodes.core.registry import Bank
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.services.files import find_duplicate
 from nodes.rpc.errors import RpcError
-from tests.unit.gateway.administered import BANKS
+from tests.unit.gateway.administered import BANKS, entry
 from tests.unit.gateway.services.calling import payment
 
 HOUR_US = 3600 * 10**6
@@ -100,8 +100,8 @@ async def test_an_outcome_is_found_only_for_the_same_order_of_the_same_user(serv
 
 async def test_an_account_resolves_by_name_iban_or_bic_only_if_it_exists(services):
     iban = "DE89370400440532013000"
-    await services.enrolling.declare(BANKS | {"HDFC": Bank("HDFC", bic="HDFCINBBXXX")})
-    await services.gateway.add("carol", accounts=[{"bank": "HDFC", "iban": iban}])
+    carol = entry("carol", accounts={"HDFC": 0}, ibans={"HDFC": iban})
+    await services.gateway.apply([carol], BANKS | {"HDFC": Bank("HDFC", bic="HDFCINBBXXX")})
     known = ["Carol@hdfc", f"iban:{iban.lower()}", "carol@bic:HDFCINBB"]
     unknown = ["carol@ICICI", "zed@HDFC", "carol@bic:HDFCINBB123", f"iban:{iban[:-1]}1"]
     found = await services.call("bob", "ResolveAccounts", accounts=known + unknown)
