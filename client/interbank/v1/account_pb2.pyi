@@ -48,7 +48,7 @@ class ChangeAccountRequest(google.protobuf.message.Message):
     a withdrawal, and must be 0 for a change of status.
     """
     currency: builtins.str
-    """The currency of the account, as an upper-case ISO 4217 code. It is required even for a change of status."""
+    """The currency of the account, as an ISO 4217 code in either case. It is required even for a change of status."""
     actor: builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.

@@ -1129,7 +1129,7 @@ class RefundRequest(google.protobuf.message.Message):
     memo: builtins.str
     """An optional note about the refund: up to 140 characters on one line."""
     currency: builtins.str
-    """The currency that the caller expects the original transaction to have, as an upper-case ISO 4217 code.
+    """The currency that the caller expects the original transaction to have, as an ISO 4217 code in either case.
     Optional. If the currencies differ, the call fails with `INVALID_ARGUMENT`.
     """
     idempotency_key: builtins.str
@@ -1369,7 +1369,7 @@ class CaptureRequest(google.protobuf.message.Message):
     memo: builtins.str
     """An optional note about the capture: up to 140 characters on one line."""
     currency: builtins.str
-    """The currency that the caller expects the authorization to have, as an upper-case ISO 4217 code. Optional. If
+    """The currency that the caller expects the authorization to have, as an ISO 4217 code in either case. Optional. If
     the currencies differ, the call fails with `INVALID_ARGUMENT`.
     """
     idempotency_key: builtins.str
