@@ -9,10 +9,11 @@ from interbank.names import PeerKind
 from interbank.tls import dial
 from interbank.v1 import payment_pb2_grpc, replica_pb2_grpc
 from nodes.common.tasks import cancel_all
+from nodes.core.roles import Role
 from nodes.replica.forwarding import forward_to
 from nodes.replica.router import Router
 from nodes.replica.service import ReplicaService
-from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
+from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY, Principal
 from nodes.rpc.errors import STATUS_KEY, PermissionDenied, Unavailable
 from nodes.rpc.server import NodeServer
 from orchestrator.config.ports import reserve_port
@@ -22,7 +23,8 @@ from tests.support.stub_gateway import BEARER, CODE, StubGateway, StubPayments, 
 @pytest.fixture
 async def replicas(tmp_path):
     """Provide the leader, and a client's channel to its follower."""
-    leader, address = StubGateway(tmp_path), f"localhost:{reserve_port()}"
+    alice = Principal("alice", Role.CUSTOMER, "id", needs_passkey=True)
+    leader, address = StubGateway(tmp_path, authenticate=lambda *_: alice), f"localhost:{reserve_port()}"
     leader.server.add(replica_pb2_grpc.add_ReplicaServiceServicer_to_server, ReplicaService(leader.server))
     follower = NodeServer(address, leader.server.tls, Mock(), denied=Mock())
     follower.add(payment_pb2_grpc.add_PaymentServiceServicer_to_server, StubPayments())
