@@ -13,7 +13,6 @@ from interbank.v1 import access_pb2, api_key_pb2, feed_pb2, file_pb2, webhook_pb
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api.main import create_app
 from nodes.http_api.webhook_sender import Webhooks
-from nodes.storage import database_at
 from nodes.storage.errors import DatabaseError
 from nodes.storage.webhooks import Endpoint, WebhookStore
 

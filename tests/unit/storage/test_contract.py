@@ -242,6 +242,7 @@ async def test_a_chain_and_its_checkpoints_survive_a_restart(start, name):
     assert await store.read_chain(0, END) == page
     assert await store.read_chain(1, 2) == ChainPage(page.entries[1:2], page.checkpoints[2:4])
     assert await store.newest_checkpoint("SBI") == PeerCheckpoint("SBI", 6, PEER.hash)
+    assert await store.newest_checkpoint("ICICI") is None
 
 
 async def test_a_batch_is_one_commit_and_a_read_is_none(gateway, bank):
@@ -418,6 +419,13 @@ async def test_an_open_is_neither_in_a_history_nor_a_payment_of_its_bank(gateway
     assert await (await gateway.restart()).forget_banks([]) == ["ICICI"]
 
 
+async def test_a_payment_is_no_open_and_an_authorization_is_no_turnover(gateway):
+    await commit_gateway(gateway.store, [decision(1), authorization(2, 30)])
+    assert await gateway.store.opens_of("bob") == []
+    for user in ("alice", "bob"):
+        assert [row[3:5] for row in await gateway.store.turnover(user, 0, 9)] == [(1, 100)]
+
+
 async def test_sessions_are_created_and_removed(gateway):
     a, b, c = (
         Session(id_, "alice", "d", "client/shell", "t", at, 9.5, is_for_approval=id_ == "a")
@@ -463,6 +471,7 @@ async def test_a_subject_is_found_at_its_own_provider_and_a_bank_lists_only_its_
     reader = (await gateway.restart()).registry
     assert [await reader.find_subjects(at, ["1", "3"]) for at in ("HDFC", "staff")] == [users[:1], []]
     assert [await reader.read_customers("HDFC", after, 9) for after in ("", "b.b")] == [users[:2], users[1:2]]
+    assert [user.name for user in await reader.read_users("", 9, "z")] == sorted(names)
     assert await reader.read_enrolled() == {"b.b": "HDFC", "ba": "HDFC", "ivan": "SBI"}
 
 
@@ -510,9 +519,11 @@ async def test_a_history_has_what_is_visible_to_the_user_in_both_directions(gate
     await commit_gateway(
         gateway.store, [decision(n, outcome, other_initiator=each) for n, (each, outcome) in enumerate(cases, 1)]
     )
-    for user, expected in {"alice": [1, 2, 3, 5, 7], "bob": [1, 3, 4, 5, 7], "carol": []}.items():
-        assert sequences(await gateway.store.history(user, END, 9)) == expected[::-1]
-        assert sequences(await gateway.store.history_after(user, 0, 9)) == expected
+    for user, expected in {"alice": [1, 2, 3, 5, 7], "bob": [1, 3, 4, 5, 7], "al": [], "carol": []}.items():
+        for bound in range(10):
+            earlier, later = [n for n in expected if n < bound], [n for n in expected if n > bound]
+            assert sequences(await gateway.store.history(user, bound, 9)) == earlier[::-1]
+            assert sequences(await gateway.store.history_after(user, bound, 9)) == later
         assert sequences(await gateway.store.history_after(user, 1, 3)) == expected[1:4]
         await gateway.restart()
 
@@ -529,6 +540,7 @@ async def test_the_followups_of_a_transaction_are_those_that_committed(gateway):
     found = await gateway.store.load_followups([key(90), key(91), key(92)])
     assert repr(found) == repr({key(90): Followups(Kind.REFUND, 42), key(91): Followups(Kind.CAPTURE, 100)})
     assert [sequences(await gateway.store.read_followups(key(90), limit)) for limit in (9, 1)] == [[1, 5], [1]]
+    assert await gateway.store.load_followups([key(92)]) == {}
 
 
 async def test_a_bank_sums_the_committed_followups_in_its_journal(bank):
@@ -590,6 +602,7 @@ async def test_an_open_request_and_an_untold_revocation_are_due_and_mandates_are
     pages = ("bob", 99, 9), ("bob", 99, 1), ("bob", 7, 9), ("alice", 99, 9), ("amy", 99, 9), ("dave", 99, 9)
     found = [sequences(await gateway.store.mandates_of(*page)) for page in pages]
     assert found == [[7, 4], [7], [4], [4], [], []]
+    assert await gateway.store.mandates_of("alice", 4, 9) == []
     granted_by = partial(gateway.store.mandates_of, before=99, limit=9, granted_only=True)
     assert (sequences(await granted_by("alice")), sequences(await granted_by("bob"))) == ([4], [])
     pages = (("", 0), 9), (("", 0), 1), (("alice", 4), 9), (("carol", 7), 9)
@@ -724,6 +737,7 @@ async def test_opening_balances_are_read_by_user_and_are_not_payments(bank):
     await commit_ledger(bank.store, entries=[DECLINED])
     assert await bank.store.read_openings("alice", 9) == [carol, dave]
     assert await bank.store.load_openings(["dave", "nobody"]) == [dave]
+    assert [entry.payment_id for entry in await bank.store.load_openings(["alice"])] == [b""]
     assert [(each.payment_id, each.initiator) for each in await bank.store.read_openings("", 2)] == [
         (b"", "alice"),
         (b"", "carol"),
@@ -960,6 +974,7 @@ async def test_reading_after_a_chain_entry_skips_older_records_but_finds_those_t
     await commit_gateway(gateway.store, newer)
     head, wanted = await gateway.store.chain_head(), [decision(1).transaction.payment_id]
     assert await gateway.store.read_related(wanted, 1, 5) == [refund(3), refund(5)]
+    assert await gateway.store.read_related([decision(2).transaction.payment_id], 0, 5) == [decision(2)]
     await gateway.stop()
     with gateway.database.read_gateway(start) as records:
         assert (flat(records.decisions), records.count, chain_of(records)) == (newer, 1, ([head], [], []))
