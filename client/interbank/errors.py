@@ -32,6 +32,13 @@ GATEWAY = "the gateway"
 """The name that error messages use for the gateway. They refer to a bank by the bank's own name."""
 CERTIFICATE_FIELD = "certificate"
 """The field name that a node reports in a violation when it rejects the caller's certificate."""
+DIFFERS = " differs"
+"""The text after the field's name in an idempotency conflict, by which a program finds the name to translate."""
+RETRY_ADVICE = "; the payment was not started, retry with the same id"
+"""The advice that ends the gateway's message for a payment that it cannot start yet.
+
+A program that retries by itself omits the advice when it shows the message.
+"""
 
 _DETAILS_KEY = "grpc-status-details-bin"
 # gRPC reports all connection failures as UNAVAILABLE. Only these parts of its messages distinguish them.

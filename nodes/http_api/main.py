@@ -14,7 +14,7 @@ from fastapi import FastAPI, Request, Response
 from starlette.routing import Match
 
 from interbank.deadlines import scale_deadlines
-from interbank.errors import Rejected
+from interbank.errors import DIFFERS, Rejected
 from interbank.names import PeerKind
 from nodes.common.clock import clock
 from nodes.common.outgoing_proxy import Proxy, proxy_options
@@ -50,7 +50,7 @@ _HTTP_NAMES = {
 """Maps gRPC field names to their HTTP names, where the two differ."""
 _HTTP_NAMES_WITH_ID = _HTTP_NAMES | {"mandate_id": "id", "request_id": "id"}
 """The same mapping for routes that have an ``id`` in their path."""
-_GRPC_NAME = re.compile(r"(^|(?<=; ))\w+(?=: )|\b(next_)?page_token\b|\b\w+(?= differs)")
+_GRPC_NAME = re.compile(rf"(^|(?<=; ))\w+(?=: )|\b(next_)?page_token\b|\b\w+(?={DIFFERS})")
 """Matches the places in a gateway error message where a field name can appear."""
 
 

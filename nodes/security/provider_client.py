@@ -243,7 +243,7 @@ class ProviderClient:
             )
             raise ProviderError(f"cannot be reached, because {error}", advice) from None
         except (httpx.InvalidURL, OSError, UnicodeError) as error:
-            if "CERTIFICATE_VERIFY_FAILED" in str(error):
+            if isinstance(error, ssl.SSLCertVerificationError):
                 advice = f"check the names and dates in the certificate of {request.url.host}, or set `ca`"
                 raise ProviderError("has a TLS certificate that is not trusted", advice) from error
             raise ProviderError("cannot be reached", _NETWORK_ADVICE) from error

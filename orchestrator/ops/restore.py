@@ -580,7 +580,7 @@ def recover_node(  # noqa: PLR0913 - one for each option
                 process.wait()
     if process.returncode:
         raise CommandError(
-            stderr.decode(errors="replace").strip().partition("Error: ")[2] or "the recovery exited unexpectedly"
+            stderr.decode(errors="replace").strip().removeprefix("Error: ") or "the recovery exited unexpectedly"
         )
     result: dict[str, Any] = json.loads(stdout)
     return result

@@ -27,7 +27,7 @@ def assert_has_recorded_history(cluster, recording):
     else:
         users = json.loads(cluster.run("user", "ls", "-o", "json").stdout)["users"]
         assert [user["name"] for user in users if user["passkeys"]] == ["charlie"]
-    assert cluster.run("audit").stdout.endswith("all records agree\n")
+    assert cluster.report("audit")["is_clean"]
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
@@ -47,7 +47,7 @@ def test_a_commit_log_recovers_the_gateway_exactly(recording, tmp_path):
         restore(recording, cluster, None)
         unpack_recovery_files(recording, cluster)
         (tmp_path / "state/gateway.db").unlink()
-        assert "the result is exact" in cluster.run("recover", "gateway", "--reason", "lost").stderr
+        assert not cluster.report("recover", "gateway", "--reason", "lost")["uncertain"]
         assert_has_recorded_history(cluster, recording)
 
 

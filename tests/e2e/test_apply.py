@@ -80,7 +80,7 @@ def test_an_invalid_file_changes_nothing_shows_in_the_status_and_lets_the_gatewa
     invalid["users"][0]["disabled"], invalid["users"][1]["role"] = True, "king"
     with edited(users, users.read_text(), json.dumps(invalid)):
         wait_until(lambda: cluster.nodes()["gateway"].has_warning(WarningCode.APPLY_REJECTED), "the refusal")
-        assert "users[1].role: must be customer" in cluster.run("status", expect=16).stdout
+        assert "users[1].role" in cluster.run("status", expect=16).stdout
         cluster.run("restart", "gateway")
         assert can_log_in(cluster, "alice")
     cluster.run("up")

@@ -13,7 +13,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
-from orchestrator.pki.certificates import issue_leaf, list_leaves
+from orchestrator.pki.certificates import REVOKED, issue_leaf, list_leaves
 from orchestrator.shell.session import connect
 from tests.e2e.load import Customers
 from tests.support.timing import wait_until
@@ -73,10 +73,9 @@ def test_an_old_client_loads_its_new_certificate_after_an_authority_rotation(clu
 
 def test_a_revoked_bank_stays_locked_out_until_its_certificate_is_rotated(cluster):
     revoked = cluster.run("certs", "revoke", "HDFC")
-    assert "`cluster certs rotate HDFC` issues a new certificate" in revoked.stderr
-    assert certificates_of(cluster)["HDFC"]["problem"] == "was revoked"
-    reason = "its certificate was revoked"
-    wait_until(lambda: reason in cluster.nodes()["HDFC"].reason, "HDFC reports the revocation")
+    assert "`cluster certs rotate HDFC`" in revoked.stderr
+    assert certificates_of(cluster)["HDFC"]["problem"] == REVOKED
+    wait_until(lambda: ("HDFC", "certificate_revoked") in cluster.warnings(), "HDFC reports the revocation")
     status = cluster.run("status", expect=None)
     assert status.returncode & 2
     assert "revoked" in status.stdout

@@ -27,15 +27,15 @@ def connect(cluster, **options):
     return Client(address, certs=cluster.folder / "certs", name="shell", retry=False, **options)
 
 
-def wait_for_status(cluster, text):
-    wait_until(lambda: text in cluster.run("status", expect=None).stdout, text)
+def wait_for_warning(cluster, process, code):
+    wait_until(lambda: (process, code) in cluster.warnings(), code)
 
 
 @contextmanager
 def wrong_clock(cluster, process, shift):
     with cluster.begin("chaos", "clock", process, "--by", shift, "--for", "5m") as command:
         try:
-            wait_for_status(cluster, f"! {process}: its clock is")
+            wait_for_warning(cluster, process, "clock_wrong")
             yield
         finally:
             command.kill()
@@ -50,10 +50,11 @@ def test_a_gateway_that_jumps_ahead_and_restarts_expires_nothing_and_ends_no_ses
         with wrong_clock(cluster, "gateway", "40d"):
             with pytest.raises(NotStarted, match="clock is wrong"):
                 alice.pay(*PAYMENT)
-            assert "gateway: its clock is 40 days ahead" in cluster.run("doctor", expect=None).stdout
+            assert "40 days" in cluster.run("doctor", expect=None).stdout
             assert 'node_clock_error_seconds{node="gateway"} 3.45' in cluster.run("metrics").stdout
             cluster.run("chaos", "kill", "gateway")
-            wait_for_status(cluster, "gateway: its clock is 40 days ahead of HDFC, ICICI")
+            wait_until(lambda: "HDFC, ICICI" in str(cluster.nodes()["gateway"].warnings), "both banks disagree")
+            wait_for_warning(cluster, "gateway", "clock_wrong")
         assert bob.payment_request("order").status == "open"
         assert bob.capture(authorization.transaction_id).outcome == "committed"
         assert alice.pay(*PAYMENT).outcome == "committed"
@@ -86,8 +87,8 @@ def test_a_bank_with_a_wrong_clock_delays_only_its_own_payments(cluster):
     with connect(cluster) as alice:
         alice.login("alice", "alice123")
         with wrong_clock(cluster, "HDFC", "-1h"):
-            wait_for_status(cluster, "refuses payments with HDFC, whose clock is 60 minutes behind")
-            with pytest.raises(NotStarted, match="the clock of HDFC"):
+            wait_for_warning(cluster, "gateway", "bank_clock_wrong")
+            with pytest.raises(NotStarted, match="HDFC"):
                 alice.pay(*PAYMENT, idempotency_key="rent")
             assert alice.pay("alice@ICICI", *PAYMENT[1:]).outcome == "committed"
         assert alice.pay(*PAYMENT, idempotency_key="rent").outcome == "committed"

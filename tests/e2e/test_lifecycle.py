@@ -69,7 +69,7 @@ def test_a_second_up_reports_changed_settings_and_applies_none(cluster, edit):
     edit("cluster.yaml", "# profile: standard", "profile: test\nliveness: {hung_after: 9s}")
     stderr = cluster.run("up").stderr
     assert "The cluster is already up" in stderr
-    assert "profile, liveness changed in cluster.yaml since the cluster was started" in stderr
+    assert "profile, liveness" in stderr
     assert pids(cluster) == before
     rejected = cluster.run("chaos", "crash", "HDFC", "--at", "bank.vote.after-send", "--wait", "100ms", expect=1)
     assert "without `profile: test`" in rejected.stderr
@@ -126,7 +126,8 @@ def test_a_bank_is_added_while_the_others_run_and_a_restarted_gateway_still_know
 
     os.kill(before["gateway"], signal.SIGKILL)
     wait_until(lambda: pids(cluster)["gateway"] != before["gateway"] and is_ready(cluster), "the gateway is back")
-    assert "killed by signal 9; next start in 0.1 s" in cluster.run("events").stdout
+    events = map(json.loads, cluster.run("events", "-o", "json").stdout.splitlines())
+    assert ("backoff", "killed") in [(event["event"], event.get("reason_code")) for event in events]
     assert cluster.shell_json("alice", "pay bob@HDFC 4 from AXIS")["payment"]["state"] == "committed"
     cluster.run("audit")
 

@@ -249,8 +249,7 @@ def test_a_bank_joins_with_a_key_and_a_ledger_that_the_operator_never_sees(tmp_p
         flags = ["--ledger=core:MemoryLedger", "--ledger-path=..", "--ledger-options=../private.json"]
         bank = subprocess.Popen([host / "SBI" / "start", *flags], env={**os.environ, "PYTHON": sys.executable})
         try:
-            refusal = "SBI refuses to open the account of charlie: the bank has its own ledger"
-            wait_until(lambda: refusal in str(cluster.nodes()["gateway"].warnings), "the refusal")
+            wait_until(lambda: ("gateway", "account_refused") in cluster.warnings(), "the refusal")
             text = config.read_text()
             write_ledger(cluster.folder, "SBI", {})  # only for its zeros in users.json
             config.write_text(text)

@@ -119,7 +119,7 @@ def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster)
         wait_until(lambda: not bank.list_in_doubt(), "the end of the hold")
     assert_stopped(cluster)
     assert changes(cluster)["@suspense"] == 2_000
-    assert "own ledger stopped" in cluster.run("status", expect=None).stdout
+    assert "ledger_stopped" in {code for _, code in cluster.warnings()}
     assert "own ledger: HDFC: the ledger differs" in cluster.run("audit", expect=8).stdout
     assert "-₹53.00" in cluster.run("reconcile", "HDFC", expect=1).stdout
     assert "no confirmation" in cluster.run("reconcile", "HDFC", "--correct", "--reason", "x", expect=1).stderr

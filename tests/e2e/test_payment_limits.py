@@ -9,6 +9,7 @@ import pytest
 
 from interbank import PaymentOrder
 from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
+from tests.support.statuses import warning_codes
 from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(180)]
@@ -148,7 +149,7 @@ def test_a_cap_bounds_concurrent_payments_and_lowering_it_stops_only_new_ones(cl
     authorization = free.authorize("free@C", "shop@B", "79.99", "INR")
     assert not status(cluster).warnings
     assert race([free, shop], ["free@C", "shop@C"], "1") == [""] * 20 + [CAP] * 80
-    assert [warning.partition(" of ")[0] for warning in status(cluster).warnings] == ["C has 0.01 left"]
+    assert warning_codes(status(cluster)) == ["cap_nearly_reached C"]
 
     assert "banks.C.net_debit_cap: 'plenty' is not an amount" in set_cap(cluster, "plenty").stderr
     assert pay(free, "free@C", "1") == CAP

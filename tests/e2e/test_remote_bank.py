@@ -74,7 +74,7 @@ def test_up_starts_the_other_nodes_and_explains_what_the_banks_host_needs(cluste
     sbi = cluster.nodes()["SBI"]
     assert (sbi.state, sbi.pid) == ("REMOTE", None)
     assert not (cluster.folder / "state" / "SBI.db").exists()
-    assert "SBI will open its new accounts (2 pending)" in cluster.run("status", expect=2 + 16).stdout
+    assert ("gateway", "accounts_pending") in cluster.warnings(expect=2 + 16)
     for command in ("restart SBI", "chaos kill SBI"):
         assert "SBI runs elsewhere" in cluster.run(*command.split(), expect=1).stderr
 
@@ -96,7 +96,7 @@ def test_the_bank_pays_and_is_audited_after_a_gateway_restart(cluster, host):
     cluster.run("restart", "gateway")
     wait_until(lambda: is_ready(cluster), "SBI is ready")
     assert "Paid" in cluster.shell("bob", "pay charlie@SBI 5 from HDFC")
-    assert "all records agree" in cluster.run("audit").stdout
+    assert cluster.report("audit")["is_clean"]
 
 
 def test_the_bank_gets_a_new_certificate_and_revocations_without_an_export(cluster, host):
@@ -130,4 +130,4 @@ def test_a_file_audit_can_include_the_database_copied_from_the_other_host(cluste
     failed = cluster.run("audit", "--files", expect=1)
     assert "another host" in failed.stderr
     database = str(host.folder / "state" / "SBI.db")
-    assert "all records agree" in cluster.run("audit", "--files", "--bank", "SBI", database).stdout
+    assert cluster.report("audit", "--files", "--bank", "SBI", database)["is_clean"]

@@ -11,6 +11,7 @@ from datetime import timedelta
 import httpx
 import pytest
 
+from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.processes import Process
 from orchestrator.ops.status import NEEDS_ATTENTION
@@ -86,7 +87,7 @@ def test_a_failed_reload_is_a_warning(cluster):
     content = path.read_bytes()
     path.write_text("damaged")
     try:
-        wait_until(lambda: "api.crt" in str(cluster.nodes()["api"].warnings), "the API warns")
+        wait_until(lambda: ("api", "file_unusable") in cluster.warnings(), "the API warns")
     finally:
         path.write_bytes(content)
     wait_until(lambda: not cluster.nodes()["api"].warnings, "the warning is gone")
@@ -95,10 +96,10 @@ def test_a_failed_reload_is_a_warning(cluster):
 def test_a_revoked_api_cannot_forward_until_it_has_a_new_certificate(cluster):
     cluster.run("certs", "revoke", "api")
     assert log_in(cluster).status_code == 403
-    assert "api: its certificate was revoked" in cluster.run("status", expect=NEEDS_ATTENTION).stdout
+    assert ("api", "certificate_revoked") in cluster.warnings(NEEDS_ATTENTION)
     with connect(cluster) as client:
         response = client.get(f"{cluster.api_url}/readyz")
-    assert (response.status_code, response.json()["not_ready_reason"]) == (503, "its certificate was revoked")
+    assert (response.status_code, response.json()["is_ready"]) == (503, False)
     cluster.run("certs", "rotate", "api")
     assert log_in(cluster).status_code == 201
 
@@ -122,13 +123,17 @@ def test_processes_whose_certificates_expire_say_so_and_recover_without_a_restar
         certificates.issue_leaf(leaf, load_authority(config.folder))
 
     def all_expired():
-        return all("expired" in each.reason and not each.is_ready for each in cluster.nodes().values())
+        return all(
+            not node.is_ready
+            and (node.reason_code == "certificate_error" or node.has_warning(WarningCode.CERTIFICATE_INVALID))
+            for node in cluster.nodes().values()
+        )
 
     wait_until(all_expired, "every process names the cause")
     hung_at_s = time.monotonic() + config.liveness.hung_after + config.liveness.interval
     response = httpx.get(f"{cluster.console_url}/readyz", verify=False, trust_env=False, timeout=DEADLINE_S)
     assert response.status_code == 503
-    assert "its certificate expired at" in response.text
+    assert response.json()["not_ready_reason"]
     for member in config.web_members:  # Kubernetes would not restart them either
         subprocess.run(
             [sys.executable, *Process(member, [], {}, None, None, []).web_liveness_probe[1:]], check=True

@@ -142,7 +142,7 @@ def test_a_backup_from_another_host_has_the_webhooks_although_a_replica_is_froze
         done = call(elsewhere, "backup", "saved")
         assert done.returncode == 0, done.stderr
         wait_until(lambda: not cluster.nodes()["api-1"].is_ready, "a failed health check")
-        assert "api-1: is not serving, so api has one" in cluster.run("status", expect=NEEDS_ATTENTION).stdout
+        assert ("api-1", "replica_not_serving") in cluster.warnings(NEEDS_ATTENTION)
     finally:
         cluster.run("chaos", "resume", "api")
 

@@ -83,9 +83,7 @@ def assert_unchanged(cluster, *operations):
     surprises = find_surprises(expected, observed, known)
     assert not surprises, "\n".join(surprises)
     assert_reconciles(cluster.folder, "SBI")
-    report = cluster.run("audit").stdout
-    assert "all records agree" in report
-    return report
+    return cluster.run("audit").stdout  # which fails if it has any finding
 
 
 def test_the_history_has_a_step_for_every_kind():
@@ -176,11 +174,11 @@ def test_the_history_survives_the_recovery_of_every_bank(cluster):
 def test_the_history_survives_the_recovery_of_the_gateway(cluster):
     cluster.lose_database("gateway")
     assert "cluster recover gateway" in cluster.run("doctor", expect=None).stdout
-    notes = cluster.run("recover", "gateway", *BY_EVE).stderr
+    recovery = cluster.report("recover", "gateway", *BY_EVE)
     cluster.run("audit", "--files")
     start(cluster)
     assert_unchanged(cluster)
-    assert "the result is exact" in notes
+    assert not recovery["uncertain"]
 
 
 @pytest.mark.ci

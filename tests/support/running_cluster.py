@@ -152,6 +152,14 @@ class RunningCluster:
         done = self.run("shell", "-u", user, "-o", "json", "-e", line, password=f"{user}123")
         return json.loads(done.stdout.splitlines()[-1])
 
+    def report(self, *args: str, expect: int | None = 0) -> dict[str, Any]:
+        """Run a `cluster` command with ``-o json``, and return the document that it prints."""
+        return json.loads(self.run(*args, "-o", "json", expect=expect).stdout)
+
+    def warnings(self, expect: int | None = None) -> set[tuple[str, str]]:
+        """Return the process name and the code of each warning of `cluster status`."""
+        return {(found["name"], found["code"]) for found in self.report("status", expect=expect)["coded_warnings"]}
+
     def nodes(self) -> dict[str, Any]:
         """Return the status of every node by name."""
         return _handle(self.folder).nodes()

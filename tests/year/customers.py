@@ -41,6 +41,8 @@ class Customer:
         """The ids of the payments that have committed."""
         self.failures: list[str] = []
         """Every attempt that did not commit."""
+        self.not_started = 0
+        """The number of attempts that the gateway did not start."""
         self._account, self._client = account, connect(certs, "till")
         user = account.partition("@")[0]
         self._client.login(user, password_of(user))
@@ -53,6 +55,7 @@ class Customer:
                 payment = self._client.pay(self._account, payee, "1.00", "INR", idempotency_key=key)
             except interbank.ClientError as error:
                 self.failures.append(f"{type(error).__name__}: {error}")
+                self.not_started += isinstance(error, interbank.NotStarted)
                 continue
             if payment.outcome == "committed":
                 self.acknowledged.append(str(key))
@@ -73,18 +76,20 @@ Attempt = Callable[[], bool]
 
 def try_password(certs: Path, user: str, password: str) -> Attempt:
     client = connect(certs, "till")
-    return lambda: _is_accepted(lambda: client.login(user, password), "password is wrong")
+    return lambda: _is_accepted(lambda: client.login(user, password), interbank.Unauthenticated)
 
 
 def try_session(certs: Path, user: str) -> Attempt:
     """Log in now, and use only that session later."""
     client = connect(certs, "till")
     client.login(user, password_of(user), renew=False)
-    return lambda: _is_accepted(client.balances, "session has ended")
+    return lambda: _is_accepted(client.balances, interbank.Unauthenticated)
 
 
 def try_certificate(certs: Path, name: str) -> Attempt:
-    return lambda: _is_accepted(lambda: connect(certs, name).login("alice", password_of("alice")), "was revoked")
+    return lambda: _is_accepted(
+        lambda: connect(certs, name).login("alice", password_of("alice")), interbank.TlsError
+    )
 
 
 def try_certificate_at_api(certs: Path, name: str) -> Attempt:
@@ -97,11 +102,9 @@ def try_certificate_at_api(certs: Path, name: str) -> Attempt:
     return attempt
 
 
-def _is_accepted(call: Callable[[], object], refusal: str) -> bool:
+def _is_accepted(call: Callable[[], object], refusal: type[interbank.ClientError]) -> bool:
     try:
         call()
-    except interbank.ClientError as error:
-        if refusal not in str(error):
-            raise
+    except refusal:
         return False
     return True

@@ -1,11 +1,13 @@
 """Hosts with a network and files of their own, and as much of systemd as it takes to start an exported unit."""
 
+import json
 import os
 import re
 import shlex
 import shutil
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -57,6 +59,11 @@ class Host:
         click.echo(f"{self.name}$ cluster {command}\n{result.stdout}", nl=False)
         assert not (check and result.returncode), f"`cluster {command}` exited with {result.returncode}"
         return result
+
+    def report(self, command: str, *, check: bool = True) -> dict[str, Any]:
+        """Run `cluster` with ``-o json``, and return the document, which lines of progress may surround."""
+        output = "\n" + self.cluster(f"{command} -o json", check=check).stdout
+        return dict(json.JSONDecoder().raw_decode(output, output.index("\n{") + 1)[0])
 
     def receive(self, folder: Path, name: str) -> Path:
         """Copy a folder of another host into /srv, as `scp -rp` does."""

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import click
 
+from nodes.common.warning_codes import WarningCode
 from tests.support.load import Load
 from tests.support.namespaces import BRIDGE_IP, create_network
 from tests.support.timing import wait_until
@@ -175,23 +176,24 @@ class Year:
     def lose_the_gateway_and_recover(self) -> None:
         self.lose_database("gateway", advice="cluster recover gateway")
         self.collect_databases()
-        assert "the result is exact" in self.office.cluster("recover gateway --reason 'disk failure'").stdout
+        assert not self.office.report("recover gateway --reason 'disk failure'")["uncertain"]
         self.return_databases()
         _require_refusals(self.withdrawn)
 
     def fill_a_disk(self) -> None:
-        host, failures = self.nodes["HDFC"], self.failures()
+        host, refused = self.nodes["HDFC"], self.alice.not_started + self.bob.not_started
         size = shutil.disk_usage(host.data)
         # This leaves half of the reserve.
         host.run(f"fallocate --length {size.free - size.total // 20} /var/lib/interbank/ballast")
-        wait_until(lambda: any("disk space" in each for each in self.failures() - failures), "a refused payment")
-        assert "is nearly full" in self.operator.cluster("status", check=False).stdout
+        wait_until(lambda: self.alice.not_started + self.bob.not_started > refused, "a refused payment")
+        assert WarningCode.DISK_NEARLY_FULL in self.warning_codes()
         self.operator.cluster("backup backups/tuesday")
         host.run("rm /var/lib/interbank/ballast")
 
     def audit_the_year(self) -> None:
         self.wait_until_healthy()
-        assert "0 in doubt | full audit | all records agree" in self.operator.cluster("audit").stdout
+        audit = self.operator.report("audit")
+        assert (audit["is_clean"], audit["is_incremental"], audit["in_doubt"]) == (True, False, 0)
         _require_refusals(self.withdrawn)
         assert try_password(self.stolen, "carol", _NEW_PASSWORD)(), "carol's new password is refused"
         kept = self.before_backup | (self.acknowledged() - self.before_restore)
@@ -205,7 +207,7 @@ class Year:
         self.collect_databases()
         with closing(sqlite3.connect(self.own_folder / "state/HDFC.db")) as database, database:
             database.execute("UPDATE account SET posted = posted + 500 WHERE name = 'carol'")
-        assert "account carol" in self.office.cluster("audit --files", check=False).stdout
+        assert "carol" in str(self.office.report("audit --files", check=False)["findings"])
         click.echo(
             f"\nPASSED: {len(kept):,} payments are kept, the restore undid {len(undone):,},"
             f" and {len(self.withdrawn)} withdrawn credentials are refused."
@@ -257,7 +259,8 @@ class Year:
         if node == "gateway":
             assert advice in self.nodes[node].await_refusal()
         else:
-            wait_until(lambda: advice in self.operator.cluster("status", check=False).stdout, advice)
+            wait_until(lambda: WarningCode.DATABASE_DIVERGED in self.warning_codes(), "the warning")
+            assert advice in self.operator.cluster("status", check=False).stdout
         for host in self.nodes.values():
             if host.name != node or node != "gateway":
                 host.stop()
@@ -305,6 +308,9 @@ class Year:
 
     def acknowledged(self) -> set[str]:
         return {*self.alice.acknowledged, *self.bob.acknowledged}
+
+    def warning_codes(self) -> set[str]:
+        return {warning["code"] for warning in self.operator.report("status", check=False)["coded_warnings"]}
 
     def failures(self) -> Counter[str]:
         return Counter([*self.alice.failures, *self.bob.failures])

@@ -63,11 +63,12 @@ def check(event: Event, values: Mapping[str, str | None]) -> dict:
             payee_account=values["payee_account"],
         )
     except SettingsError as error:
-        if "blocked" in str(error) and not settings.ALLOW_HTTP_TO_PRIVATE_NETWORKS:
+        if error.setting == "url" and not settings.ALLOW_HTTP_TO_PRIVATE_NETWORKS:
             raise SettingsError(
                 "url",
-                f"pretix does not connect to private addresses such as that of {client.url}. Use the API's public"
-                " URL, or set allow_http_to_private_networks = on in the section [pretix] of pretix.cfg.",
+                f"{error} Note that pretix does not connect to private addresses. If {client.url} has one, use the"
+                " API's public URL, or set allow_http_to_private_networks = on in the section [pretix] of"
+                " pretix.cfg.",
             ) from None
         raise
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec import json
 
+from interbank.errors import DIFFERS, RETRY_ADVICE
 from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.coordinator import (
@@ -159,19 +160,19 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
                 if field == "kind"
                 else "look up that payment before you pay again with a new key"
             )
-            message = f"this is already the idempotency key of another payment: {field} differs; {advice}"
+            message = f"this is already the idempotency key of another payment: {field}{DIFFERS}; {advice}"
             return FailedPrecondition(message, [(field, message)])
         case BankUnknown(bank, field):
             message = f"there is no bank {bank[:40]!r}"
             return NotFound(message, [(field, message)])
         case BankUnavailable(bank):
-            message = f"{bank} is unavailable; the payment was not started, retry with the same id"
+            message = f"{bank} is unavailable{RETRY_ADVICE}"
             return Unavailable(message, retry_after_s=RETRY_AFTER_S)
         case DiskFull(node):
-            message = f"{node} is short of disk space; the payment was not started, retry with the same id"
+            message = f"{node} is short of disk space{RETRY_ADVICE}"
             return Unavailable(message, retry_after_s=RETRY_AFTER_S)
         case WrongClock(node):
-            message = f"the clock of {node} is not trusted; the payment was not started, retry with the same id"
+            message = f"the clock of {node} is not trusted{RETRY_ADVICE}"
             return Unavailable(message, retry_after_s=RETRY_AFTER_S)
         case Overloaded():
             message = "too many payments are in flight; retry later with the same payment ID"

@@ -13,6 +13,7 @@ from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
 from nodes.common.failpoints import Trigger, arm_failpoint
 from nodes.common.process import EXIT_TEMPFAIL
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
+from tests.support.statuses import warning_codes
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -100,7 +101,7 @@ def test_a_node_whose_disk_is_nearly_full_refuses_new_payments_until_there_is_sp
         leave_free(5)
         refusal = f"UNAVAILABLE: {name} is short of disk space; the payment was not started"
         wait_until(lambda: try_to_pay().startswith(refusal), "a refusal")
-        assert "until 10 MiB are free" in nodes.status(name).warnings[0]
+        assert "disk_nearly_full" in warning_codes(nodes.status(name))
         assert caller.pay("bob@HDFC", 1, payment_id=earlier.payment_id).decided_at == earlier.decided_at
         if name == "HDFC":
             assert caller.pay("charlie@SBI", 1).outcome == OUTCOME_COMMITTED

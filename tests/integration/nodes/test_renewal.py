@@ -16,6 +16,7 @@ from tests.integration.handshakes.stress import handshake
 from tests.support.credentials import Authority, swap_in
 from tests.support.load import ROUTES, Load
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, read_lines
+from tests.support.statuses import warning_codes
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -143,7 +144,7 @@ def test_unusable_files_change_nothing_and_are_reported_in_the_status(nodes):
     serial = served_serial(nodes, "HDFC")
     swap_in(files.certificate, b"nonsense")
     wait_until(lambda: bool(nodes.status("HDFC").warnings), "a warning")
-    assert nodes.status("HDFC").warnings[0].endswith("HDFC.crt is not a PEM certificate: replace it")
+    assert warning_codes(nodes.status("HDFC")) == ["file_unusable"]
     assert served_serial(nodes, "HDFC") == serial
     swap_in(files.certificate, good)
     wait_until(lambda: not nodes.status("HDFC").warnings, "no warning")

@@ -29,6 +29,7 @@ from interbank.v1 import (
     webhook_pb2_grpc,
 )
 from interbank.v1 import payment_pb2 as pb
+from nodes.common.process import EXIT_CONFIG
 from nodes.core.limits import UserLimits
 from nodes.core.registry import Bank
 from orchestrator.config.ports import reserve_port
@@ -507,3 +508,12 @@ def test_a_new_leader_starts_with_the_limits_and_with_their_use(nodes):
     nodes.declare("charlie", limits=None)
     nodes.banks["SBI"] = Bank("SBI")
     nodes.apply(follower)
+
+
+def test_a_replica_whose_database_was_replaced_prints_only_its_reason(tmp_path, postgres):
+    with ReplicatedNodes(tmp_path, postgres) as nodes:
+        nodes.start("gateway-1")
+        nodes.kill("gateway-1")
+        nodes.locations["gateway"] = postgres.create_database()
+        assert nodes.spawn("gateway-1").wait(DEADLINE_S) == EXIT_CONFIG
+        assert len(nodes.stderr("gateway-1").splitlines()) == 1, nodes.stderr("gateway-1")

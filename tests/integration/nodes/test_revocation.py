@@ -27,6 +27,7 @@ from nodes.common.file_watch import POLL_INTERVAL_S
 from nodes.gateway.registry import bank_dialer
 from tests.support.credentials import swap_in
 from tests.support.running_nodes import DEADLINE_S, UserClient
+from tests.support.statuses import warning_codes
 from tests.support.timing import until, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -123,8 +124,10 @@ def test_a_revoked_bank_is_disconnected_both_ways_and_its_new_certificate_is_acc
             alice.pay("bob@HDFC", 1)
         assert (unavailable.value.code(), "HDFC" in unavailable.value.details()) == (CODE.UNAVAILABLE, True)
         assert alice.pay("charlie@SBI", 1).outcome == pb.OUTCOME_COMMITTED
-        wait_until(lambda: "was revoked" in nodes.status("HDFC").not_ready_reason, "HDFC reports the revocation")
-        assert nodes.status("HDFC").warnings == ["its certificate was revoked: run `cluster certs rotate HDFC`"]
+        wait_until(
+            lambda: warning_codes(nodes.status("HDFC")) == ["certificate_revoked"], "HDFC reports the revocation"
+        )
+        assert not nodes.status("HDFC").is_ready
         # The revocation survives a restart: the gateway reads it from its disk.
         nodes.kill("gateway")
         nodes.spawn("gateway")
@@ -211,7 +214,7 @@ def test_a_revocation_applies_even_while_the_nodes_own_key_is_unusable(nodes):
             wait_until(lambda: nodes.status("gateway").warnings, "a warning")
             revoke(nodes, shell)
             wait_until(lambda: is_denied(alice), "rejected")
-            assert "can be read by others" in nodes.status("gateway").warnings[0]
+            assert "file_unusable" in warning_codes(nodes.status("gateway"))
         finally:
             key.chmod(0o600)
 

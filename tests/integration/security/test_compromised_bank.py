@@ -17,6 +17,7 @@ from tests.integration.security.target import CODE, run_target
 from tests.support.prepares import acknowledge
 from tests.support.registry import cached_hash
 from tests.support.running_nodes import read_lines
+from tests.support.statuses import warning_codes
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -116,10 +117,8 @@ async def test_a_bank_that_gives_payers_no_outcome_is_reported_and_false_totals_
 
     async with serving(target, CompromisedBank(respond)):
         assert await asyncio.to_thread(pay) is CODE.DATA_LOSS
-        [warning] = (await asyncio.to_thread(target.nodes.status, "gateway")).warnings
-        assert warning.startswith(
-            f"{BANK} reports committed payments on which the gateway has no decision (1 in total)"
-        )
+        status = await asyncio.to_thread(target.nodes.status, "gateway")
+        assert warning_codes(status) == [f"decisions_missing {BANK}"]
         currencies.append("of no country")
         await asyncio.to_thread(target.call, "OperatorService/CreateSnapshot", files=target.operator)
         await asyncio.to_thread(

@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from nodes.common.errors import ConfigError, TransientError
+from nodes.common.exit_reason import exit_reason_option
 from nodes.common.process import EXIT_CONFIG, EXIT_CRASHED, EXIT_TEMPFAIL, node_options, parse_duration, run_node
 from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, DatabaseInUse
 
@@ -137,3 +138,16 @@ def test_a_node_exits_when_its_engine_fails_even_if_stderr_is_full():
     command = [sys.executable, "-c", DYING.format(error="apsw.FullError('it is full')")]
     with Path("/dev/full").open("w") as full:
         assert subprocess.run(command, stderr=full, timeout=30, check=False).returncode == EXIT_TEMPFAIL
+
+
+@pytest.mark.parametrize("error", [ConfigError, TransientError, KeyError])
+def test_a_node_sends_the_reason_for_its_exit_to_its_supervisor(error):
+    async def serve(stop):
+        raise error("its own reason")
+
+    read_fd, write_fd = os.pipe()
+    command = click.command()(exit_reason_option(lambda: run_node(serve)))
+    CliRunner().invoke(command, [f"--exit-reason-fd={write_fd}"])
+    os.close(write_fd)
+    with os.fdopen(read_fd) as pipe:
+        assert "its own reason" in pipe.read()

@@ -12,6 +12,7 @@ from orchestrator import waiting
 from orchestrator.chaos.harness import cluster
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.waiting import Deadline, communicate, poll, while_shrinking
+from tests.unit.orchestrator.described import node
 
 
 class Machine:
@@ -91,7 +92,7 @@ def test_only_a_new_low_of_a_backlog_is_progress(machine, backlog, expected_s):
 def test_a_starting_node_is_progress_unless_it_keeps_crashing(machine, handle, monkeypatch, describe, expected_s):
     def fetch_nodes(_):
         state, starts = describe(machine.now_s)
-        return [{"name": "HDFC", "state": state, "starts": starts}]
+        return [node(state=state, starts=starts)]
 
     monkeypatch.setattr(cluster, "fetch_nodes", fetch_nodes)
     assert machine.gives_up_after_s(handle.deadline()) == expected_s

@@ -34,6 +34,7 @@ from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, payment, settle
 from tests.support.in_process_cluster import InProcessCluster, complete
 from tests.support.recovery import log_location, logging_commits, open_store, rebuild_gateway
+from tests.support.statuses import codes_from, warning_codes
 from tests.support.timing import wait_until
 from tests.unit.gateway.administered import entry
 
@@ -111,8 +112,7 @@ class Logged:
             return {name: sorted(connection.execute(f"SELECT * FROM {name}"), key=repr) for name in COMPARED}
 
     def warnings(self):
-        self.log.describe(status := GetStatusResponse())
-        return list(status.warnings)
+        return codes_from(self.log.describe)
 
     def recover(self, *others, **options):
         return rebuild_gateway(self.nodes.paths, self.location, *others, **options)
@@ -196,9 +196,9 @@ def test_the_log_catches_up_on_what_took_effect_while_its_disk_was_full(used, lo
         for number in range(logins):
             used.commit(sessions=SessionChanges(created=[Session(str(number), "bob", "", "", "", 1.0, 2.0)]))
         nodes.pay()
-        [warning] = used.warnings()
-    assert "cannot write its commit log" in warning
-    assert "No space left" in warning
+        used.log.describe(status := GetStatusResponse())
+    assert warning_codes(status) == ["commit_log_unwritable"]
+    assert "No space left" in status.warnings[0]
     with used.running():
         assert used.warnings() == []
     used.assert_exact_recovery()
@@ -207,7 +207,7 @@ def test_the_log_catches_up_on_what_took_effect_while_its_disk_was_full(used, lo
 async def test_a_catch_up_gains_on_payments_however_rare_its_turns_are(tmp_path, monkeypatch):
     for name, value in (("_START_CATCH_UP_S", 0), ("_PAGE_RECORDS", 2), ("_GAIN_MIN", 1), ("_LAG_WARNING_S", 0)):
         monkeypatch.setattr(f"nodes.gateway.logs.commit_log.{name}", value)
-    logged, turns = Logged(tmp_path), 0
+    logged, turns, warnings = Logged(tmp_path), 0, set()
     with logged.running(with_log=False) as nodes:
         for _ in range(10):
             nodes.pay(1)
@@ -218,12 +218,14 @@ async def test_a_catch_up_gains_on_payments_however_rare_its_turns_are(tmp_path,
         assert turns < 100
         for _ in range(5):
             nodes.pay(1)
+        warnings.update(logged.warnings())
         await function(nodes.gateway)
 
     with logged.running() as nodes:
         with patch("nodes.gateway.logs.commit_log.asyncio.sleep", side_effect=EOFError), suppress(EOFError):
             await logged.log.run(after_payments)  # It sleeps only once it has caught up.
         assert turns > 5
+        assert warnings == {"commit_log_behind"}
         assert logged.warnings() == []
 
 

@@ -19,7 +19,7 @@ from nodes.core.models import (
     Transaction,
 )
 from nodes.core.participant import Participant
-from nodes.core.records import RECORDS_LOST, BankRecords, Chain
+from nodes.core.records import BankRecords, Chain
 from nodes.recovery.rules import RecoveryError, rebuild_decisions, replay, trace_journals
 
 ID = bytes(15) + b"a"
@@ -92,7 +92,7 @@ def test_an_attempt_held_by_all_its_banks_stays_unknown():
     rebuilt = rebuild([aborted(2)], sbi_holds=[held("SBI")], hdfc_holds=[held("HDFC")])
     assert rebuilt.decisions == []
     assert [(*found.key, found.epoch, found.recorded) for found in rebuilt.unknown] == 2 * [
-        (*KEY, 3, RECORDS_LOST)
+        (*KEY, 3, "nothing: the gateway's records of it were lost")  # Existing databases contain this marker.
     ]
     inside = Hold(ID, "alice", 3, "alice", "bob", 5, "INR", 6)
     assert len(rebuild(sbi_holds=[inside]).unknown) == 1

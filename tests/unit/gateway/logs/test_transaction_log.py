@@ -10,7 +10,6 @@ from unittest.mock import Mock, patch
 import pytest
 from msgspec.structs import replace
 
-from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.errors import ConfigError
 from nodes.common.tasks import cancel_all
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
@@ -21,6 +20,7 @@ from nodes.telemetry import archives
 from nodes.telemetry.archives import list_archives, list_logs, read_log
 from tests.support.archives import archive_now
 from tests.support.processes import file_size_limit
+from tests.support.statuses import codes_from
 from tests.support.timing import until
 from tests.unit.gateway.support import make_engine, store_decisions
 
@@ -148,9 +148,8 @@ async def test_a_start_leaves_most_lines_for_later_and_new_payments_wait_behind_
         await log.open(store)
         await store_decisions(store, decisions(6))
         log.append(decisions(6))
-        log.describe(status := GetStatusResponse())
         assert logged_sequences(path) == [1, 2]
-        assert "has reached transaction 2" in status.warnings[0]
+        assert codes_from(log.describe) == ["transaction_log_behind"]
     assert await sequences_after_start(path, store, 7) == list(range(1, 8))  # as after a crash
 
 
@@ -218,6 +217,7 @@ async def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(pat
         with file_size_limit(limit):  # there is room for half a line
             file.append(decisions(sequence))
             await catch_up(file, store)
+        assert codes_from(file.describe) == ["transaction_log_unwritable"] * (sequence in (2, 3))
     file.close()
     assert [json.loads(line)["sequence"] for line in path.read_text().splitlines()] == [1, 2, 3, 4]
 

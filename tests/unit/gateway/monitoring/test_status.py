@@ -8,6 +8,7 @@ from interbank.v1 import operator_pb2 as pb
 from nodes.core.clocks import Verdict
 from nodes.gateway.monitoring.balance_monitor import BalanceCheck
 from nodes.gateway.monitoring.status import GatewayStatusReporter
+from tests.support.statuses import codes_from
 from tests.unit.gateway.support import make_engine
 
 
@@ -46,15 +47,15 @@ def test_a_bank_alone_is_blamed_for_a_different_time_only_if_the_gateways_clock_
         reporter.engine.clock, "verdict", lambda: Verdict(is_confirmed, wrong_banks={"HDFC": 10**9})
     )
     [shown] = describe(reporter).warnings
+    assert codes_from(reporter.describe) == ["bank_clock_wrong HDFC"]
     assert ("HDFC" in shown, "gateway's clock" in shown) == (True, not is_confirmed)
 
 
 def test_a_stale_database_is_a_warning(reporter):
     reporter.engine.banks.connections["HDFC"].divergence = "HDFC's database is stale"
-    assert describe(reporter).warnings == ["HDFC's database is stale"]
+    assert codes_from(reporter.describe) == ["database_diverged"]
 
 
 def test_payments_that_a_bank_contradicts_are_a_warning(reporter):
     reporter.engine.coordinator.contradicted[bytes(16), "alice"] = "HDFC"
-    [shown] = describe(reporter).warnings
-    assert shown.startswith("HDFC reports committed payments on which the gateway has no decision (1 in total)")
+    assert codes_from(reporter.describe) == ["decisions_missing HDFC"]

@@ -109,7 +109,7 @@ def test_an_unknown_command_is_a_usage_error(run):
         ),
         (click.ClickException("not now"), ["not now"]),
         (apsw.FullError("not an error"), ["the disk is full or failing: not an error"]),
-        (Unavailable("the gateway is unavailable"), ["the gateway is unavailable: `cluster status` shows why"]),
+        (Unavailable("any text"), ["any text: `cluster status` shows why"]),
     ],
 )
 def test_user_errors_are_one_line_each_and_one_json_object(call, error, lines):

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from nodes.common.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import file_lock, is_held
 from orchestrator.output.errors import CommandError
@@ -205,3 +206,13 @@ def test_no_node_is_restarted_or_added_after_the_program_has_changed(cluster, tm
         next(restart_nodes(cluster.folder, "HDFC", TIMEOUT_S))
     bring_up(load_config(cluster.folder.config), TIMEOUT_S)
     assert cluster.pids() == pids
+
+
+@pytest.mark.parametrize(
+    ("role", "decisive"), [("api", {"certificate_revoked", "apply_rejected"}), ("gateway", {"apply_rejected"})]
+)
+def test_up_stops_waiting_only_for_a_warning_that_keeps_a_process_from_becoming_ready(role, decisive):
+    def is_settled(code):
+        return up.is_settled([node(role, role=role, is_ready=False, warnings=[NodeWarning(code, "any text")])])
+
+    assert set(filter(is_settled, WarningCode)) == decisive
