@@ -196,6 +196,8 @@ class Node(ABC, Generic[NodeStore]):
             exchange = self._certificates.exchange_revocations(self._list_gateways)
             stack.push_async_callback(cancel_all, spawn_or_die(exchange))
             stack.push_async_callback(self._prober.close)
+            # After an error the server is still running, and gRPC would try to stop it on the closed event loop.
+            stack.push_async_callback(self._server.stop, 0)
             if database.is_shared:
                 await self._replicate(database, stop)
             else:

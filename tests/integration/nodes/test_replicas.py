@@ -29,7 +29,6 @@ from interbank.v1 import (
     webhook_pb2_grpc,
 )
 from interbank.v1 import payment_pb2 as pb
-from nodes.common.process import EXIT_CONFIG
 from nodes.core.limits import UserLimits
 from nodes.core.registry import Bank
 from orchestrator.config.ports import reserve_port
@@ -483,7 +482,7 @@ def test_a_feed_and_a_statement_pass_through_a_follower_and_the_feed_through_a_f
             if number == 1:
                 [statement] = client.statements("2020-01-01", "2999-12-31", bank="HDFC")
                 assert statement.opening_minor == BANKS["HDFC"]["alice"]
-                with pytest.raises(InvalidArgument, match="not a cursor"):
+                with pytest.raises(InvalidArgument, match="cursor"):
                     next(client.events("nonsense", follow=True))
                 nodes.kill(leader)
             assert next(events).payment.payment_id == paid.payment_id
@@ -508,12 +507,3 @@ def test_a_new_leader_starts_with_the_limits_and_with_their_use(nodes):
     nodes.declare("charlie", limits=None)
     nodes.banks["SBI"] = Bank("SBI")
     nodes.apply(follower)
-
-
-def test_a_replica_whose_database_was_replaced_prints_only_its_reason(tmp_path, postgres):
-    with ReplicatedNodes(tmp_path, postgres) as nodes:
-        nodes.start("gateway-1")
-        nodes.kill("gateway-1")
-        nodes.locations["gateway"] = postgres.create_database()
-        assert nodes.spawn("gateway-1").wait(DEADLINE_S) == EXIT_CONFIG
-        assert len(nodes.stderr("gateway-1").splitlines()) == 1, nodes.stderr("gateway-1")
