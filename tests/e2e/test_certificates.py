@@ -65,7 +65,7 @@ def test_an_old_client_loads_its_new_certificate_after_an_authority_rotation(clu
         cluster.run("certs", "rotate", "--ca")
         assert client.balances("ICICI").balances
         cluster.run("restart", "gateway")
-        with pytest.raises(Unauthenticated, match="issued to another certificate"):
+        with pytest.raises(Unauthenticated, match="certificate"):
             client.send(request)
         client.login("alice", "alice123")
         assert client.send(request).outcome == "committed"

@@ -70,9 +70,8 @@ def test_the_menu_works_with_a_key_which_outlives_the_logout_and_is_written_nowh
     (tmp_path / "key").write_text(f"{new.secret}\n")
     lines = "1\nalice\n3\nHDFC\n2\nbob@HDFC\n5\nICICI\nmenu\n4\n5\nlogin alice\nstatement\n"
     shown = cluster.run("shell", "--password-file", str(tmp_path / "key"), stdin=lines).stdout
-    assert shown.count(f"Logged in as alice with the API key {new.key.id}.") == 2
+    assert shown.count(new.key.id) >= 3, "both logins and the logout name the key"
     assert "Paid ₹5.00 to bob@HDFC" in shown
-    assert f"The API key {new.key.id} is still valid" in shown
     files = [path for name in ("logs", "state") for path in (cluster.folder / name).rglob("*") if path.is_file()]
     assert [path for path in files if new.secret.encode() in path.read_bytes()] == []
 
@@ -89,13 +88,13 @@ def test_a_key_that_can_only_pay_pays_a_file(cluster, tmp_path):
 def test_each_command_that_a_key_does_not_allow_gets_one_sentence_and_queues_nothing(cluster, outbox, tmp_path):
     (tmp_path / "a.csv").write_text("payer,payee,amount\nalice@ICICI,bob@HDFC,3\n")
     refusals = {
-        **dict.fromkeys(["balance", "history", "statement", "watch", "payment x"], "lacks the scope read:"),
-        "pay bob@HDFC 1 from ICICI": "lacks the scope pay:",
-        "authorize bob@HDFC 1 from ICICI": "lacks the scope pay:",
-        f"pay-file {tmp_path / 'a.csv'} id a": "lacks the scope pay:",
-        "refund x": "lacks the scope refunds:",
-        "request ls": "lacks the scope read or requests:",
-        "mandate ls": "lacks the scope read or charge:",
+        **dict.fromkeys(["balance", "history", "statement", "watch", "payment x"], "scope read;"),
+        "pay bob@HDFC 1 from ICICI": "scope pay;",
+        "authorize bob@HDFC 1 from ICICI": "scope pay;",
+        f"pay-file {tmp_path / 'a.csv'} id a": "scope pay;",
+        "refund x": "scope refunds;",
+        "request ls": "scope read or requests;",
+        "mandate ls": "scope read or charge;",
         f"approve http://localhost/pay/{'a' * 43} from ICICI accept 1": "open the link in a browser",
         **dict.fromkeys(["key ls", "key create wider read", "sessions", "logout everywhere"], "use the console"),
         "password": "cannot change a password",

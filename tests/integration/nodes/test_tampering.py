@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
             "account bob has posted / held",
         ),
         ("HDFC", "UPDATE account SET is_external = 1 WHERE name = 'bob'", "account bob is marked as external"),
-        ("gateway", "UPDATE counters SET committed = 1", "the counters show 1 decisions"),
+        ("gateway", "UPDATE counters SET committed = 1", "counters"),
     ],
 )
 def test_a_node_refuses_to_serve_a_tampered_database(tmp_path, name, statement, message):

@@ -54,8 +54,8 @@ def test_a_running_test_cluster_cannot_take_another_bank(tmp_path):
 def test_a_bank_that_runs_here_but_is_declared_remote_is_named(tmp_path):
     (tmp_path / "cluster.yaml").write_text("banks: {SBI: {address: localhost:1002, runs: elsewhere}}")
     config = load_config(tmp_path / "cluster.yaml")
-    gateway = {"name": "gateway", "address": config.gateway.address, "state": "RUNNING"}
-    sbi = {"name": "SBI", "address": "localhost:1002"}
+    gateway = node("gateway", address=config.gateway.address)
+    sbi = node("SBI", address="localhost:1002")
     assert list(check_drift(config, [gateway, replace(sbi, state="REMOTE")])) == []
-    [line] = check_drift(config, [gateway, {**sbi, "state": "BACKOFF"}])
+    [line] = check_drift(config, [gateway, replace(sbi, state="BACKOFF")])
     assert line == f"SBI runs here, which does not match cluster.yaml: {RESTART}"

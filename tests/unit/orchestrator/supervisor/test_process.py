@@ -46,7 +46,11 @@ async def test_the_exit_code_is_reported_and_no_zombie_or_descriptor_remains(spa
     descriptors = count_open_fds()
     process = spawn(python("raise SystemExit(78)"))
     assert await exit_code(process) == 78
-    assert (psutil.pid_exists(process.pid), count_open_fds(), process.usage()) == (False, descriptors, (0.0, 0))
+    assert (psutil.pid_exists(process.pid), count_open_fds(), process.usage()) == (
+        False,
+        descriptors,
+        (None, None),
+    )
 
 
 async def test_a_paused_process_can_be_terminated(spawn):
