@@ -79,7 +79,7 @@ def audit_running(
 
 def _audit_snapshot(config: ClusterConfig, outbox: Path | None, since: AuditCheckpoint | None) -> AuditReport:
     # The outbox is read first, so that the snapshot contains every outcome in it.
-    receipts = read_receipts(outbox) if outbox else []
+    receipts = list(read_receipts(outbox)) if outbox else []
     with read_running(config, since) as records:
         return audit(*records, receipts, since)
 
@@ -254,11 +254,16 @@ def open_outbox(path: Path) -> Iterator[Outbox]:
         yield Outbox(Path(folder, path.name))
 
 
-def read_receipts(outbox: Path) -> list[ClientReceipt]:
-    """Return a receipt for each item of an outbox that has a final state."""
+def read_receipts(outbox: Path) -> Iterator[ClientReceipt]:
+    """Yield a receipt for each item of an outbox that has a final state.
+
+    The outbox is opened, and thereby migrated, only on iteration. An audit that rejects a database therefore
+    leaves the outbox unchanged.
+    """
     with open_outbox(outbox) as opened:
         items = [item for item in opened.all_items() if item.state.is_final]
-    return [make_receipt(item.user, item.request, _OUTCOMES.get(item.state)) for item in items]
+    for item in items:
+        yield make_receipt(item.user, item.request, _OUTCOMES.get(item.state))
 
 
 def make_receipt(user: str, request: PaymentOrder, outcome: Outcome | None) -> ClientReceipt:

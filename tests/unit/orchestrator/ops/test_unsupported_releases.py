@@ -11,7 +11,7 @@ from nodes.storage.errors import SchemaVersionError
 from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops.backup import take_backup
+from orchestrator.ops.backup import audit_copy, take_backup
 from orchestrator.ops.restore import restore_backup
 from orchestrator.supervisor.up import prepare
 from tests.compatibility import FROM_1_0
@@ -54,9 +54,10 @@ def test_one_old_database_prevents_a_start_and_a_restore_in_either_direction(fol
     assert_refused(tmp_path, lambda: restore_backup(folder, current.root, "dave"))
 
 
-def test_a_refused_backup_does_not_migrate_the_outbox(folder):
+def test_a_refused_backup_or_audit_does_not_migrate_the_outbox(folder):
     mark_as_old(folder, "gateway")
     assert_refused(folder.root, lambda: take_backup(load_config(folder.config), folder.root / "saved"))
+    assert_refused(folder.root, lambda: audit_copy(folder, load_config(folder.config)))
 
 
 def test_the_http_api_does_not_checkpoint_a_database_that_it_refuses(folder):
