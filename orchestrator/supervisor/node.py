@@ -201,6 +201,8 @@ class ManagedNode:
         """Handle a result of the health checker. Results for an earlier process are ignored."""
         if self._process is None or result["instance"] != self._instance:
             return
+        if self._node.kill_reason.code:
+            return  # a paused process is resumed to record its stack, and may respond just before it dies
         if result.get("is_certificate_error"):
             # Not a sign of a hang. The process loads a new certificate by itself, but could not start without one.
             self._mark_unreachable(

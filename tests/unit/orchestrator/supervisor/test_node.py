@@ -154,6 +154,13 @@ async def test_a_slow_node_stays_ready_but_is_killed_as_soon_as_any_other_if_it_
     assert rig.processes[0].signals == [signal.SIGKILL]
 
 
+async def test_a_hung_node_is_killed_once_and_cannot_become_ready_while_it_dies(rig):
+    rig.time_out(100)
+    rig.time_out(1)
+    rig.respond()
+    assert (rig.node.is_ready, rig.processes[0].signals) == (False, [signal.SIGKILL])
+
+
 async def test_cpu_use_is_measured_from_the_latest_response(rig):
     rig.time_out(1)
     rig.skipped_s += 1000
