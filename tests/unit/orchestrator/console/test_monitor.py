@@ -1,9 +1,17 @@
+import asyncio
+from contextlib import closing
+from types import SimpleNamespace
+
 import pytest
 
-from orchestrator.console.monitor import Fault, History, Sample
+from nodes.common.tasks import cancel_all
+from orchestrator.console.monitor import Fault, History, Monitor, Sample
 from orchestrator.output.codes import ReasonCode
+from orchestrator.supervisor.control_server import serve_control_socket
+from orchestrator.supervisor.events import EventRecorder
 from orchestrator.supervisor.node_status import Health
 from orchestrator.supervisor.plan import NodeSpec
+from tests.support.timing import until
 
 
 def process(name, state="RUNNING", **health):
@@ -72,3 +80,27 @@ def test_a_pause_a_kill_and_the_restart_are_one_fault_and_the_first_start_is_non
 )
 def test_the_ledgers_are_said_to_add_up_only_after_a_recent_check(reports, verdict):
     assert observe(*reports).judge_ledgers(3) == verdict
+
+
+async def test_the_monitor_follows_the_supervisors_status_and_events_without_polling(tmp_path, monkeypatch):
+    monkeypatch.setattr("orchestrator.console.monitor._SUPERVISOR_TIMEOUT_S", 3600)
+    socket, recorder, handlers = tmp_path / "control.sock", EventRecorder(tmp_path / "events"), []
+
+    async def handle(request):
+        handlers.append(asyncio.current_task())
+        if request["do"] == "watch":
+            yield {"nodes": [gateway(0).to_json()]}
+            await asyncio.Event().wait()
+        async for event in recorder.read(request["count"], follow=request["follow"]):
+            yield event
+
+    monitor = Monitor(SimpleNamespace(folder=SimpleNamespace(control_socket=socket)), None)
+    with closing(recorder), closing(await serve_control_socket(socket, handle)):
+        recorder.write("HDFC", "started", "")
+        running = asyncio.create_task(monitor.run())
+        await until(lambda: monitor.is_supervised and monitor.events)
+        recorder.write("HDFC", "ready", "")
+        await until(lambda: [event.event for event in monitor.events] == ["started", "ready"])
+        await cancel_all(running)
+        await asyncio.wait(handlers)
+    assert ([node.name for node in monitor.nodes], len(handlers)) == (["gateway"], 2)
