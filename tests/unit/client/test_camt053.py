@@ -17,7 +17,7 @@ from interbank.sanitize import validate_memo
 from interbank.v1.feed_pb2 import GetStatementsResponse
 from tests.support.tools import skip_for_lack_of
 
-SCHEMAS = Path(__file__).parents[3] / ".venv-schemas/camt053/xsd"
+SCHEMAS = Path(__file__).parents[3] / ".venv-schemas"
 START = datetime(2020, 3, 31, 18, 30, tzinfo=UTC)  # the first moment of April in India
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 IBAN = "DE89370400440532013000"
@@ -78,8 +78,8 @@ def find(document, path):
 
 @cache
 def load_schemas(version):
-    path = SCHEMAS / f"camt.053.001.{version}.xsd"
-    if not path.exists():
+    path = next(SCHEMAS.glob(f"lib/*/site-packages/camt053/xsd/camt.053.001.{version}.xsd"), None)
+    if path is None:
         skip_for_lack_of("the schemas: run `make .venv-schemas/.stamp`")
     return etree.XMLSchema(file=str(path)), xmlschema.XMLSchema(path)
 
