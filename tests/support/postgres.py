@@ -23,6 +23,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.postmaster import find_programs, read_state
 from orchestrator.supervisor.process import module_command
 from tests.support.credentials import Authority
+from tests.support.scratch import scratch_directory
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs, skip_for_lack_of
 
@@ -168,7 +169,7 @@ class Postgres:
 
 
 @pytest.fixture(scope="session")
-def postgres(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Postgres]:
+def postgres(request: pytest.FixtureRequest) -> Iterator[Postgres]:
     """Run a server that all tests of this process share. A test that stops or reconfigures it must undo that."""
-    with Postgres(tmp_path_factory.mktemp("postgres")) as server:
+    with scratch_directory(request) as folder, Postgres(folder) as server:
         yield server

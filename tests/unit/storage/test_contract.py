@@ -94,9 +94,7 @@ class Node:
         self.store = None
 
 
-@pytest.fixture(
-    params=[kind if kind == "sqlite" else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS]
-)
+@pytest.fixture(params=KINDS)
 def new_database(request, monkeypatch):
     monkeypatch.setattr(lease, "_EXPIRY_MS", 0)  # A store that has failed does not resign.
     return lambda name: database_at(KINDS[request.param](request.getfixturevalue, name))
