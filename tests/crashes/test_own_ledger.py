@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.running_cluster import ROOT, environment, require_postgres
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
 def test_all_balances_are_exact_after_kills_and_a_changed_one_is_noticed(tmp_path):

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.running_cluster import ROOT, environment, require_postgres
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize(("rounds", "options"), [(2, []), (1, ["--replicated"])], ids=["sqlite", "replicated"])
