@@ -99,6 +99,7 @@ async def backlog(tmp_path, monkeypatch):
 
 async def test_nothing_is_pruned_before_the_clock_has_been_compared_with_the_gateways():
     store = AsyncMock(endpoints=AsyncMock(return_value=[]), notices=AsyncMock(return_value={}))
+    store.wait_for_notices = asyncio.Event().wait
     async with aclosing(webhook_sender.Sender(store, Mock(), Mock(), Mock())):
         with unconfirmed_clock(error_s=40 * 24 * HOUR_S):
             await run_ready_tasks()
