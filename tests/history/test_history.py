@@ -23,14 +23,12 @@ from tests.history.steps import BY_EVE, HISTORY, PROBES, run_probes, write_histo
 from tests.support.own_ledger import assert_reconciles
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 
 on_both_stores = pytest.mark.parametrize(
-    "cluster", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)], indirect=True
+    "cluster", [pytest.param("sqlite", marks=pytest.mark.ci), "postgresql"], indirect=True
 )
-on_postgresql = pytest.mark.parametrize(
-    "cluster", [pytest.param("postgresql", marks=pytest.mark.slow)], indirect=True
-)
+on_postgresql = pytest.mark.parametrize("cluster", ["postgresql"], indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -86,6 +84,7 @@ def assert_unchanged(cluster, *operations):
     return cluster.run("audit").stdout  # which fails if it has any finding
 
 
+@pytest.mark.ci
 def test_the_history_has_a_step_for_every_kind():
     """This needs no cluster. `write_history` checks that each step does commit its kind."""
     covered = {step.expected for step in HISTORY if isinstance(step.expected, Kind)}
@@ -93,6 +92,7 @@ def test_the_history_has_a_step_for_every_kind():
     assert not missing, f"add a step for {missing} to HISTORY in tests/history/steps.py"
 
 
+@pytest.mark.ci
 def test_only_the_credentials_that_were_not_withdrawn_work(sqlite):
     accepted = {
         name: result for name, result in sqlite.original["credentials"].items() if result != "Unauthenticated"
@@ -100,6 +100,7 @@ def test_only_the_credentials_that_were_not_withdrawn_work(sqlite):
     assert accepted == dict.fromkeys(("frank", "charlie-new", "dave-new", "live-key", "live-session"), "works")
 
 
+@pytest.mark.ci
 def test_a_repeated_order_returns_the_recorded_outcome(sqlite):
     for name, repeated in sqlite.original["repeats"].items():
         assert isinstance(repeated, dict), f"{name}: {repeated}"
@@ -107,6 +108,7 @@ def test_a_repeated_order_returns_the_recorded_outcome(sqlite):
             assert repeated == to_plain(sqlite.results[name]) | {"replayed": True}
 
 
+@pytest.mark.ci
 def test_the_transaction_log_has_the_fields_of_each_kind(cluster):
     written = [json.loads(line) for line in (cluster.folder / "logs/transactions.json").read_text().splitlines()]
     assert {line["kind"] for line in written} == {kind.name.lower() for kind in Kind}
@@ -119,6 +121,7 @@ def test_the_transaction_log_has_the_fields_of_each_kind(cluster):
     assert (1, "ICICI", "priya") in [(line["window"], line["debtor"], line["actor"]) for line in settlements]
 
 
+@pytest.mark.ci
 def test_transactions_are_listed_and_explained_with_their_links(cluster):
     start(cluster)
     listed = cluster.run("payment", "ls", "-n", "200").stdout
@@ -143,6 +146,7 @@ def test_transactions_are_listed_and_explained_with_their_links(cluster):
         assert [pattern for pattern in patterns if not re.search(pattern, text)] == [], text
 
 
+@pytest.mark.ci
 def test_the_history_survives_a_restart_an_audit_and_a_backup(cluster):
     start(cluster)
     assert "money OK 29,626.00 INR" in cluster.run("audit").stdout
@@ -220,7 +224,6 @@ def test_the_history_survives_a_move_to_a_new_machine(cluster, tmp_path):
     assert_unchanged(cluster, "restore")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["the commit log", "the database"])
 def test_a_restore_keeps_access_withdrawn_with_either_the_database_or_the_commit_log(cluster, lost):
     if lost == "the database":

@@ -79,7 +79,10 @@ async def administered(store, monkeypatch):
 
 
 @pytest.fixture
-async def enrolling(administered):
+async def enrolling(administered, monkeypatch, tmp_path):
+    # Loading the public certificate authorities takes longer than most of these tests.
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
     administered.clock.now_s = time.time()
     with fake_provider() as provider:
         gateway = Enrolling(administered, provider)
