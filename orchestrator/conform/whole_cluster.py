@@ -153,9 +153,9 @@ class _Load:
         """Pay to the other bank and within this one, and refund a part of each."""
         for bank, payee in ((_OTHER, CLEARING), (_OWN, self._probe.second)):
             pay = partial(self._first.pay, self._payer, f"{self._probe.second}@{bank}", currency=self._currency)
-            if key := self._decide(pay, amount_minor=70):
+            if transaction_id := self._decide(pay, amount_minor=70):
                 self._book(payee, 70)
-                if self._decide(partial(self._second.refund, key), amount_minor=20):
+                if self._decide(partial(self._second.refund, transaction_id), amount_minor=20):
                     self._book(payee, -20)
 
     def authorize(self) -> None:
@@ -163,9 +163,9 @@ class _Load:
         payee = f"{self._probe.second}@{_OTHER}"
         authorize = partial(self._first.authorize, self._payer, payee, currency=self._currency)
         for end, minor in ((partial(self._second.capture, amount_minor=30), 30), (self._second.void, 0)):
-            if key := self._decide(authorize, amount_minor=50):
+            if transaction_id := self._decide(authorize, amount_minor=50):
                 deadline = Deadline()
-                while not (self._decide(partial(end, key)) or self.is_abandoned):
+                while not (self._decide(partial(end, transaction_id)) or self.is_abandoned):
                     if deadline.has_expired():
                         raise Failure("an authorization cannot be captured or voided", _SENT)
                 self._book(CLEARING, minor)
@@ -177,13 +177,13 @@ class _Load:
             self.commits += 1
 
     def _decide(self, call: Callable[..., PaymentResult | TransactionResult], **arguments: int) -> str:
-        """Repeat a call until it has an outcome. Return its id if it has committed."""
+        """Repeat a call until it has an outcome. Return its transaction ID if it has committed."""
         # The deadline is longer than the one in `_await`, whose failure includes the ledger's error.
         key, deadline = new_payment_id(), Deadline(2 * TIMEOUT_S)
         while not self.is_abandoned:
             try:
-                if call(**arguments, idempotency_key=key, timeout=3).outcome == "committed":
-                    return key
+                if (result := call(**arguments, idempotency_key=key, timeout=3)).outcome == "committed":
+                    return result.transaction_id
                 time.sleep(0.05)
                 break
             except ClientError as error:
