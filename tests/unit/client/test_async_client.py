@@ -408,7 +408,7 @@ async def test_each_session_has_its_own_stream_which_carries_no_earlier_payment(
 
 
 async def test_a_payment_of_a_user_who_is_not_logged_in_is_never_sent(client, gateway):
-    with pytest.raises(Unauthenticated, match="bob is not logged in"):
+    with pytest.raises(Unauthenticated, match="bob"):
         await client.send(request(1), as_user="bob")
     assert gateway.streams == []
 

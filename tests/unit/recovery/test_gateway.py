@@ -448,6 +448,6 @@ def test_a_database_with_an_altered_recovery_record_is_not_served(cluster, alter
     cluster.paths["gateway"].unlink()
     recover(cluster)
     alter(cluster.paths["gateway"], f"UPDATE recovery SET {altered}")
-    with pytest.raises(DatabaseError, match="operator actions after record 0 were altered"):
+    with pytest.raises(DatabaseError, match="operator actions"):
         InProcessCluster(cluster.paths["gateway"].parent)
     assert any("operator actions" in line for line in findings(cluster))

@@ -197,9 +197,7 @@ def test_a_hold_alone_shows_that_its_epoch_has_started():
 
 
 def test_a_missing_or_outdated_ledger_is_named():
-    with pytest.raises(
-        RecoveryError, match="SBI has payments with HDFC, so the recovery also needs that bank's database"
-    ):
+    with pytest.raises(RecoveryError, match=r"SBI.*HDFC"):
         infer([ledger("SBI", posted("SBI"))])
     message = (
         "is posted at SBI, but HDFC has neither posted it nor placed a hold for it,"

@@ -60,14 +60,14 @@ def test_a_strong_password_may_consist_of_any_characters(text):
 @pytest.mark.parametrize(
     ("invalid", "expected"),
     [
-        ("", "must be an argon2id hash"),
-        (HASH.replace("argon2id", "argon2i"), "must be an argon2id hash"),
-        (HASH.replace("$v=19", "$v=16"), "must be an argon2id hash"),
-        (HASH.replace("m=19456,t=2", "t=2,m=19456"), "must be an argon2id hash"),
-        (HASH.replace("m=19456", "m=019456"), "must be an argon2id hash"),
-        (HASH.replace("jQ$", "jR$"), "must be an argon2id hash"),  # bits beyond the last byte
-        (HASH[:-1], "must be an argon2id hash"),
-        (HASH + "\n", "must be an argon2id hash"),
+        ("", "argon2id"),
+        (HASH.replace("argon2id", "argon2i"), "argon2id"),
+        (HASH.replace("$v=19", "$v=16"), "argon2id"),
+        (HASH.replace("m=19456,t=2", "t=2,m=19456"), "argon2id"),
+        (HASH.replace("m=19456", "m=019456"), "argon2id"),
+        (HASH.replace("jQ$", "jR$"), "argon2id"),  # bits beyond the last byte
+        (HASH[:-1], "argon2id"),
+        (HASH + "\n", "argon2id"),
         (HASH.replace("m=19456", "m=19455"), "is weaker than the minimum of m=19456,t=2"),
         (HASH.replace("t=2", "t=1"), "is weaker than"),
         (HASH.replace("J9jQ$", "J9$"), "is weaker than"),

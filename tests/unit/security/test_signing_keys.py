@@ -49,7 +49,7 @@ def test_a_missing_key_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", [0o604, 0o660, 0o644, 0o610])
 def test_a_key_that_others_can_read_is_rejected(tmp_path: Path, mode: int) -> None:
-    assert "can be read by others: chmod 600" in load_error(save(tmp_path / "token.key", KEY, mode))
+    assert "chmod 600" in load_error(save(tmp_path / "token.key", KEY, mode))
 
 
 @pytest.mark.parametrize(

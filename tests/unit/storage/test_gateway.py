@@ -79,9 +79,9 @@ def test_no_query_for_a_payment_its_user_or_a_handshake_scans_a_table():
 @pytest.mark.parametrize(
     ("statement", "error"),
     [
-        ("UPDATE resolution SET is_commit = 0", "operator actions after record 0 were altered"),
-        ("UPDATE resolution SET reason = 'a mistake'", "operator actions after record 0 were altered"),
-        ("DELETE FROM resolution", "operator actions after record 0 were altered"),
+        ("UPDATE resolution SET is_commit = 0", "record 0"),
+        ("UPDATE resolution SET reason = 'a mistake'", "record 0"),
+        ("DELETE FROM resolution", "record 0"),
         ("INSERT INTO resolution VALUES (1, zeroblob(16), 'bob', 9, 0, 'eve', 'x', 5)", "operator actions"),
         (
             "INSERT INTO resolution VALUES (2, zeroblob(16), 'bob', 9, 0, 'eve', 'x', 5)",

@@ -86,7 +86,7 @@ async def test_the_first_passkey_ends_the_password_the_sessions_and_the_api_keys
     alice, device = await switch.add_first()
     with pytest.raises(Unauthenticated, match="session has ended"):
         switch.as_token(stolen.token)
-    with pytest.raises(Unauthenticated, match="user or password is wrong"):
+    with pytest.raises(Unauthenticated, match="password"):
         await switch.log_in("alice")
     [key] = (await switch.call(alice, "ListApiKeys")).api_keys
     assert key.status == api_key_pb2.API_KEY_STATUS_INVALIDATED

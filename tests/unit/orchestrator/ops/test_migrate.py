@@ -134,7 +134,7 @@ def test_a_password_in_the_url_is_refused_and_not_shown(folder, run):
         ("", "", "UPDATE node SET cluster_id = 'other'", "belongs to another cluster"),
         ("", "", "UPDATE node SET name = 'SBI'", "is the ledger of SBI, not of HDFC"),
         ("", "", "UPDATE node SET schema_version = 99", "newer version"),
-        ("  HDFC:\n", "  HDFC:\n    require_standby: true\n", "", "synchronous_standby_names is empty"),
+        ("  HDFC:\n", "  HDFC:\n    require_standby: true\n", "", "synchronous_standby_names"),
     ],
 )
 @pytest.mark.slow

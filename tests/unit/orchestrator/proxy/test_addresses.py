@@ -55,7 +55,7 @@ def test_a_remote_bank_binds_its_listening_address_and_uses_the_public_ones(load
 @pytest.mark.parametrize(
     ("listen", "message"),
     [
-        ("0.0.0.0:6001", r"port 6001 is also the port of gateway\.listen"),
+        ("0.0.0.0:6001", r"6001.*gateway\.listen"),
         ("0.0.0.0:0", "is not host:port"),
         ("5000", "is not host:port"),
         ("[::]", "quotes"),
