@@ -85,7 +85,9 @@ def test_a_case_fails_if_its_failpoint_is_not_reached_or_its_node_keeps_running(
 
     counts = iter(starts)
     cluster = SimpleNamespace(
-        folder=ClusterFolder(tmp_path), config=CONFIG, nodes=lambda: {"gateway": {"starts": next(counts)}}
+        folder=ClusterFolder(tmp_path),
+        config=CONFIG,
+        nodes=lambda: {"gateway": SimpleNamespace(starts=next(counts))},
     )
     cluster.connect = cluster.control = cluster.restore_service = cluster.deadline = do_nothing
     cluster.poll = lambda probe: probe()

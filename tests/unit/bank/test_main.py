@@ -11,9 +11,7 @@ from nodes.bank.batch import Received, process_batch
 from nodes.core.models import DecisionMessage, Prepare
 from tests.support.every_kind import opening
 
-OPTIONS = (
-    "--name SBI --gateway pay.example:1 --accounts a --database d --ca c --certificate c --key k --log l --audit a"
-)
+OPTIONS = "--name SBI --gateway pay.example:1 --database d --ca c --certificate c --key k --log l --audit a"
 
 
 @pytest.mark.parametrize(
