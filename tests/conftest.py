@@ -39,6 +39,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: weights[item.path], reverse=True)
 
 
+def pytest_sessionstart() -> None:
+    """Pause the garbage collector while the tests are imported, because almost all of those objects stay alive."""
+    gc.set_threshold(2_000_000)
+
+
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from scanning every test and module again, and run it seldom, as nodes do."""
     gc.collect()

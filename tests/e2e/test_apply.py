@@ -15,7 +15,7 @@ from orchestrator.waiting import poll
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +63,6 @@ def test_a_saved_edit_takes_effect_by_itself(cluster):
     assert can_log_in(cluster, "bob")
 
 
-@pytest.mark.slow
 def test_a_dry_run_shows_a_change_and_does_not_make_it(cluster):
     # In cluster.yaml, which the supervisor does not apply by itself.
     with edited(cluster.folder / "cluster.yaml", "  HDFC:\n", "  HDFC:\n    net_debit_cap: 5\n"):
@@ -73,7 +72,6 @@ def test_a_dry_run_shows_a_change_and_does_not_make_it(cluster):
     assert cluster.run("apply").stderr == "Nothing has changed.\n"
 
 
-@pytest.mark.slow
 def test_an_invalid_file_changes_nothing_shows_in_the_status_and_lets_the_gateway_restart(cluster):
     users = cluster.folder / "users.json"
     invalid = json.loads(users.read_text())
@@ -92,7 +90,6 @@ def assert_up_fails_once_with(cluster, error):
     assert (refused.stdout + refused.stderr).count(error) == 1, refused.stdout + refused.stderr
 
 
-@pytest.mark.slow
 def test_a_changed_opening_balance_fails_a_start_and_nobody_is_served_until_it_is_corrected(cluster):
     cluster.run("down")
     with edited(cluster.folder / "users.json", "5,000.00", "9,000.00"):
@@ -105,7 +102,6 @@ def test_a_changed_opening_balance_fails_a_start_and_nobody_is_served_until_it_i
     assert "₹5,000.00" in cluster.shell("alice", "balance HDFC")
 
 
-@pytest.mark.slow
 def test_a_changed_currency_fails_a_start_with_a_remedy_that_works(cluster):
     cluster.run("down")
     with edited(cluster.folder / "cluster.yaml", "\nbanks:", "\ncurrency: EUR\nbanks:"):
@@ -115,14 +111,12 @@ def test_a_changed_currency_fails_a_start_with_a_remedy_that_works(cluster):
     assert "₹5,000.00" in cluster.shell("alice", "balance HDFC")
 
 
-@pytest.mark.slow
 def test_up_refuses_a_changed_opening_balance_while_the_cluster_runs(cluster):
     with edited(cluster.folder / "users.json", "5,000.00", "9,000.00"):
         assert "alice@HDFC was opened with 5,000.00 INR" in cluster.run("up", expect=1).stderr
     cluster.run("up")
 
 
-@pytest.mark.slow
 def test_a_user_who_was_disabled_while_the_cluster_was_down_cannot_log_in_during_its_start(cluster):
     def first_answer():
         with suppress(Unavailable):

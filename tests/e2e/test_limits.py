@@ -11,7 +11,7 @@ from interbank.tls import TlsFiles, load_tls
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 async def pay_until_rejected(cluster):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.running_cluster import DEADLINE_S, environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.release, pytest.mark.cluster]
 FAILPOINTS = ("bank.entry.before-commit", "client.sender.after-mark-sent", "supervisor.spawn.before-watch")
 
 

@@ -23,7 +23,7 @@ from tests.support import webhooks
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 ENDPOINTS = "/v1/webhook_endpoints"
 
@@ -294,7 +294,6 @@ def test_a_revocation_suspends_what_that_client_registered_or_changed(cluster, b
 
 
 @pytest.mark.parametrize(("by", "is_of_1_0_0"), [("user", False), ("operator", True)])
-@pytest.mark.slow
 def test_a_new_password_stops_a_queued_retry_until_the_user_confirms(cluster, receiver, by, is_of_1_0_0):
     user, old, new, changed = f"changed-by-{by}", "correct horse 1", "battery staple 2", threading.Event()
     cluster.run("user", "add", user, stdin=old)
@@ -323,7 +322,6 @@ def test_a_new_password_stops_a_queued_retry_until_the_user_confirms(cluster, re
         assert customer.attempts(endpoint, 2)[1]["error"] is None
 
 
-@pytest.mark.slow
 def test_an_endpoint_from_before_its_user_was_secured_cannot_be_confirmed(cluster, receiver):
     first, second = "a first long phrase", "a second long phrase"
     cluster.run("user", "add", "frank", stdin=first)
@@ -337,7 +335,6 @@ def test_an_endpoint_from_before_its_user_was_secured_cannot_be_confirmed(cluste
         assert (refused.status_code, refused.json()["code"]) == (409, "account_secured")
 
 
-@pytest.mark.slow
 def test_disabling_a_user_suspends_an_endpoint_although_the_api_never_saw_it(cluster, bob, receiver):
     endpoint = bob.register(receiver.url)
     cluster.run("user", "disable", "bob")
@@ -347,7 +344,6 @@ def test_disabling_a_user_suspends_an_endpoint_although_the_api_never_saw_it(clu
     assert bob.call("GET", endpoint["path"])["disabled_reason"] == "suspended"
 
 
-@pytest.mark.slow
 def test_no_event_is_lost_when_the_receiver_the_sender_and_the_gateway_are_killed(cluster, bob, pay, tmp_path):
     @contextmanager
     def receiver_until_killed(file, *options):

@@ -180,6 +180,8 @@ async def pay_until_known(client, payment) -> PaymentResult:
                 await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_paused_bank_delays_only_its_own_payments_and_they_are_declined_permanently(nodes):
     async with async_client(nodes) as client:
         nodes.kill("SBI", signal.SIGSTOP)

@@ -30,7 +30,7 @@ from tests.support.running_nodes import DEADLINE_S, UserClient
 from tests.support.statuses import warning_codes
 from tests.support.timing import until, wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 CODE = grpc.StatusCode
 
 

@@ -20,7 +20,10 @@ _REST = [mutant for mutant in _UNSCRIPTED if mutant not in _SAMPLE]
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     "mutants",
-    [pytest.param(_SAMPLE, id="every tenth"), pytest.param(_REST, id="the rest", marks=pytest.mark.release)],
+    [
+        pytest.param(_SAMPLE, id="every tenth", marks=[pytest.mark.slow, pytest.mark.ci]),
+        pytest.param(_REST, id="the rest", marks=pytest.mark.release),
+    ],
 )
 def test_each_mutant_is_caught(mutants):
     caught = dict(catch(mutants, read_hints()))

@@ -202,6 +202,8 @@ async def test_a_node_that_has_stopped_shows_no_balance(node, ledger):
         await service_of(node).GetBalances(pb.GetBalancesRequest(user="alice"), None)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 async def test_balance_queries_that_hang_fail_and_leave_threads_for_payments(node, ledger):
     may_return, bank = delay(ledger, "accounts"), service_of(node)
     queries = [bank.GetBalances(pb.GetBalancesRequest(user="alice"), None) for _ in range(100)]

@@ -52,6 +52,8 @@ def command(folder, ledger, *arguments, **commands):
     return CliRunner().invoke(conform, arguments, standalone_mode=False, catch_exceptions=False)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_correct_ledger_passes_every_case_and_again_on_the_same_books():
     target = Correct().target()
     for _ in range(2):
