@@ -5,6 +5,7 @@ until the file is fixed.
 """
 
 import asyncio
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,14 +22,14 @@ Reload = Callable[[], None]
 """A function that loads the changed files, and raises `ConfigError` if they are invalid."""
 
 
-def file_versions(*paths: Path) -> FileVersions:
+def file_versions(*paths: Path | str) -> FileVersions:
     """Return a value that changes whenever one of the files does."""
     return tuple(map(_version, paths))
 
 
-def _version(path: Path) -> tuple[int, int, int] | None:
+def _version(path: Path | str) -> tuple[int, int, int] | None:
     try:
-        stat = path.stat()
+        stat = os.stat(path)  # noqa: PTH116 - pathlib doubles the cost of a poll
     except OSError:
         return None
     return stat.st_ino, stat.st_ctime_ns, stat.st_size
@@ -36,7 +37,7 @@ def _version(path: Path) -> tuple[int, int, int] | None:
 
 @dataclass(slots=True)
 class _Watched:
-    paths: tuple[Path, ...]
+    paths: tuple[str, ...]
     reload: Reload
     versions: FileVersions | None = None
     error: str = ""
@@ -59,7 +60,7 @@ class FileWatch:
 
         The first poll calls it too, because the files may have changed since start-up.
         """
-        self._watched.append(_Watched(paths, reload))
+        self._watched.append(_Watched(tuple(map(str, paths)), reload))
 
     def poll(self) -> None:
         """Reload the files that have changed."""

@@ -47,6 +47,7 @@ def server_options(max_message_bytes: int) -> list[tuple[str, Any]]:
         # and thirteen busy connections would reach its default of 1,000.
         ("grpc.server.max_pending_requests", 4096),
         ("grpc.server.max_pending_requests_hard_limit", 8192),
+        ("grpc.enable_channelz", 0),  # statistics that nothing reads
         ("grpc.server_handshake_timeout_ms", 10_000),
         ("grpc.max_connection_idle_ms", 5 * 60_000),
         # Calls in flight continue. Later calls use a new connection, with a new handshake.

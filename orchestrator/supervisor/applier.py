@@ -4,7 +4,6 @@ The command runs as a child process, because the daemon must not load gRPC.
 """
 
 import asyncio
-from pathlib import Path
 
 from nodes.common.file_watch import FileVersions, file_versions
 from nodes.common.polling import until_tick_s
@@ -24,7 +23,6 @@ class Applier:
 
     def __init__(self, plan: Plan, record: RecordEvent, lifeline_fd: int) -> None:
         self._plan = plan
-        self._files = [*map(Path, plan.declarations)]
         self._record = record
         self._lifeline_fd = lifeline_fd
         self._seen: FileVersions | None = None
@@ -57,7 +55,7 @@ class Applier:
                 self._record("", EventCode.APPLIED if code == OK else EventCode.NOT_APPLIED, line)
 
     def _versions(self) -> FileVersions:
-        return file_versions(*self._files)
+        return file_versions(*self._plan.declarations)
 
     def _is_due(self) -> bool:
         """Return whether to apply the files. A change of cluster.yaml counts only if it may fix an error."""

@@ -92,6 +92,7 @@ class HealthProbe(ABC):
         self._request: asyncio.Task[Message] | None = None
         self._requested_s = 0.0
         self._result: Message = {}
+        self._converted: tuple[operator_pb2.GetStatusResponse, Message] | None = None
         self._latencies_s = 0.0, 0.0
         """How long the last two responses took. A single slow response may have been an outage."""
 
@@ -126,6 +127,13 @@ class HealthProbe(ABC):
             self._request = None
         await self._disconnect()
 
+    def _convert(self, status: operator_pb2.GetStatusResponse) -> Message:
+        """Like `_status_from_proto`, but cheap while the status does not change."""
+        if self._converted is None or status != self._converted[0]:
+            self._converted = status, _status_from_proto(status, self._target["role"])
+        result = self._converted[1]
+        return result | {"health": result["health"] | {"checked_at": time.time()}}
+
     @abstractmethod
     async def _request_status(self) -> Message:
         """Connect if necessary, and return the result for `check` within ``deadlines.slow_call_s``."""
@@ -153,7 +161,7 @@ class _GrpcProbe(HealthProbe):
             self._stub = operator_pb2_grpc.NodeServiceStub(self._channel)
         try:
             status = await self._stub.GetStatus(operator_pb2.GetStatusRequest(), timeout=deadlines.slow_call_s)
-            return _status_from_proto(status, self._target["role"])
+            return self._convert(status)
         except grpc.aio.AioRpcError as error:
             # The cause is the last part of gRPC's text. After a failed handshake, ": OK" follows it.
             cause = (error.details() or "").removesuffix(": OK").rpartition(": ")[2]
@@ -177,7 +185,7 @@ class _HttpProbe(HealthProbe):
         try:
             async with asyncio.timeout(deadlines.slow_call_s):
                 status = _parse_status(await self._get())
-            return _status_from_proto(status, self._target["role"])
+            return self._convert(status)
         except OSError as error:
             result = {"error": _sanitize(str(error)) or f"timed out after {deadlines.slow_call_s:g} s"}
         except (ValueError, json_format.ParseError, asyncio.LimitOverrunError):
@@ -281,7 +289,6 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
             {"code": warning.code, "text": _sanitize(warning.text), "subject": _sanitize(warning.subject)}
             for warning in read_warnings(status)[:_WARNINGS_MAX]
         ],
-        "checked_at": time.time(),
     }
     # A deployed console reports nothing but its readiness, because it does not authenticate the operator.
     if status.version or status.clock_error_s:

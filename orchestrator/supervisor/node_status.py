@@ -6,7 +6,7 @@ process reported, and operator.proto describes their values.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, NotRequired, Self, TypedDict
 
 from nodes.common.warning_codes import NodeWarning, WarningCode
@@ -124,7 +124,7 @@ class Health:
         This also reads the report of a supervisor of release 1.2, whose warnings are plain text, because such a
         supervisor keeps running after an upgrade until `cluster down` stops it.
         """
-        values = {known.name: message[known.name] for known in fields(cls) if known.name in message}
+        values = {name: message[name] for name in cls.__dataclass_fields__.keys() & message.keys()}
         values["reason_code"] = ReasonCode(message.get("reason_code", ""))
         values["warnings"] = [
             NodeWarning(WarningCode.UNKNOWN, warning)
