@@ -119,7 +119,7 @@ def is_settled(nodes: Nodes) -> bool:
     """
     roles = {node.role for node in nodes}
     is_blocked = bool({"gateway", POSTGRES} & roles - {node.role for node in nodes if node.state != "FATAL"})
-    is_blocked |= any(node.has_warning(WarningCode.APPLY_REJECTED) and not node.is_ready for node in nodes)
+    is_blocked |= any(_has_rejected_files(node) and not node.is_ready for node in nodes)
     rejected = {bank for node in nodes for bank in node.counters.get("diverged_banks", ())}
     return all(
         node.is_ready
@@ -128,6 +128,11 @@ def is_settled(nodes: Nodes) -> bool:
         or (node.state == "RUNNING" and (is_blocked or node.node in rejected))
         for node in nodes
     )
+
+
+def _has_rejected_files(node: NodeStatus) -> bool:
+    # The role matters, because a compromised bank can report any code.
+    return node.role == "gateway" and node.has_warning(WarningCode.APPLY_REJECTED)
 
 
 def format_last_output(node: NodeStatus) -> str:
@@ -350,7 +355,7 @@ def _update_running_cluster(config: ClusterConfig, apply: Apply) -> None:
         if new_banks:
             _notify(f"added to the running cluster: {', '.join(new_banks)}")
         # Apply again after a rejection too, which may have kept the gateway from serving since it started.
-        if applied is None or any(node.has_warning(WarningCode.APPLY_REJECTED) for node in nodes):
+        if applied is None or any(map(_has_rejected_files, nodes)):
             send_command(socket, {"do": "apply"})
     if applied or new_banks or any(name in running for name, _ in changes):
         # Otherwise the status that `up` prints would still describe the old files.

@@ -209,7 +209,7 @@ def test_no_node_is_restarted_or_added_after_the_program_has_changed(cluster, tm
 
 
 @pytest.mark.parametrize(
-    ("role", "decisive"), [("api", {"certificate_revoked", "apply_rejected"}), ("gateway", {"apply_rejected"})]
+    ("role", "decisive"), [("api", {"certificate_revoked"}), ("gateway", {"apply_rejected"}), ("bank", set())]
 )
 def test_up_stops_waiting_only_for_a_warning_that_keeps_a_process_from_becoming_ready(role, decisive):
     def is_settled(code):
