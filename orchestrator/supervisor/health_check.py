@@ -51,6 +51,8 @@ from orchestrator.waiting import backoff_s
 
 _STARTUP_INTERVAL_PER_NODE_S = 0.0125
 """The shortest interval between the checks of a starting node, for each node in the cluster."""
+_HTTP_CONNECTION_AGE_MAX_S = 10.0
+"""A server that can accept no connection, for example for lack of file descriptors, still serves an open one."""
 _CONTENT_LENGTH = re.compile(rb"(?i)\r\ncontent-length: *([0-9]+)\r\n")
 _RESPONSE_MAX_BYTES = 2 * 1024 * 1024
 """Enough for 30,000 revocations, which every node reports."""
@@ -180,6 +182,7 @@ class _HttpProbe(HealthProbe):
 
     _TIMEOUT_MIN_S = 3.0
     _connection: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+    _reconnect_at_s = 0.0
 
     async def _request_status(self) -> Message:
         try:
@@ -200,7 +203,7 @@ class _HttpProbe(HealthProbe):
 
     async def _get(self) -> bytes:
         """Return the status, even if the server rejects the operator's certificate because of a wrong clock."""
-        if self._connection is not None:
+        if self._connection is not None and time.monotonic() < self._reconnect_at_s:
             with suppress(OSError):  # a server may close an idle connection at any time
                 return await self._exchange()
         if not self._target["url"].startswith("https:"):
@@ -216,6 +219,7 @@ class _HttpProbe(HealthProbe):
 
     async def _get_anew(self, credentials: TlsFiles | None) -> bytes:
         await self._disconnect()
+        self._reconnect_at_s = time.monotonic() + _HTTP_CONNECTION_AGE_MAX_S
         self._connection = await asyncio.open_connection(*split_address(self._target["address"]))
         if self._target["url"].startswith("https:"):
             # Only now, because a context is expensive, and a starting server refuses many connections.

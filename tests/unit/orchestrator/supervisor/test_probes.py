@@ -115,6 +115,14 @@ async def test_checks_share_a_connection_and_replace_it_without_failing(node):
 
 
 @only_http
+async def test_checks_regularly_prove_that_the_server_still_accepts_connections(node):
+    for _ in range(4):
+        await node.check()
+        node.clock.now_s += 5
+    assert len(node.connections) == 2
+
+
+@only_http
 async def test_an_oversized_response_fails_only_its_own_check(node):
     node.length = 10**9
     assert "error" in await node.check()
