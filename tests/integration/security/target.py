@@ -194,7 +194,8 @@ class AttackTarget:
         totals = self.call("OperatorService/CollectTotals", files=self.operator)
         status = self.call("NodeService/GetStatus", files=self.operator)
         gateway = operator_pb2.GetStatusResponse.FromString(status.responses[0]).gateway
-        for field in ("balance_check", "balance_check_age_ms"):  # of a check that runs by itself
+        # These fields describe a check that runs by itself.
+        for field in ("balance_check", "balance_check_details", "balance_check_age_ms"):
             gateway.ClearField(field)
         assert not gateway.balance_check_failed
         banks = operator_pb2.CollectTotalsResponse.FromString(totals.responses[0])
