@@ -24,6 +24,15 @@ os.environ.pop("COLUMNS", None)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
+_ALL_IN_CI = tuple(f"{Path(__file__).parent}/{name}/" for name in ("unit", "integration/security"))
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Make CI run all unit tests and all attacks, even the slow ones."""
+    if str(item.path).startswith(_ALL_IN_CI):
+        item.add_marker("ci")
+
+
 @pytest.hookimpl(trylast=True)  # after -m has deselected tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Begin with the files that take longest, so that no worker is left alone with one at the end.

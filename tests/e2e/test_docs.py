@@ -57,10 +57,10 @@ def code_blocks(page):
     return re.findall(r"^(?: +(?=```sh\n))?```(\w+)\n(.*?)^ *```", page.read_text(), re.DOTALL | re.MULTILINE)
 
 
-def pages_with(*languages, but=(), guide_marks=()):
+def pages_with(*languages, but=()):
     pages = [page for page in PAGES if any(language in languages for language, _ in code_blocks(page))]
     pages = [page for page in pages if page.name not in but]
-    cases = [pytest.param(page, marks=() if page == ROOT / "README.md" else guide_marks) for page in pages]
+    cases = [pytest.param(page, marks=pytest.mark.ci if page == ROOT / "README.md" else ()) for page in pages]
     return pytest.mark.parametrize("page", cases, ids=lambda page: str(page.relative_to(ROOT)))
 
 
@@ -182,10 +182,11 @@ class Reader:
                 config.write(block)
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
 # The page that is left out has tests of its own.
-@pages_with("console", "session", "python", but=("postgresql.md",), guide_marks=pytest.mark.slow)
+@pages_with("console", "session", "python", but=("postgresql.md",))
 def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     commands = "".join(block for language, block in code_blocks(page) if language == "console")
     require_programs(*(name for name in ("grpcurl", "jq", "node", "psql") if re.search(rf"\b{name} ", commands)))

@@ -12,7 +12,7 @@ from orchestrator.shell.session import connect
 from tests.support.databases import alter
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 UNKNOWN_ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 OPENINGS = 8

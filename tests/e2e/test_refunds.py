@@ -10,7 +10,7 @@ import interbank
 from interbank.names import payment_id_from_key, transaction_id_from_key
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def run_lines(cluster, user, *lines):

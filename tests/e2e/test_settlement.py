@@ -7,7 +7,7 @@ import pytest
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def test_windows_close_on_the_schedule_of_cluster_yaml(tmp_path):

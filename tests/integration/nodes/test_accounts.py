@@ -19,7 +19,7 @@ from tests.support.failpoints import held_at
 from tests.support.running_nodes import BANKS, RunningNodes
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 EMPTY = sorted(f"u{number}" for number in range(2100))
 
 

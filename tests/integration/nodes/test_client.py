@@ -13,7 +13,7 @@ import pytest
 
 from interbank import AsyncClient, Client, NotStarted, PaymentOrder, Unavailable
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def connect(nodes, kind=Client, **options):

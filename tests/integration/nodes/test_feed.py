@@ -14,7 +14,7 @@ from interbank.v1 import feed_pb2, feed_pb2_grpc
 from tests.integration.nodes.test_client import connect
 from tests.support.running_nodes import BANKS, DEADLINE_S, UserClient
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from nodes.core.registry import Bank
 from tests.integration.nodes.test_client import connect
 from tests.support.running_nodes import DEADLINE_S, read_lines
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def token_of(nodes, user):

@@ -18,7 +18,7 @@ from tests.support.failpoints import held_at
 from tests.support.running_nodes import DEADLINE_S
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(180)]
 Code = grpc.StatusCode
 
 

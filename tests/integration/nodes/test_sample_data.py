@@ -34,7 +34,7 @@ from tests.support.running_nodes import BANKS, RunningNodes
 
 SAMPLE_DATA = os.environ.get("SAMPLE_DATA")
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.skipif(not SAMPLE_DATA, reason="needs SAMPLE_DATA, a folder with amlsim/20K_fanin200cycle200.tgz"),
     pytest.mark.cluster,
     pytest.mark.timeout(3600),  # Beside other tests, its four processes get only a small share of the CPU.

@@ -8,7 +8,7 @@ from tests.support.databases import alter
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize(

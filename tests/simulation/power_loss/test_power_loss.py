@@ -12,7 +12,7 @@ from tests.simulation.power_loss.image import lose_power
 from tests.simulation.power_loss.recording import Recording, record
 from tests.simulation.power_loss.subjects import BankSubject, GatewaySubject, OutboxSubject
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 _IMAGES = 450
 

@@ -113,6 +113,7 @@ def test_no_schedule_violates_an_invariant(results):
         )
 
 
+@pytest.mark.release
 def test_every_row_of_the_state_tables_and_every_intended_situation_is_reached(survey):
     """What is never reached is not tested: a fault that never happens proves nothing."""
     results, missing = survey

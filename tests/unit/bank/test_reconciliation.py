@@ -203,7 +203,6 @@ async def test_a_node_that_has_stopped_shows_no_balance(node, ledger):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 async def test_balance_queries_that_hang_fail_and_leave_threads_for_payments(node, ledger):
     may_return, bank = delay(ledger, "accounts"), service_of(node)
     queries = [bank.GetBalances(pb.GetBalancesRequest(user="alice"), None) for _ in range(100)]

@@ -94,7 +94,11 @@ class Node:
         self.store = None
 
 
-@pytest.fixture(params=KINDS)
+quick_on_every_kind = pytest.mark.parametrize("new_database", KINDS, indirect=True)
+"""For the queries that decide what a user may see. Only CI runs the other tests on a database server."""
+
+
+@pytest.fixture(params=[pytest.param(kind, marks=() if kind == "sqlite" else pytest.mark.slow) for kind in KINDS])
 def new_database(request, monkeypatch):
     monkeypatch.setattr(lease, "_EXPIRY_MS", 0)  # A store that has failed does not resign.
     return lambda name: database_at(KINDS[request.param](request.getfixturevalue, name))
@@ -333,6 +337,7 @@ async def test_any_number_of_decisions_is_found_whatever_the_order_of_their_ids(
     assert await (await gateway.restart()).load_decisions(keys) == expected
 
 
+@quick_on_every_kind
 async def test_a_history_has_a_users_own_payments_and_the_incoming_ones_that_committed(gateway):
     written = [decision(1), decision(2, Outcome.DECLINED), decision(3, payee="alice"), decision(4, payer="carol")]
     await commit_gateway(gateway.store, written)
@@ -511,6 +516,7 @@ async def test_an_idempotency_key_belongs_to_whoever_ordered_the_transaction(gat
     assert await store.newest_committed("HDFC") == AttemptKey(ID, BY_OPERATOR, 1)
 
 
+@quick_on_every_kind
 async def test_a_history_has_what_is_visible_to_the_user_in_both_directions(gateway):
     initiators = "", "bob", BY_OPERATOR, BY_GATEWAY
     cases = [(each, outcome) for each in initiators for outcome in (Outcome.COMMITTED, Outcome.DECLINED)]

@@ -30,6 +30,8 @@ from tests.support.faulty_ledgers import (
 )
 from tests.support.served_connector import files_of, serving
 
+pytestmark = pytest.mark.slow
+
 IN_MEMORY = [each.name for each in CASES if each.name not in ("client-certificate", "large-body", "cluster")]
 
 
@@ -52,15 +54,12 @@ def command(folder, ledger, *arguments, **commands):
     return CliRunner().invoke(conform, arguments, standalone_mode=False, catch_exceptions=False)
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_correct_ledger_passes_every_case_and_again_on_the_same_books():
     target = Correct().target()
     for _ in range(2):
         assert {each.case.name: each.failure for each in run(target, *IN_MEMORY)} == dict.fromkeys(IN_MEMORY)
 
 
-@pytest.mark.slow
 def test_a_connector_that_follows_the_guides_recipe_for_an_api_passes_every_case():
     results = run(FollowsTheRecipe().target(), *IN_MEMORY)
     assert {result.case.name: result.failure for result in results} == dict.fromkeys(IN_MEMORY)
@@ -89,7 +88,6 @@ def test_a_server_must_accept_the_largest_body(folder, monkeypatch, limit, outco
         assert f"{outcome}   large-body" in command(folder, url, "--only", "large-body").stdout
 
 
-@pytest.mark.slow
 def test_a_connector_without_a_timeout_of_its_own_may_outlast_the_nodes_during_a_pause(folder):
     ledger = Correct()
     ledger.reach = ledger.running.wait
@@ -145,7 +143,6 @@ def test_a_server_must_require_a_certificate(folder, mode, outcome):
 
 
 @pytest.mark.cluster
-@pytest.mark.slow
 def test_the_cluster_finds_a_mistake_that_only_a_nodes_transfers_show(folder):
     with serving(ledger := BooksReleasesTwice(), folder) as (_, url):
         [result] = run(ledger.target(endpoint=Endpoint(url, *map(str, files_of(folder, "node")))), "cluster")

@@ -17,6 +17,8 @@ from tests.support.every_kind import write_history
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.postgres import PASSWORD
 
+pytestmark = pytest.mark.slow
+
 CONFIG = """\
 banks:
   HDFC:
@@ -137,7 +139,6 @@ def test_a_password_in_the_url_is_refused_and_not_shown(folder, run):
         ("  HDFC:\n", "  HDFC:\n    require_standby: true\n", "", "synchronous_standby_names"),
     ],
 )
-@pytest.mark.slow
 def test_up_and_doctor_name_what_is_wrong_with_a_database(
     folder, postgres, database, migrate, run, old, new, sql, error
 ):
@@ -152,7 +153,6 @@ def test_up_and_doctor_name_what_is_wrong_with_a_database(
     assert error in run("doctor").stdout
 
 
-@pytest.mark.slow
 def test_a_restore_in_a_new_folder_leaves_the_original_database_alone(folder, migrate, run):
     migrate("HDFC")
     assert run("backup", "saved").code == 0
