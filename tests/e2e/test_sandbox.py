@@ -51,6 +51,7 @@ def test_a_sandbox_grants_mandates_reports_declines_and_vanishes_with_its_owner(
 
 
 @pytest.mark.parametrize("command", ["down", "approve http://localhost/pay/x"])
+@pytest.mark.ci
 def test_a_cluster_that_is_no_sandbox_is_left_alone(tmp_path, command):
     files = init_folder(tmp_path)
     (tmp_path / ".disposable-sandbox").write_text("/tmp/cluster-sandbox-from-which-this-folder-was-copied")

@@ -180,8 +180,9 @@ def test_a_broken_chain_is_refused_and_nothing_is_changed(folder, chain, damage,
     assert read_files(folder.state) == before
 
 
-def test_a_new_machine_does_not_take_damaged_keys_from_a_backup(chain, tmp_path):
-    ClusterFolder(chain[-1]).ca_key.write_text("")
+@pytest.mark.parametrize("damage", [flip_a_byte, lambda path: path.unlink()], ids=["changed", "missing"])
+def test_a_new_machine_does_not_take_damaged_keys_from_a_backup(chain, tmp_path, damage):
+    damage(ClusterFolder(chain[-1]).ca_key)
     with pytest.raises(CommandError, match=r"ca\.key is missing, or was changed after the backup"):
         restore_elsewhere(chain[-1], tmp_path / "new")
     assert not ClusterFolder(tmp_path / "new").has_certificates

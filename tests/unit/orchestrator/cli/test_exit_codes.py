@@ -1,0 +1,43 @@
+"""The exit codes of commands whose operations succeed in part, or receive no response."""
+
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from interbank import FailedPrecondition, OutcomeUnknown, Unavailable
+from orchestrator.config.paths import init_folder
+from orchestrator.ops.doctor import CheckResult
+
+
+def checks(*statuses):
+    return [CheckResult("disk", status, "") for status in statuses]
+
+
+def settlement(due_minor):
+    return Mock(positions={"HDFC": {"INR": Mock(due_to={"SBI": due_minor})}}, to_json=dict)
+
+
+def gateway_without(*banks):
+    gateway = MagicMock()
+    gateway.__enter__().list_accounts().unavailable_banks = banks
+    return gateway
+
+
+@pytest.mark.parametrize(
+    ("command", "operation", "results"),
+    [
+        ("doctor", "doctor.run_checks", {0: checks("ok", "warn"), 1: checks("warn", "fail", "ok")}),
+        ("indoubt ls", "in_doubt.list_in_doubt", {0: ([], {}), 1: ([], {"SBI": "down"})}),
+        ("account ls", "admin_client.connect_gateway", {0: gateway_without(), 1: gateway_without("SBI")}),
+        ("settlement positions", "settlement.current_settlement", {0: settlement(0), 8: settlement(1)}),
+        ("apply", "apply.apply_declarations", {1: FailedPrecondition("refused"), 7: OutcomeUnknown("lost")}),
+        ("apply", "apply.apply_declarations", {7: Unavailable("down"), 130: KeyboardInterrupt()}),
+        ("status", "status.describe_nodes", {64: Unavailable("down"), 130: KeyboardInterrupt()}),
+    ],
+)
+def test_the_exit_code_reports_the_worst_result(run, tmp_path, monkeypatch, command, operation, results):
+    init_folder(tmp_path)
+    assert run(*command.split(), "--unknown").code == (64 if command == "status" else 2)
+    for code, result in results.items():
+        monkeypatch.setattr(f"orchestrator.ops.{operation}", Mock(side_effect=[result]))
+        assert run(*command.split(), "-o", "json").code == code
