@@ -104,9 +104,10 @@ class Host:
         assert process.wait() == 0, f"{self.name} exited with {process.returncode}"
 
     def await_refusal(self) -> str:
-        """Wait until the node has refused to start, and return its last line in the journal."""
+        """Wait until the node has refused to start, and return the journal without its JSON log records."""
         assert self._take_process().wait() == EXIT_CONFIG
-        return (self.root / "journal").read_text().splitlines()[-1]
+        lines = (self.root / "journal").read_text().splitlines(keepends=True)
+        return "".join(line for line in lines if not line.startswith("{"))
 
     def crash(self) -> None:
         """Send SIGKILL to the node."""

@@ -115,10 +115,10 @@ _CHANGES = {
     "charlie": {"create_api_key": _set(body=_new_key)},
     "shop": {
         "create_payment": _set(body=lambda: {"mandate": _mandate_id(), **_MONEY}),
-        "get_payment": _set(lambda: {"id": _approval()["id"]}),
+        "get_payment": _set(lambda: {"id": _approval()["transaction_id"]}),
         "create_refund": _set(body=lambda: {"request_id": _approval()["request_id"]}),
-        "capture_authorization": _set(lambda: {"id": _approval(capture="manual")["id"]}, dict),
-        "void_authorization": _set(lambda: {"id": _approval(capture="manual")["id"]}, dict),
+        "capture_authorization": _set(lambda: {"id": _approval(capture="manual")["transaction_id"]}, dict),
+        "void_authorization": _set(lambda: {"id": _approval(capture="manual")["transaction_id"]}, dict),
         "capture_payment_request": _set(lambda: {"id": _approval(capture="manual")["request_id"]}, dict),
         "void_payment_request": _set(lambda: {"id": _approval(capture="manual")["request_id"]}, dict),
         "create_payment_request": _set(body=lambda: {"payee_account": "shop@HDFC", "mandate": _TERMS, **_MONEY}),
