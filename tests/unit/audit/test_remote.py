@@ -63,6 +63,19 @@ def test_every_page_of_accounts_is_read():
     assert [account.name for account in accounts] == ["0", "1", "2"]
 
 
+def test_every_page_of_records_is_read_once_even_after_a_shortened_page(monkeypatch):
+    monkeypatch.setattr("nodes.audit.remote.RECORDS_PAGE", 2)
+    entries = [replace(ENTRY, sequence=sequence) for sequence in range(1, 7)]
+
+    def read_records(after, _until):
+        end = after + 2 if after else 1
+        return pb.ReadRecordsResponse(page=encode(entries[after:end]), shortened_to=0 if after else end)
+
+    gateway = FakeNode(bank_head=bank_pb2.ChainHead(last_sequence=6))
+    _, pages = read_all(gateway, FakeNode(read_records=read_records))
+    assert [entry for page in pages for entry in page] == entries
+
+
 def test_a_window_that_was_recorded_after_the_snapshot_is_left_out():
     windows = [Window(number, 0, 0, {}, 0, 1, entry=number) for number in (1, 2)]
     gateway = FakeNode(head=bank_pb2.ChainHead(number=1), read_state=lambda _: state_of(windows=windows))
@@ -155,14 +168,15 @@ def test_a_heuristic_decision_after_the_snapshot_is_not_part_of_it():
         assert len(records.resolutions) == 2
 
 
-def test_chain_entries_that_recoveries_skipped_are_not_requested():
+def test_chain_entries_that_recoveries_skipped_are_not_requested(monkeypatch):
+    monkeypatch.setattr("nodes.audit.remote.CHAIN_PAGE", 2)
     far = 10**15
     numbers, requests = [1, 2, 3, far, far + 1, far + 2, 2 * far], []
 
     def read_chain(after, until):
         requests.append(after)
         assert len(requests) < 10
-        entries = [ChainHead(each, 0, b"") for each in numbers if after < each <= until]
+        entries = [ChainHead(each, 0, b"") for each in numbers if after < each <= min(until, after + 2)]
         return pb.ReadChainResponse(page=encode(ChainPage(entries)))
 
     skips = [(3, far), (far + 1, far + 2), (far + 2, 2 * far)]

@@ -38,7 +38,9 @@ class FakeConnection:
 
     async def list_balances(self, after, limit):
         await self._respond()
-        return bank_pb2.ListBalancesResponse(balances=[] if after else self.balances)
+        balances = bank_pb2.ListBalancesResponse(balances=self.balances).balances
+        later = [balance for balance in balances if balance.account.partition("@")[0] > after]
+        return bank_pb2.ListBalancesResponse(balances=later[:limit])
 
     async def get_transactions(self, payment_id):
         await self._respond()

@@ -533,7 +533,8 @@ def test_damage_that_only_a_check_of_the_whole_file_finds_is_refused(cluster, mo
     assert_refused(cluster, "is damaged")
 
 
-def test_accounts_that_a_copy_has_opened_since_must_be_in_the_registry(cluster):
+def test_accounts_that_a_copy_has_opened_since_must_be_in_the_registry(cluster, monkeypatch):
+    monkeypatch.setattr("nodes.recovery.bank.RECORDS_PAGE", 1)
     put_back_old_copy(cluster)
     open_accounts(cluster, carol=70)
     assert_refused(

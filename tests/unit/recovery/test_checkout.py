@@ -141,6 +141,18 @@ def test_a_restore_repeats_later_revocations_and_cancellations_once_and_adds_no_
     assert cluster.audit().findings == []
 
 
+def test_a_later_history_is_not_intact_if_an_early_page_was_altered(tmp_path, monkeypatch):
+    monkeypatch.setattr("nodes.storage.sqlite.tables.RECORDS_PAGE", 1)
+    (live := tmp_path / "live").mkdir()
+    cluster, database = InProcessCluster(live), live / "gateway.db"
+    cluster.pay(), cluster.pay(), cluster.pay(), cluster.stop()
+    with open_store(cluster.copy(tmp_path).paths["gateway"]) as store:
+        for is_intact in True, False:
+            with database_at(database).read_gateway() as records:
+                assert complete(LaterChanges(store).read_database(records)) is is_intact
+            alter(database, "UPDATE decision SET memo = 'altered' WHERE sequence = 1")
+
+
 WIDER = "mandate_terms = replace(mandate_terms, ':100', ':900')"
 NOT_REQUESTED = "does not match its payment request"
 NO_ZONE = "mandate_terms = replace(mandate_terms, 'UTC', 'Nowhere')"

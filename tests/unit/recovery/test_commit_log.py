@@ -29,9 +29,10 @@ from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChange
 from nodes.storage.gateway_tables import CHAINED, RECENT_COMMITS_KEPT, UNCHAINED
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
-from nodes.telemetry.archives import list_archives
+from nodes.telemetry.archives import Archiver, list_archives
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, payment, settle
+from tests.support.fsyncs import recording_fsyncs
 from tests.support.in_process_cluster import InProcessCluster, complete
 from tests.support.recovery import log_location, logging_commits, open_store, rebuild_gateway
 from tests.support.statuses import codes_from, warning_codes
@@ -236,6 +237,29 @@ def test_a_withdrawal_is_synced_before_it_is_acknowledged_and_a_payment_is_not(u
         used.withdraw_everything()
         used.commit(sessions=SessionChanges(ended=["live"]))
         assert fsync.call_count == 4
+        with full_disk():
+            used.commit(sessions=SessionChanges(ended=["other"]))
+        assert fsync.call_count == 4 + len(commit_log.read_heads(used.location))
+
+
+async def test_payments_are_synced_at_the_start_periodically_before_a_rotation_and_at_the_end(used):
+    def written():
+        return used.segment.name, used.segment.stat().st_size
+
+    with recording_fsyncs(used.location.folder) as synced, used.running() as nodes:
+        assert written() in synced
+        nodes.pay()
+        with patch("nodes.gateway.logs.commit_log.asyncio.sleep", side_effect=EOFError), suppress(EOFError):
+            await used.log.run(None)
+        assert written() in synced
+        nodes.pay()
+        synced.clear()
+        full = written()
+        with patch.object(commit_log, "SEGMENT_BYTES", full[1]), patch.object(Archiver, "_compress"):
+            nodes.pay()
+        assert synced[0] == full
+        assert used.segment.name in synced[1], "the directory has the new segment"
+    assert written() in synced
 
 
 def test_a_torn_last_record_of_which_nobody_was_told_is_harmless(used):
@@ -438,6 +462,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
 def test_revoking_covers_every_page_of_mandates_and_requests_and_none_that_has_ended(used, monkeypatch):
     monkeypatch.setattr("nodes.recovery.access.RECORDS_PAGE", 1)
     with used.running() as nodes:
+        used.store_user(new_user(entry("bob"), "hash", "eve"), bob="hash")
         grants, requests = [grant(nodes), grant(nodes)], [request(1, deadline_us=2**62) for _ in range(3)]
         for order in (*requests, approval(requests[0]), mandates.revocation_of(grants[0], "alice", 1)):
             assert not reason_of(nodes.submit(order))
@@ -445,6 +470,7 @@ def test_revoking_covers_every_page_of_mandates_and_requests_and_none_that_has_e
     used.database.unlink()
     uncertain = used.recover(choice=AccessChoice.REVOKE).uncertain
     assert (len(uncertain.mandates), len(uncertain.requests)) == (2, 3)
+    assert uncertain.users == ["alice", "bob"]
     with used.running() as nodes:
         orders = [*(charge(nodes, granted, 1) for granted in [used.granted, *grants]), *map(approval, requests)]
         assert all(reason_of(nodes.submit(order)) for order in orders)

@@ -903,6 +903,8 @@ async def assert_turnover(store, decisions):
 
 
 async def test_turnover_is_the_sum_of_the_decisions_after_every_commit_and_restart(gateway, monkeypatch, tamper):
+    for store in "sqlite", "postgres":
+        monkeypatch.setattr(f"nodes.storage.{store}.gateway.RECORDS_PAGE", 3)
     monkeypatch.setattr(turnover, "BUFFERED_MAX", 10)
     decisions = spread_over_days(96)
     await gateway.store.begin_epoch()
@@ -914,7 +916,8 @@ async def test_turnover_is_the_sum_of_the_decisions_after_every_commit_and_resta
     await gateway.stop()
     with gateway.database.read_gateway() as records:
         assert not records.file_errors
-    tamper(gateway.database, "UPDATE turnover SET rest = rest + 1 WHERE day = 3")
+    # These rows exist only if the table kept growing after the restarts.
+    tamper(gateway.database, "UPDATE turnover SET rest = rest + 1 WHERE last_sequence > 80")
     with gateway.database.read_gateway() as records:
         assert turnover.WRONG_TURNOVER in records.file_errors
 

@@ -9,6 +9,7 @@ from nodes.common.file_watch import FileWatch
 from nodes.storage.sqlite.database import copy_database
 from nodes.storage.sqlite.swap import DatabaseReplaced, guard_database, staging_path, swap_in
 from tests.support.databases import open_with_items
+from tests.support.fsyncs import recording_fsyncs
 
 
 @pytest.fixture
@@ -117,3 +118,11 @@ def test_the_wal_of_a_lost_database_is_not_applied_to_its_replacement(tmp_path):
     assert read(database) == [(2,)]
     [previous] = tmp_path.glob("node.db.before-recovery-*")
     assert previous.name.endswith("-wal")
+
+
+def test_the_old_wal_is_durably_gone_before_the_new_database_appears(tmp_path):
+    for name in "new", "HDFC.db-wal":
+        (tmp_path / name).touch()
+    with recording_fsyncs(tmp_path) as synced:
+        swap_in(tmp_path / "new", tmp_path / "HDFC.db")
+    assert [{"HDFC.db", "HDFC.db-wal"} & set(names) for names in synced] == [set(), {"HDFC.db"}]

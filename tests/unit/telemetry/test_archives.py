@@ -10,6 +10,7 @@ import pytest
 from nodes.telemetry import archives
 from nodes.telemetry.archives import Archiver, list_archives, read_lines, read_log
 from tests.support.archives import wait_until_compressed
+from tests.support.fsyncs import recording_fsyncs
 from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import wait_until
 
@@ -54,7 +55,10 @@ def test_archives_stay_in_order_after_the_clock_is_set_back(log):
 
 def test_an_interrupted_compression_repeats_no_line_and_is_completed(log):
     first = archive(log, b"one\n")
-    compress(log)
+    with recording_fsyncs(log.parent) as synced:
+        compress(log)
+    [compressed] = log.parent.iterdir()
+    assert synced == [(".audit.log.part", compressed.stat().st_size), [first.name, compressed.name]]
     first.write_bytes(b"one\n")
     archive(log, b"two\n")
     log.with_name(".audit.log.part").write_bytes(b"half of it")

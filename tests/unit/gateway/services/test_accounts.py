@@ -55,3 +55,10 @@ async def test_pages_list_every_account_once_and_name_the_banks_that_are_unavail
         token = page.next_page_token
     connections["HDFC"].list_balances = Mock(side_effect=ConnectionError)
     assert [(await read(bank=bank)).unavailable_banks for bank in ("", "icici")] == [["HDFC"], []]
+
+
+async def test_a_new_user_cannot_take_a_name_from_any_page_of_a_banks_accounts(services, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.admin._ACCOUNTS_PAGE", 1)
+    bank = services.gateway.engine.banks.connections["ICICI"]
+    bank.balances = [{"account": "carol@ICICI"}, {"account": "frank@ICICI"}]
+    assert await refusal(services.gateway.add("frank", accounts=[{"bank": "HDFC"}])) == "FAILED_PRECONDITION"

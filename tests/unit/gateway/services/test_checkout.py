@@ -11,6 +11,7 @@ from nodes.common.clock import clock
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Reason
 from nodes.core.roles import Role
+from nodes.storage.search.reader import search_requests
 from tests.unit.gateway.services.calling import approval, payment, refusal
 from tests.unit.gateway.services.test_takeover import TERMS
 
@@ -81,6 +82,26 @@ async def test_only_a_committed_approval_with_terms_is_a_mandate(services):
     for key, user in (asked.request_id, "bob"), (declined.payment_id, "alice"), (plain.payment_id, "alice"):
         mandate_id = format_mandate_id((UUID(key).bytes, user))
         assert await refusal(services.call(user, "GetMandate", mandate_id=mandate_id)) == "NOT_FOUND mandate_id"
+
+
+async def test_a_stranger_cannot_tell_that_a_transaction_exists_by_listing_with_its_id(services):
+    paid = (await services.order("alice", "Pay", **payment())).transaction_id
+    await services.gateway.add("carol")
+    listing = partial(services.call, method="ListPayments")
+    assert await refusal(listing("carol", page_token=paid)) == "INVALID_ARGUMENT page_token"
+    assert await refusal(listing("bob", filter={"request_id": paid})) == "INVALID_ARGUMENT request_id"
+    assert not (await listing("carol", filter={"request_id": paid})).payments
+
+
+async def test_a_wrong_index_does_not_reveal_the_requests_of_another_merchant(services, monkeypatch):
+    await services.ask(amount_minor=5)
+    monkeypatch.setattr(
+        "nodes.gateway.services.checkout.search_requests",
+        lambda store, _merchant, *rest: search_requests(store, "bob", *rest),
+    )
+    for user, count in ("bob", 1), ("alice", 0):
+        page = await services.call(user, "ListPaymentRequests", status=checkout_pb2.PAYMENT_REQUEST_STATUS_OPEN)
+        assert len(page.payment_requests) == count
 
 
 async def test_a_merchant_with_two_accounts_must_choose_one_except_in_a_repeat(services):

@@ -190,3 +190,6 @@ async def test_a_uuid_traces_only_a_customers_own_transaction_but_all_of_them_fo
     set_caller(ALICE)
     assert await trace(format_payment_id(PAYMENT.payment_id)) == ["alice"]
     assert await trace(format_transaction_id(*received.key)) == ["bob"]
+    await gateway.record(of_others := replace(PAYMENT, payer="carol"))
+    with pytest.raises(NotFound):
+        await trace(format_transaction_id(*of_others.key))

@@ -184,6 +184,8 @@ async def test_an_operator_revokes_one_mandate_of_the_named_user_without_a_passw
 async def test_securing_revokes_everything_on_every_page_and_is_safe_to_repeat(switch, monkeypatch):
     monkeypatch.setattr(revocations, "PAGE_SIZE", 2)
     granted, received = {await switch.grant() for _ in range(3)}, await switch.grant("bob", "alice")
+    ended = await switch.grant()  # The first page is full, but not of active mandates.
+    await switch.call(await switch.log_in("alice"), "RevokeMandate", mandate_id=ended)
     links, of_bob = [await switch.ask("alice") for _ in range(3)], await switch.ask()
     alice, to_reserve = await switch.log_in("alice"), await switch.ask(amount_minor=5, is_manual_capture=True)
     reserved = await switch.approve(alice, to_reserve, grants_mandate=False)

@@ -9,9 +9,9 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 from interbank.names import Identity, PeerKind
 from interbank.v1 import access_pb2
 from nodes.common.errors import ConfigError
-from nodes.rpc.context import Caller
+from nodes.rpc.context import Caller, Principal
 from nodes.rpc.errors import PermissionDenied
-from nodes.rpc.interceptors.access_control import AccessControlInterceptor
+from nodes.rpc.interceptors.access_control import AccessControlInterceptor, AccessRule
 from tests.support.credentials import CLUSTER
 from tests.support.stub_gateway import BEARER, CODE, StubGateway, fails, pay
 
@@ -40,6 +40,25 @@ async def test_a_method_without_a_rule_admits_nobody(kind):
     )
     with pytest.raises(PermissionDenied):
         await AccessControlInterceptor({}).intercept(call, None)
+
+
+@pytest.mark.parametrize(
+    ("kind", "restriction", "permission"),
+    [
+        (PeerKind.CLIENT, {"is_for_approval": True}, {"approval_roles": {access_pb2.ROLE_CUSTOMER}}),
+        (PeerKind.CLIENT, {"must_add_passkey": True}, {"before_required_passkey": True}),
+        (PeerKind.API, {"scopes": (1,)}, {"scopes": {1, 2}}),
+        (PeerKind.API, {}, {"peers": {PeerKind.API}}),
+        (PeerKind.PROXY, {"scopes": (2,)}, {"peers": {PeerKind.PROXY}}),
+    ],
+)
+def test_a_restricted_caller_needs_a_rule_that_permits_it(kind, restriction, permission):
+    rule = AccessRule({PeerKind.CLIENT}, {access_pb2.ROLE_CUSTOMER}, scopes={2})
+    principal = Principal("alice", access_pb2.ROLE_CUSTOMER, "id", **restriction)
+    call = SimpleNamespace(method="/S/M", authenticated_caller=Caller(Identity(CLUSTER, kind), "", principal))
+    AccessControlInterceptor({"/S/M": rule._replace(**permission)}).check(call)
+    with pytest.raises(PermissionDenied):
+        AccessControlInterceptor({"/S/M": rule}).check(call)
 
 
 async def test_a_server_with_a_method_that_has_no_rule_does_not_start(tmp_path):

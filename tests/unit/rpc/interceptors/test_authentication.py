@@ -4,14 +4,22 @@ import asyncio
 import time
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import Mock
 
+import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from interbank.api_key_format import API_KEY_PREFIX
 from interbank.names import PeerKind
 from interbank.tls import dial, load_tls
 from interbank.v1 import payment_pb2
 from nodes.common.clock import Clock
 from nodes.rpc.context import Caller
+from nodes.rpc.errors import PermissionDenied, Unavailable
+from nodes.rpc.interceptors.access_control import DENY_ALL
+from nodes.rpc.interceptors.authentication import FENCING_TOKEN_KEY, AuthenticationInterceptor
+from nodes.rpc.interceptors.base import Call
+from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate, read_forwarded_peer
 from tests.support.credentials import Authority
 from tests.support.raw_http2 import (
     END_HEADERS,
@@ -93,7 +101,8 @@ async def test_a_client_of_a_replaced_ca_keeps_its_session_but_cannot_start_anot
         await login(channel)
         gateway.server.renew(replace(gateway.server.tls, ca_pem=Authority(tmp_path / "new").ca.read_bytes()))
         await pay(channel, BEARER)
-        assert (await fails(login(channel))).code() is CODE.PERMISSION_DENIED
+        for denied in login(channel), pay(channel, ("authorization", f"Bearer {API_KEY_PREFIX}key")):
+            assert (await fails(denied)).code() is CODE.PERMISSION_DENIED
 
 
 async def test_a_console_of_a_replaced_ca_uses_no_session(gateway, tmp_path):
@@ -112,3 +121,40 @@ async def test_the_expiry_of_a_callers_latest_certificate_is_known_until_it_is_r
         assert gateway.server.caller_expiries() == {shell: tls.not_after.timestamp()}
     revoke_shell(gateway)
     assert not gateway.server.caller_expiries()
+
+
+async def test_a_forwarded_certificate_counts_only_from_a_sender_that_may_forward_it(tmp_path):
+    own, shell, bank = Authority(tmp_path), (PeerKind.CLIENT, "shell"), (PeerKind.BANK, "HDFC")
+    proxy, api, replica, operator = ((PeerKind[kind],) for kind in ("PROXY", "API", "GATEWAY", "OPERATOR"))
+
+    def certificate(issuer, holder):
+        return encode_forwarded_certificate(issuer.leaf(own.identity(*holder)).certificate.read_bytes())
+
+    def verify(sender, caller, node=replica, issuer=own, held="lease", sent="lease", **rule):
+        interceptor = AuthenticationInterceptor(own.tls(*node), {"/S/M": DENY_ALL._replace(**rule)}, None)
+        interceptor.fencing_token, peer = held, read_forwarded_peer(certificate(own, sender))
+        metadata = (FORWARDED_CERTIFICATE_KEY, certificate(issuer, caller)), (FENCING_TOKEN_KEY, sent)
+        return interceptor.verify_certificate(Call("/S/M", None, peer, metadata, False, None, None))
+
+    assert verify(proxy, shell) == verify(shell, operator) == own.identity(*shell)
+    assert {verify(sender, shell, only_through_api=True) for sender in (api, replica)} == {own.identity(*shell)}
+    for sender, caller, options, error in [
+        (proxy, operator, {}, PermissionDenied),
+        (proxy, shell, {"node": bank}, PermissionDenied),
+        (proxy, shell, {"console": DENY_ALL}, PermissionDenied),
+        (proxy, shell, {"only_through_api": True}, PermissionDenied),
+        (proxy, shell, {"issuer": Authority(tmp_path / "other")}, PermissionDenied),
+        (replica, operator, {"issuer": Authority(tmp_path / "other"), "roles": {1}}, PermissionDenied),
+        (replica, replica, {}, PermissionDenied),
+        (replica, shell, {"sent": "earlier"}, Unavailable),
+        (replica, shell, {"held": "", "sent": ""}, Unavailable),
+    ]:
+        with pytest.raises(error):
+            verify(sender, caller, **options)
+
+
+async def test_a_wrong_clock_refuses_clients_but_not_their_health_checks(gateway, monkeypatch):
+    monkeypatch.setattr(Clock, "verdict", lambda _: Mock(offset_us=10**9))
+    async with gateway.channel() as channel:
+        assert (await fails(pay(channel, BEARER))).code() is CODE.UNAVAILABLE
+        await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
