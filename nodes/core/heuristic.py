@@ -1,7 +1,7 @@
 """Heuristic decisions, with which an operator resolves an in-doubt attempt without contradicting any record.
 
 A bank that has voted yes waits for the gateway's decision. The gateway can always provide one, unless its database
-is older than the bank's because it was restored from a backup or lost (`nodes.recovery`). In that case, only an
+is older than the bank's because it was restored from a backup or lost (`cluster recover`). In that case, only an
 operator can decide the outcome.
 
 The gateway records the operator's *resolution* once in its hash chain, with the operator's name and justification.

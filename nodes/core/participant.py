@@ -140,7 +140,7 @@ class Participant:
 
         ``has_consent`` is the result of the check in `nodes.bank.consent`. If it is false, no hold is placed.
 
-        `nodes.recovery` sets ``is_replay`` when it replays a transaction that has already committed. Only the
+        `cluster recover` sets ``is_replay`` when it replays a transaction that has already committed. Only the
         funds are checked in that case, because an account may have been frozen between the original vote and the
         decision.
         """
@@ -406,7 +406,7 @@ def _check_managed(hold: Hold) -> Reason:
 def _check_funds(hold: Hold, debit: Account, credit: Account, incoming_minor: int) -> Reason:
     """Return the reason why the hold cannot be placed, or `Reason.NONE` if it can.
 
-    A transaction that has committed once must pass this check again when `nodes.recovery` replays it to rebuild a
+    A transaction that has committed once must pass this check again when `cluster recover` replays it to rebuild a
     lost ledger.
     """
     if debit.currency != hold.currency or credit.currency != hold.currency:

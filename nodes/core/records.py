@@ -74,7 +74,7 @@ class LogPosition(Record, frozen=True):
 
 
 class Recovery(Record, frozen=True):
-    """The operator action that allows ``node`` to serve again after its database was rebuilt (`nodes.recovery`).
+    """The operator action that allows ``node`` to serve again after its database was rebuilt (`cluster recover`).
 
     ``entry`` is the number of the recovery's entry in the gateway's hash chain, and ``follows`` is the number of
     the preceding entry. The recovery supersedes the checkpoints that peers have of the node's old chain. ``heads``

@@ -1,4 +1,4 @@
-"""Reads and writes the files of the gateway's commit log, from which `nodes.recovery` rebuilds a lost database.
+"""Reads and writes the files of the gateway's commit log, from which `cluster recover` rebuilds a lost database.
 
 Each commit log directory belongs to one process, and contains these files:
 

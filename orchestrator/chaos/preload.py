@@ -33,8 +33,6 @@ from nodes.gateway.batch import GatewayState, begin_epoch
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.gateway.logs.transaction_log import TransactionLog
 from nodes.gateway.registry.opening import opening_of, with_opening_id
-from nodes.recovery.bank import OpeningAccounts, open_all_accounts
-from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage import database_at
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges
@@ -43,6 +41,8 @@ from orchestrator.chaos.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYM
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError
+from orchestrator.recovery.bank import OpeningAccounts, open_all_accounts
+from orchestrator.recovery.rules import RecoveryError, replay
 from orchestrator.supervisor import postgres
 
 _COMMIT_SIZE = 20_000

@@ -26,6 +26,8 @@ API, CONSOLE = WEB = "api", "console"
 """The names and roles of the processes that serve HTTP. Payments do not depend on either of them."""
 COMMIT_LOG = "commit-log"
 """The default directory for the gateway's commit logs."""
+MANIFEST = "backup.json"
+"""The file that marks a directory as a backup, and lists its contents."""
 README = "README.md"
 """A file that certs/ and logs/ contain in a checkout, even before the first start. A wipe does not delete it."""
 _TEMPLATES = (CONFIG_NAME, "users.json")

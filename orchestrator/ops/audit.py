@@ -8,13 +8,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from msgspec import Struct
 from msgspec.structs import asdict, fields
 
 from interbank import ClientError, Outbox, OutboxState, PaymentOrder
 from interbank.money import format_amount
 from interbank.sanitize import escape_unprintable
 from nodes.audit.checkpoint import CHECKPOINT_KIND, AuditCheckpoint
-from nodes.audit.checks import AuditReport, audit
+from nodes.audit.checks import AuditReport, MoneyTotals, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot
 from nodes.common.location import Location
@@ -27,10 +28,10 @@ from nodes.storage import database_at
 from nodes.storage.errors import NotInChain
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.lock import cluster_read_lock
+from orchestrator.config.paths import MANIFEST
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
 from orchestrator.ops.checked_files import read_checked, write_checked
 from orchestrator.ops.drift import check_drift
-from orchestrator.ops.manifest import MANIFEST, Contents
 from orchestrator.ops.reconcile import audit_own_ledger
 from orchestrator.ops.status import describe_nodes, is_down
 from orchestrator.output.errors import CommandError
@@ -44,6 +45,20 @@ _TIME_MAX_S = 10**11
 """A tampered record can hold a time that `datetime` rejects."""
 _OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Outcome.DECLINED}
 """Every other final state of an outbox item means that the payment was never started."""
+
+
+class Contents(Struct, frozen=True):
+    """The totals from the audit of a backup. They include the earlier backups in its chain."""
+
+    money: Mapping[str, MoneyTotals]
+    decisions: int
+    entries: int
+    own_ledgers: Sequence[str]
+
+    @classmethod
+    def of(cls, report: AuditReport) -> "Contents":
+        """Return the part of a clean report that a restore shows."""
+        return cls(report.money, report.decisions, report.entries, report.own_ledgers)
 
 
 class CheckpointMismatch(CommandError):

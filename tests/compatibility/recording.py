@@ -21,8 +21,8 @@ from interbank.tls import dial_blocking, load_client_tls
 from interbank.v1 import passkey_pb2, passkey_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops.manifest import find_newest
 from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.recovery.manifest import find_newest
 from orchestrator.supervisor.postmaster import find_programs
 from tests.compatibility.openapi import current_document
 from tests.e2e.test_webhooks import ENDPOINTS, Customer

@@ -13,13 +13,13 @@ from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
 from nodes.core.registry import Bank
 from nodes.gateway.logs.commit_log import CommitLog
-from nodes.recovery.access import AccessChoice
-from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
-from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
-from nodes.recovery.replay import Heads
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
+from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.bank import BankRecoveryResult, LostBank, recover_bank
+from orchestrator.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
+from orchestrator.recovery.replay import Heads
 from tests.support.in_process_cluster import BANKS, complete
 from tests.support.registry import declare, seed_registry
 

@@ -27,10 +27,10 @@ from nodes.bank.batch import load_state
 from nodes.common.location import Location
 from nodes.core.registry import Bank
 from nodes.core.roles import Role
-from nodes.recovery.bank import OpeningAccounts, open_all_accounts
 from nodes.storage import database_at
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import AdminClient
+from orchestrator.recovery.bank import OpeningAccounts, open_all_accounts
 from orchestrator.waiting import poll
 from tests.support.credentials import Authority, make_token_key
 from tests.support.registry import ACTOR, banks_request, declare, seed_registry, users_request

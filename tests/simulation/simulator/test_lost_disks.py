@@ -12,10 +12,10 @@ from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected, begin_epoch
-from nodes.recovery.access import AccessChoice
-from nodes.recovery.rules import RecoveryError
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.rules import RecoveryError
 from tests.simulation.simulator import checkout_rules, rules
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk

@@ -14,7 +14,6 @@ from nodes.core.models import BY_OPERATOR, Consent, Decision, Kind, Outcome, Rea
 from nodes.core.registry import check_users, new_user, reconcile, stamp, user_rows
 from nodes.core.roles import Role
 from nodes.gateway.queries.balances import read_accounts
-from nodes.recovery.access import LaterChanges, carry_over
 from nodes.rpc.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -23,6 +22,7 @@ from nodes.rpc.errors import (
     ResourceExhausted,
     Unauthenticated,
 )
+from orchestrator.recovery.access import LaterChanges, carry_over
 from tests.support.registry import users_request
 from tests.unit.gateway.administered import entry, hash_cheaply
 from tests.unit.gateway.enrolling import USERS

@@ -33,11 +33,11 @@ from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import API, require_certificates
 from orchestrator.ops.audit import bank_databases
-from orchestrator.ops.backup import require_clean
-from orchestrator.ops.restore import stopped
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import ensure_cluster_id
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.recovery.backup import require_clean
+from orchestrator.recovery.restore import stopped
 from orchestrator.supervisor import postgres
 
 

@@ -14,11 +14,11 @@ from nodes.core.heuristic import Resolution
 from nodes.core.models import BY_OPERATOR, THE_BANK, DecisionMessage, Kind, Prepare, Reason, Transaction
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
-from nodes.recovery.bank import LostBank, recover_bank
-from nodes.recovery.rules import RecoveryError
 from nodes.storage import database_at
 from nodes.storage.errors import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
+from orchestrator.recovery.bank import LostBank, recover_bank
+from orchestrator.recovery.rules import RecoveryError
 from tests.support import stored_records
 from tests.support.databases import alter, flip_bit, rehash_chain
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
@@ -403,7 +403,7 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr("nodes.recovery.bank.record_recovery", die)
+        patched.setattr("orchestrator.recovery.bank.record_recovery", die)
         with pytest.raises(KeyboardInterrupt):
             recover(cluster)
     assert "`cluster recover HDFC --reason WHY`" in handshake(cluster)
@@ -534,7 +534,7 @@ def test_damage_that_only_a_check_of_the_whole_file_finds_is_refused(cluster, mo
 
 
 def test_accounts_that_a_copy_has_opened_since_must_be_in_the_registry(cluster, monkeypatch):
-    monkeypatch.setattr("nodes.recovery.bank.RECORDS_PAGE", 1)
+    monkeypatch.setattr("orchestrator.recovery.bank.RECORDS_PAGE", 1)
     put_back_old_copy(cluster)
     open_accounts(cluster, carol=70)
     assert_refused(

@@ -22,14 +22,14 @@ from nodes.core.records import RegisteredFile
 from nodes.core.registry import RegistryChange, StoredPassword, new_user, stamp
 from nodes.core.roles import Scope
 from nodes.gateway.logs.commit_log import CommitLog
-from nodes.recovery.access import AccessChoice, ChoiceNeeded
-from nodes.recovery.rules import RecoveryError
 from nodes.storage import commit_log
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.gateway_tables import CHAINED, RECENT_COMMITS_KEPT, UNCHAINED
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.telemetry.archives import Archiver, list_archives
+from orchestrator.recovery.access import AccessChoice, ChoiceNeeded
+from orchestrator.recovery.rules import RecoveryError
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, payment, settle
 from tests.support.fsyncs import recording_fsyncs
@@ -289,7 +289,7 @@ def test_an_undecided_payment_stays_in_doubt_only_if_a_power_failure_may_have_ta
         nodes.gateway.store.around_commit = lambda _store, _changes: nodes.gateway.store.fence()  # lost
         nodes.submit(held, missed_by="HDFC ICICI")
     used.database.unlink()
-    with patch("nodes.recovery.replay.boot_id", commit_log.boot_id if is_same_boot else lambda: "another"):
+    with patch("orchestrator.recovery.replay.boot_id", commit_log.boot_id if is_same_boot else lambda: "another"):
         result = used.recover()
     assert (result.uncertain, len(result.unknown)) == (None, 0 if is_same_boot and commit_log.boot_id() else 2)
 
@@ -460,7 +460,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
 
 
 def test_revoking_covers_every_page_of_mandates_and_requests_and_none_that_has_ended(used, monkeypatch):
-    monkeypatch.setattr("nodes.recovery.access.RECORDS_PAGE", 1)
+    monkeypatch.setattr("orchestrator.recovery.access.RECORDS_PAGE", 1)
     with used.running() as nodes:
         used.store_user(new_user(entry("bob"), "hash", "eve"), bob="hash")
         grants, requests = [grant(nodes), grant(nodes)], [request(1, deadline_us=2**62) for _ in range(3)]

@@ -9,7 +9,7 @@ import pytest
 
 from nodes.common.progress import Progress
 from nodes.core.followups import refund_of
-from nodes.recovery.access import AccessChoice
+from orchestrator.recovery.access import AccessChoice
 from tests.support.checkout import approval, reason_of, request
 from tests.support.every_kind import new_id
 from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
@@ -85,8 +85,8 @@ def count_peak_objects(recover, history, copy):
         peak = max(peak, sys.getallocatedblocks())
 
     with (
-        patch("nodes.recovery.bank._audit_result"),
-        patch("nodes.recovery.gateway._audit_result"),
+        patch("orchestrator.recovery.bank._audit_result"),
+        patch("orchestrator.recovery.gateway._audit_result"),
         patch.object(Progress, "advance", sample),
     ):
         gc.collect(), clear_interpreter_caches()

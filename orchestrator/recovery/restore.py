@@ -5,8 +5,8 @@ nodes. Both require a stopped cluster, and both keep a copy of the data that the
 
 A restore keeps the current configuration and certificates. It also reapplies the changes made to users since the
 backup, so that a key that was revoked or a user who was disabled does not regain access (see
-`nodes.recovery.access`). Payments that are waiting in the outbox are kept too. The configuration and certificates
-are taken from the backup only if the cluster in the target directory has never been started.
+`orchestrator.recovery.access`). Payments that are waiting in the outbox are kept too. The configuration and
+certificates are taken from the backup only if the cluster in the target directory has never been started.
 """
 
 import asyncio
@@ -35,16 +35,6 @@ from nodes.core.models import Kind
 from nodes.core.outbox import detach
 from nodes.core.records import GatewayRecords, LogPosition
 from nodes.core.registry import DeclaredUser, check_users
-from nodes.recovery.access import (
-    AccessChoice,
-    LaterChanges,
-    UncertainAccess,
-    carry_over,
-    prepare_new_timeline,
-    review_uncertain_access,
-)
-from nodes.recovery.replay import Heads, describe_position, examine_earlier_logs, examine_later_logs, next_timeline
-from nodes.recovery.rules import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from nodes.storage.copy import copy_node, read_node
@@ -57,10 +47,20 @@ from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock, is_held
-from orchestrator.config.paths import API, ClusterFolder
+from orchestrator.config.paths import API, MANIFEST, ClusterFolder
 from orchestrator.config.users import read_users
-from orchestrator.ops.audit import bank_databases
-from orchestrator.ops.backup import (
+from orchestrator.ops.audit import Contents, bank_databases
+from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.recovery.access import (
+    AccessChoice,
+    LaterChanges,
+    UncertainAccess,
+    carry_over,
+    prepare_new_timeline,
+    review_uncertain_access,
+)
+from orchestrator.recovery.backup import (
     audit_copy,
     copy_configuration,
     copy_file,
@@ -68,9 +68,15 @@ from orchestrator.ops.backup import (
     require_clean,
     require_supported_schemas,
 )
-from orchestrator.ops.manifest import MANIFEST, Backup, Contents, find_chain, verify_file, verify_keys
-from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.recovery.manifest import Backup, find_chain, verify_file, verify_keys
+from orchestrator.recovery.replay import (
+    Heads,
+    describe_position,
+    examine_earlier_logs,
+    examine_later_logs,
+    next_timeline,
+)
+from orchestrator.recovery.rules import RecoveryError
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
 
@@ -526,14 +532,14 @@ def recover_node(  # noqa: PLR0913 - one for each option
     own_ledger: bool | None = None,
     choice: AccessChoice | None = None,
 ) -> dict[str, Any]:
-    """Rebuild the database of ``node``, and return the JSON result that `nodes.recovery` prints.
+    """Rebuild the database of ``node``, and return the JSON result that `orchestrator.recovery` prints.
 
     ``bank_files`` contains the paths of databases copied from remote banks. Recovery uses the nodes' own code, so
     it runs in a separate process, as a node does. Raises `CommandError` if the recovery fails.
     """
     folder = config.folder
     command = [
-        *module_command("nodes.recovery"),
+        *module_command("orchestrator.recovery"),
         node,
         f"--cluster-id={folder.read_cluster_id()}",
         f"--time-zone={config.time_zone}",

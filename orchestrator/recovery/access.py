@@ -42,13 +42,13 @@ from nodes.core.registry import (
     secure,
     stamp,
 )
-from nodes.recovery.replay import TrustedLog
-from nodes.recovery.rules import RecoveryError
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import USERS_NOTE, RegistryWrites
+from orchestrator.recovery.replay import TrustedLog
+from orchestrator.recovery.rules import RecoveryError
 
 _ENDINGS = (GATEWAY_ONLY & FOLLOWUPS) | MANDATE_ENDINGS
 _NAMES_SHOWN = 20

@@ -20,7 +20,6 @@ from nodes.common.errors import ConfigError
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import Contradiction, Reason
 from nodes.core.records import StoredPassword
-from nodes.recovery.access import AccessChoice
 from nodes.storage import database_at
 from nodes.storage.errors import SchemaVersionError
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
@@ -28,14 +27,14 @@ from nodes.storage.registry_tables import RegistryWrites
 from orchestrator.cli.backup import restore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import file_lock
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops import backup as backup_module
-from orchestrator.ops import restore as restore_module
-from orchestrator.ops.audit import read_stopped
-from orchestrator.ops.backup import relative_users_path, take_backup
-from orchestrator.ops.manifest import MANIFEST, Contents
-from orchestrator.ops.restore import recover_node
+from orchestrator.config.paths import MANIFEST, ClusterFolder
+from orchestrator.ops.audit import Contents, read_stopped
 from orchestrator.output.errors import CommandError
+from orchestrator.recovery import backup as backup_module
+from orchestrator.recovery import restore as restore_module
+from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.backup import relative_users_path, take_backup
+from orchestrator.recovery.restore import recover_node
 from orchestrator.supervisor.preflight import require_databases
 from orchestrator.supervisor.process import module_command
 from tests.support.checkout import (
@@ -543,7 +542,8 @@ def test_a_killed_recovery_replaces_no_database_afterwards(folder):
     command = [*module_command("orchestrator"), "recover", "HDFC", "--reason=lost", f"--file={folder.config}"]
     with psutil.Popen(command) as parent:
         wait_until(
-            lambda: any("nodes.recovery" in command_line(child) for child in parent.children()), "its worker"
+            lambda: any("orchestrator.recovery" in command_line(child) for child in parent.children()),
+            "its worker",
         )
         [worker] = parent.children()
         worker.suspend()

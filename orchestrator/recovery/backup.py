@@ -6,7 +6,7 @@ PostgreSQL. An incremental backup writes only the records added since the previo
 `nodes.storage.increment`), and never modifies the previous backup.
 
 Every backup is written under a temporary name. It is renamed only after it has passed an audit and its manifest
-(see `orchestrator.ops.manifest`) has been written.
+(see `orchestrator.recovery.manifest`) has been written.
 """
 
 import asyncio
@@ -52,9 +52,9 @@ from orchestrator.ops.audit import (
     read_stopped,
 )
 from orchestrator.ops.doctor import DISK_FULL
-from orchestrator.ops.manifest import Backup, write_manifest
 from orchestrator.output.errors import CommandError, errors_with_path, sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.recovery.manifest import Backup, write_manifest
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.control import is_responding
 

@@ -20,7 +20,7 @@ from nodes.core.models import (
 )
 from nodes.core.participant import Participant
 from nodes.core.records import BankRecords, Chain
-from nodes.recovery.rules import RecoveryError, rebuild_decisions, replay, trace_journals
+from orchestrator.recovery.rules import RecoveryError, rebuild_decisions, replay, trace_journals
 
 ID = bytes(15) + b"a"
 KEY = ID, "alice"

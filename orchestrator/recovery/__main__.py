@@ -1,4 +1,4 @@
-"""The recovery program, which `cluster recover` runs: ``python -m nodes.recovery --help``."""
+"""The recovery program, which `cluster recover` runs: ``python -m orchestrator.recovery --help``."""
 
 import asyncio
 import os
@@ -17,14 +17,14 @@ from nodes.common.process import exit_with_parent
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.records import GATEWAY
 from nodes.core.registry import DeclaredUser
-from nodes.recovery.access import AccessChoice
-from nodes.recovery.bank import BankRecoveryResult, LostBank, recover_bank
-from nodes.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
-from nodes.recovery.replay import Heads
-from nodes.recovery.rules import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from nodes.storage.interface import Database
+from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.bank import BankRecoveryResult, LostBank, recover_bank
+from orchestrator.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
+from orchestrator.recovery.replay import Heads
+from orchestrator.recovery.rules import RecoveryError
 
 _PATH = click.Path(path_type=Path)
 

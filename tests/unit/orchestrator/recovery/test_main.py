@@ -7,7 +7,7 @@ import re
 import pytest
 from click.testing import CliRunner
 
-from nodes.recovery.__main__ import main
+from orchestrator.recovery.__main__ import main
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.recovery import declare_in_file

@@ -6,7 +6,7 @@ backup and a sequence of incremental backups, each based on the one before.
 """
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -15,34 +15,20 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from nodes.audit.checkpoint import CHECKPOINT_KIND, AuditCheckpoint
-from nodes.audit.checks import AuditReport, MoneyTotals
+from nodes.audit.checks import AuditReport
 from nodes.common.clock import clock
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import MANIFEST, ClusterFolder
+from orchestrator.ops.audit import Contents
 from orchestrator.ops.checked_files import read_checked, write_checked
 from orchestrator.output.errors import CommandError
 
-MANIFEST = "backup.json"
 _KIND = "backup manifest"
 _CHECKPOINT = "backup-checkpoint.json"
 _CHUNK_BYTES = 1024 * 1024
 _RESTORE_ANOTHER = "restore another copy of this backup, or an earlier backup"
 _TAKE_FULL = "take a full backup by omitting --since"
-
-
-class Contents(Struct, frozen=True):
-    """The totals from the audit of a backup. They include the earlier backups in its chain."""
-
-    money: Mapping[str, MoneyTotals]
-    decisions: int
-    entries: int
-    own_ledgers: Sequence[str]
-
-    @classmethod
-    def of(cls, report: AuditReport) -> "Contents":
-        """Return the part of a clean report that a restore shows."""
-        return cls(report.money, report.decisions, report.entries, report.own_ledgers)
 
 
 class Previous(Struct, frozen=True):

@@ -41,11 +41,11 @@ from nodes.core.records import (
     last_gateway_recovery,
 )
 from nodes.core.registry import check_users, current_users
-from nodes.recovery.gateway import record_recovery
-from nodes.recovery.rules import RecoveryError, replay
 from nodes.storage.copy import copy_bank, pages
 from nodes.storage.errors import DatabaseError, SchemaVersionError
 from nodes.storage.interface import BankStore, Database, GatewayStore
+from orchestrator.recovery.gateway import record_recovery
+from orchestrator.recovery.rules import RecoveryError, replay
 
 _DISCARD_OLD_COPY = (
     "move the bank's database away and retry, which rebuilds its ledger from the gateway's decisions alone"

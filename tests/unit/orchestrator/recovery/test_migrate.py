@@ -11,8 +11,8 @@ from nodes.storage import database_at
 from nodes.storage.errors import TamperDetected
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops import migrate as migrate_module
 from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.recovery import migrate as migrate_module
 from tests.support.every_kind import write_history
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.postgres import PASSWORD

@@ -12,12 +12,12 @@ from nodes.core.mandates import revocation_of
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
 from nodes.core.roles import Role
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.recovery.access import AccessChoice, ChoiceNeeded
 from nodes.rpc.errors import FailedPrecondition, Unauthenticated
 from nodes.storage import database_at
 from nodes.telemetry.archives import list_archives
-from orchestrator.ops.restore import restore_backup
 from orchestrator.output.errors import CommandError
+from orchestrator.recovery.access import AccessChoice, ChoiceNeeded
+from orchestrator.recovery.restore import restore_backup
 from tests.support.checkout import charge, grant, reason_of
 from tests.support.databases import alter
 from tests.support.in_process_cluster import InProcessCluster
@@ -25,7 +25,7 @@ from tests.support.recovery import log_location, logging_commits, rebuild_gatewa
 from tests.support.registry import banks_request
 from tests.support.timing import wait_until
 from tests.unit.gateway.administered import Administered, entry, hash_cheaply
-from tests.unit.orchestrator.ops.test_backup import BANKS, folder, pay, save  # noqa: F401 - a fixture
+from tests.unit.orchestrator.recovery.test_backup import BANKS, folder, pay, save  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - the imported fixture
 
@@ -290,7 +290,7 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder
     folder.database("gateway").unlink()
     if is_interrupted:  # just after the certificates were copied, so that the folder no longer looks new
         with (
-            patch("orchestrator.ops.restore._replace_databases", side_effect=KeyboardInterrupt),
+            patch("orchestrator.recovery.restore._replace_databases", side_effect=KeyboardInterrupt),
             pytest.raises(KeyboardInterrupt),
         ):
             restore_backup(folder, backup, "priya")

@@ -4,8 +4,8 @@ The new database starts from whichever source reaches furthest: a commit log, an
 old copy followed by the log that continues it. The recovery is *exact* if neither the head files nor the banks
 show any later history. If it is not exact, three more things happen:
 
-    - The missing payments and settlements are inferred from the banks' ledgers (`nodes.recovery.rules`).
-    - The operator decides what to do about access that may have been revoked (`nodes.recovery.access`).
+    - The missing payments and settlements are inferred from the banks' ledgers (`orchestrator.recovery.rules`).
+    - The operator decides what to do about access that may have been revoked (`orchestrator.recovery.access`).
     - All sessions are deleted, and a new timeline begins.
 
 A commit log never overrules a bank's ledger. Nothing is changed until the new database is complete and has passed
@@ -43,8 +43,19 @@ from nodes.core.settlement import Window, Windows
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
-from nodes.recovery.access import AccessChoice, UncertainAccess, prepare_new_timeline, review_uncertain_access
-from nodes.recovery.replay import (
+from nodes.storage import Grouping
+from nodes.storage.copy import copy_gateway, pages
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
+from nodes.storage.gateway_tables import with_serial
+from nodes.storage.interface import Database, GatewayStore
+from nodes.wire.validation import validate_ledger_records
+from orchestrator.recovery.access import (
+    AccessChoice,
+    UncertainAccess,
+    prepare_new_timeline,
+    review_uncertain_access,
+)
+from orchestrator.recovery.replay import (
     Heads,
     TrustedLog,
     describe_position,
@@ -53,7 +64,7 @@ from nodes.recovery.replay import (
     raise_epoch,
     replay_log,
 )
-from nodes.recovery.rules import (
+from orchestrator.recovery.rules import (
     RebuiltRecords,
     RecoveryError,
     rebuild_decisions,
@@ -61,12 +72,6 @@ from nodes.recovery.rules import (
     settle_again,
     trace_journals,
 )
-from nodes.storage import Grouping
-from nodes.storage.copy import copy_gateway, pages
-from nodes.storage.gateway_changes import GatewayChanges, RowChange
-from nodes.storage.gateway_tables import with_serial
-from nodes.storage.interface import Database, GatewayStore
-from nodes.wire.validation import validate_ledger_records
 
 
 class GatewayRecovery(Struct, frozen=True, kw_only=True):

@@ -23,20 +23,20 @@ from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.backup import restore as restore_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops import backup as backup_module
-from orchestrator.ops import restore as restore_module
+from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.ops.audit import audit_stopped
-from orchestrator.ops.backup import take_backup
-from orchestrator.ops.manifest import MANIFEST, find_newest
 from orchestrator.output.errors import CommandError
+from orchestrator.recovery import backup as backup_module
+from orchestrator.recovery import restore as restore_module
+from orchestrator.recovery.backup import take_backup
+from orchestrator.recovery.manifest import find_newest
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.checkout import charge, grant
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, close, new_id, payment, settle, write_history
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import rebuild_bank
-from tests.unit.orchestrator.ops.test_backup import CONFIG, at_gateway, folder, pay, restore_backup
+from tests.unit.orchestrator.recovery.test_backup import CONFIG, at_gateway, folder, pay, restore_backup
 
 __all__ = ["folder"]
 

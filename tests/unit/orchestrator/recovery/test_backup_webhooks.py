@@ -7,9 +7,9 @@ import pytest
 
 from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.ops import backup as backup_module
-from orchestrator.ops.manifest import MANIFEST
-from tests.unit.orchestrator.ops.test_migrate import CONFIG, database, folder, migrate  # noqa: F401 - fixtures
+from orchestrator.config.paths import MANIFEST
+from orchestrator.recovery import backup as backup_module
+from tests.unit.orchestrator.recovery.test_migrate import CONFIG, database, folder, migrate  # noqa: F401 - fixtures
 from tests.unit.storage.test_webhooks import OTHER, SHOP, attempt, delivery
 
 pytestmark = pytest.mark.slow

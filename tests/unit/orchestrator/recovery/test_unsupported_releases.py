@@ -11,8 +11,8 @@ from nodes.storage.errors import SchemaVersionError
 from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops.backup import audit_copy, take_backup
-from orchestrator.ops.restore import restore_backup
+from orchestrator.recovery.backup import audit_copy, take_backup
+from orchestrator.recovery.restore import restore_backup
 from orchestrator.supervisor.up import prepare
 from tests.compatibility import FROM_1_0
 from tests.compatibility.recording import restore
