@@ -184,6 +184,25 @@ class ClusterFolder:
         """The key that signs users' tokens."""
         return self.certs / "gateway" / "token.key"
 
+    @property
+    def commit_log_key(self) -> Path:
+        """The HMAC key that authenticates the commit log."""
+        return self.token_key.with_name("commit-log.key")
+
+    @property
+    def backup_key(self) -> Path:
+        """The HMAC key that authenticates the manifests of backups. No node receives this key."""
+        return self.certs / "ca" / "backup.key"
+
+    @property
+    def hmac_keys(self) -> tuple[Path, Path]:
+        """Both HMAC keys."""
+        return self.commit_log_key, self.backup_key
+
+    def fingerprint(self, hmac_key: Path) -> Path:
+        """Return the path of the file with the fingerprint of one of the `hmac_keys`."""
+        return self.certs / "ca" / f"{hmac_key.stem}.fingerprint"
+
     def certificate(self, name: str) -> Path:
         """Return the path of the certificate of a node or a client, such as ``HDFC`` or ``operator``."""
         kind = name if name in (GATEWAY, PROXY, API) else "bank" if is_bank_name(name) else "client"

@@ -35,6 +35,7 @@ from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
 from orchestrator.ops.export import require_private
 from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.pki.hmac_keys import require_hmac_key
 from orchestrator.proxy.addresses import GATEWAY, split_address
 from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.up import refresh
@@ -183,7 +184,12 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
     files: Files = {}
     moved = {}
     if node == GATEWAY:
-        own += [folder.token_key, *filter(Path.exists, [retired_keys_path(folder.token_key)])]
+        require_hmac_key(folder, folder.commit_log_key)
+        own += [
+            folder.token_key,
+            folder.commit_log_key,
+            *filter(Path.exists, [retired_keys_path(folder.token_key)]),
+        ]
     sources = {path.name: path for path in own}
     if node in (GATEWAY, API) and config.proxy_credentials:
         sources["proxy-credentials"] = config.proxy_credentials

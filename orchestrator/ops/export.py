@@ -18,6 +18,7 @@ from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_cal
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import load_authority, load_trusted, require_signing_key
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
+from orchestrator.pki.hmac_keys import ensure_hmac_keys, require_backup_key, require_hmac_key
 from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.x509 import certificate_pem, load_pair
 from orchestrator.proxy.addresses import GATEWAY
@@ -44,6 +45,9 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
         if (retired := retired_keys_path(source.token_key)).exists():
             copies[retired] = retired_keys_path(export.token_key)
         copies[source.token_key] = export.token_key
+        ensure_hmac_keys(source)
+        require_hmac_key(source, source.commit_log_key)
+        copies[source.commit_log_key] = export.commit_log_key
     for path in copies:
         if not path.exists():
             raise CommandError(f"{path} is missing: run `cluster up` to create it")
@@ -71,7 +75,7 @@ def _remove_replaced_key(export: ClusterFolder, node: str, certificate: Path) ->
 
 
 def export_operator(config: ClusterConfig, target: Path, *, with_ca_key: bool = False) -> None:
-    """Write the addresses and the operator's certificate into ``target``. Raises `CommandError`."""
+    """Write the addresses, the operator's credentials and the backup key to ``target``. Raises `CommandError`."""
     source, export = config.folder, ClusterFolder(target)
     require_certificates(source)
     earlier = export.read_deployment()
@@ -81,6 +85,8 @@ def export_operator(config: ClusterConfig, target: Path, *, with_ca_key: bool = 
             " directory"
         )
     paths = [source.ca_certificate, source.revoked, source.key("operator"), source.certificate("operator")]
+    require_backup_key(source)
+    paths += filter(Path.exists, [source.backup_key, source.fingerprint(source.backup_key), source.cluster_id])
     if with_ca_key:
         require_signing_key(source, "--with-ca-key")
         paths.append(source.ca_key)

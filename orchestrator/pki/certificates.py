@@ -44,6 +44,7 @@ from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
 from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
+from orchestrator.pki.hmac_keys import create_hmac_keys, explain_lost_key, read_hmac_key, require_hmac_key
 from orchestrator.pki.issued_keys import is_key_revoked, record_keys
 from orchestrator.pki.revocation import learn_revocations, write_revocations
 from orchestrator.pki.x509 import (
@@ -226,6 +227,8 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
     if not config.remote_members and authority.drop_old(folder):
         yield CertificateChange(folder.ca_certificate, "the new authority has replaced the old one")
     yield from ensure_token_key(folder)
+    yield from review_hmac_keys(folder)
+    require_hmac_key(folder, folder.commit_log_key)
 
 
 def require_local_keys(config: ClusterConfig) -> None:
@@ -277,6 +280,15 @@ def ensure_token_key(folder: ClusterFolder) -> Iterator[CertificateChange]:
         problem = "does not hold a P-256 key" if folder.token_key.exists() else _MISSING
         atomic_write(folder.token_key, key_pem(generate_key()))
         yield CertificateChange(folder.token_key, f"{problem}; replaced")
+
+
+def review_hmac_keys(folder: ClusterFolder) -> Iterator[CertificateChange]:
+    """Create the HMAC keys that the cluster has never had. A lost key is reported, and never replaced."""
+    for path in create_hmac_keys(folder):
+        yield CertificateChange(path, "created; save it with `cluster keys save FILE`")
+    for path in folder.hmac_keys:
+        if not read_hmac_key(folder, path):
+            yield CertificateChange(path, explain_lost_key(folder, path))
 
 
 def issue_leaf(leaf: LeafSpec, ca: KeyPair, start: int | None = None) -> x509.Certificate:

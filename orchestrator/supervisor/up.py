@@ -28,7 +28,13 @@ from orchestrator.output.console import Progress
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import summarize_names
 from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
-from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, renew_leaves, require_local_keys
+from orchestrator.pki.certificates import (
+    ensure_certificates,
+    ensure_token_key,
+    renew_leaves,
+    require_local_keys,
+    review_hmac_keys,
+)
 from orchestrator.proxy.addresses import GATEWAY, split_address
 from orchestrator.supervisor.activity import Activity, read_cpu
 from orchestrator.supervisor.control import (
@@ -205,7 +211,7 @@ def refresh(config: ClusterConfig) -> Iterator[tuple[str, str]]:
     because its repair needs every node stopped.
     """
     folder = config.folder
-    for change in ensure_token_key(folder):
+    for change in (*ensure_token_key(folder), *review_hmac_keys(folder)):
         yield GATEWAY, f"certificates: {change}"
     if fault := diagnose_authority(config):
         yield "ca", f"certificates: {explain_unusable_authority(folder, fault)}"

@@ -15,6 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from interbank.names import Identity, PeerKind
 from interbank.tls import RevocationList, Tls, TlsFiles, direct_name, load_tls, reissued_name
+from nodes.security.hmac_keys import COMMIT_LOG_KEY_NAME, encode_hmac_key
 from nodes.security.private_keys import generate_key, key_pem
 from nodes.security.revocation_list import sign_list
 from orchestrator.pki.x509 import (
@@ -121,7 +122,12 @@ def swap_in(path: Path, content: bytes) -> None:
     temporary.replace(path)
 
 
+COMMIT_LOG_KEY = bytes(range(32))
+
+
 def make_token_key(path: Path) -> Path:
+    """Write a new token key, and `COMMIT_LOG_KEY` next to it, where a gateway expects that key."""
+    swap_in(path.with_name(COMMIT_LOG_KEY_NAME), encode_hmac_key(COMMIT_LOG_KEY))
     swap_in(path, key_pem(generate_key()))
     return path
 
