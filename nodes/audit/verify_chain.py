@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from heapq import merge
@@ -19,7 +19,7 @@ from nodes.core.hash_chain import (
     genesis_head,
 )
 from nodes.core.models import Decision
-from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords, last_gateway_recovery
+from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords
 
 
 class ChainVerifier:
@@ -101,6 +101,18 @@ def digest_actions(chain: Chain, until: ChainHead) -> bytes:
     return digest.digest()
 
 
+def find_rewritten(
+    gateway: GatewayRecords, banks: Sequence[BankRecords], heads: Mapping[str, ChainHead]
+) -> str | None:
+    """Return a node whose whole chain lacks the head that an earlier audit verified, or None if there is none.
+
+    A bank is exempt if the gateway has recorded a recovery of its ledger since then.
+    """
+    recovered = {recovery.node for recovery in gateway.recoveries if recovery.entry > heads[GATEWAY].number}
+    chains = {GATEWAY: gateway.chain, **{bank.name: bank.chain for bank in banks if bank.name not in recovered}}
+    return next((node for node in chains if heads[node] not in _entries_from_start(node, chains[node])), None)
+
+
 def check_peer_checkpoints(gateway: GatewayRecords, banks: Sequence[BankRecords]) -> Iterator[Finding]:
     """Compare each hash chain with its peers' checkpoints of it, and report each peer's oldest mismatch."""
     unmatched = _unmatched_checkpoints(gateway, banks)
@@ -129,14 +141,20 @@ def _unmatched_checkpoints(
     recovered_at = {recovery.node: recovery.entry for recovery in gateway.recoveries}
     cursors = {bank.name: _ChainCursor(bank.name, bank.chain) for bank in banks}
     for entry_number, checkpoint in gateway.chain.checkpoints():
-        cursor = cursors.get(checkpoint.node)
-        if cursor and entry_number >= recovered_at.get(checkpoint.node, 0) and not cursor.matches(checkpoint):
+        cursor, recovery_entry = cursors.get(checkpoint.node), recovered_at.get(checkpoint.node, 0)
+        if cursor is None or entry_number < recovery_entry:
+            continue
+        # A recovered chain that is shorter than the audited part does not continue it, so this is the old ledger.
+        is_replaced = entry_number == recovery_entry and cursor.starts_after(checkpoint)
+        if is_replaced or not cursor.matches(checkpoint):
             unmatched[checkpoint.node, GATEWAY].append(checkpoint)
 
     superseded: dict[str, int] = {}
-    if recovery := last_gateway_recovery(gateway.recoveries):
+    # A bank's copy can be older than several recoveries, and the last one need not mention that bank.
+    for recovery in (recovery for recovery in gateway.recoveries if recovery.node == GATEWAY):
         with suppress(OverflowError, TypeError, ValueError):  # A tampered recovery supersedes nothing.
-            superseded = {bank: int(each.number) for bank, each in recovery.superseded().items()}
+            for bank, checkpoint in recovery.superseded().items():
+                superseded[bank] = max(superseded.get(bank, 0), int(checkpoint.number))
     gateway_cursor = _ChainCursor(GATEWAY, gateway.chain)
     for number, bank, checkpoint in merge(*map(_checkpoints_of_gateway, banks), key=itemgetter(0)):
         is_superseded = bank in superseded and number <= superseded[bank]
@@ -163,9 +181,13 @@ class _ChainCursor:
         self._entry = next(self._entries, None)
         self._start = chain.start
 
+    def starts_after(self, checkpoint: PeerCheckpoint) -> bool:
+        """Return whether the checkpoint's chain entry is in the part that an incremental audit skips."""
+        return self._start is not None and checkpoint.number < self._start.number
+
     def matches(self, checkpoint: PeerCheckpoint) -> bool:
         """Advance to the checkpoint's chain entry, and return whether it exists and has the same hash."""
-        if self._start and checkpoint.number < self._start.number:
+        if self.starts_after(checkpoint):
             return True  # Only a full audit reads that part of the chain.
         while self._entry and self._entry.number < checkpoint.number:
             self._entry = next(self._entries, None)

@@ -3,8 +3,9 @@
 import os
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -18,6 +19,7 @@ from nodes.audit.checkpoint import CHECKPOINT_KIND, AuditCheckpoint
 from nodes.audit.checks import AuditReport, MoneyTotals, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot
+from nodes.audit.verify_chain import find_rewritten
 from nodes.common.location import Location
 from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
@@ -95,8 +97,29 @@ def audit_running(
 def _audit_snapshot(config: ClusterConfig, outbox: Path | None, since: AuditCheckpoint | None) -> AuditReport:
     # The outbox is read first, so that the snapshot contains every outcome in it.
     receipts = list(read_receipts(outbox)) if outbox else []
-    with read_running(config, since) as records:
-        return audit(*records, receipts, since)
+    return _audit_since(partial(read_running, config), receipts, since)
+
+
+def _audit_since(
+    read: Callable[[AuditCheckpoint | None], AbstractContextManager[tuple[GatewayRecords, list[BankRecords]]]],
+    receipts: Iterable[ClientReceipt],
+    since: AuditCheckpoint | None,
+) -> AuditReport:
+    """Audit the records after ``since``, or all records if a recovery has replaced entries that it covers.
+
+    Raises `CheckpointMismatch` if a node's history has changed in any other way.
+    """
+    try:
+        with read(since) as records:
+            return audit(*records, receipts, since)
+    except CheckpointMismatch as mismatch:
+        if since is None or not isinstance(mismatch.__cause__, NotInChain):
+            raise
+    with read(None) as (gateway, banks):
+        with _matching(since, [bank.name for bank in banks]) as heads:
+            if node := find_rewritten(gateway, banks, heads):
+                raise NotInChain(node, heads[node])
+        return audit(gateway, banks, receipts)
 
 
 @contextmanager
@@ -145,7 +168,7 @@ def _matching(since: AuditCheckpoint | None, banks: Collection[str]) -> Iterator
         yield since.heads if since else {}
     except NotInChain as error:
         raise CheckpointMismatch(
-            f"{error}. This is expected after a restore or the recovery of a bank, or if this is a different"
+            f"{error}. This is expected after a restore or an inexact recovery, or if this is a different"
             " cluster. Otherwise, somebody has rewritten the history of that node"
         ) from error
 
@@ -223,8 +246,7 @@ def audit_files(
     since: AuditCheckpoint | None = None,
 ) -> AuditReport:
     """Audit the databases of stopped nodes. See `read_stopped`."""
-    with read_stopped(gateway, banks, since) as records:
-        return audit(*records, receipts, since)
+    return _audit_since(partial(read_stopped, gateway, banks), receipts, since)
 
 
 def bank_databases(config: ClusterConfig, bank_files: Mapping[str, Path]) -> dict[str, Location]:
