@@ -21,8 +21,9 @@ from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from nodes.storage.interface import Database
 from orchestrator.recovery.access import AccessChoice
-from orchestrator.recovery.bank import BankRecoveryResult, LostBank, recover_bank
+from orchestrator.recovery.bank import RolledLedger
 from orchestrator.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
+from orchestrator.recovery.lost_bank import LostBank, recover_bank
 from orchestrator.recovery.replay import Heads
 from orchestrator.recovery.rules import RecoveryError
 
@@ -163,7 +164,7 @@ def main(  # noqa: PLR0913 - one for each option
         )
 
     decisions, databases = locate(GATEWAY, gateway), {name: locate(name, place) for name, place in banks}
-    result: GatewayRecoveryResult | BankRecoveryResult
+    result: GatewayRecoveryResult | RolledLedger
     try:
         if node == GATEWAY and databases:
             order = GatewayRecovery(

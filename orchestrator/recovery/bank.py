@@ -1,67 +1,42 @@
-"""Rebuilds a bank's ledger from the gateway's decisions.
+"""Rolls a copy of a bank's ledger forward with the gateway's later decisions. An empty database is a valid copy.
 
-If an old copy of the bank's database exists, the new database starts from that copy, and the copy is kept under
-another name. Otherwise, accounts that release 1.0 opened without a transaction receive the opening balances that
-are stored in the gateway's registry. Nothing is changed until the whole new database has been written and audited.
+The gateway commits a transaction only after the bank's hold is durable. So if a ledger contains a checkpoint of an
+entry of the gateway's chain, it has posted, or still holds, every commit that the entry covers. This is true of a
+copy from any instant, however many decisions were still undelivered, and even if the bank's chain has since been
+replaced by another recovery. The copy can therefore lack only:
 
-For a bank with its own ledger, only the net flows are rebuilt, and that ledger is never called. The bank's node
-then declines transactions until it has been reconciled (`nodes.bank.reconciliation`).
+    - the decisions on its holds, and
+    - the decisions after its newest checkpoint that is still part of the gateway's chain (`complete_until`).
 
-The new database is swapped in first, and the recovery is then recorded in the gateway's database. If the program
-crashes between these two steps, the gateway rejects the bank until the same command is run again.
+Those decisions pass through the bank's own rules again (`orchestrator.recovery.rules.replay`), with their original
+times. Accounts that release 1.0 opened without a transaction receive the opening balances in the registry.
+
+For a bank with its own ledger, only the node's net flows are rolled forward. No transfer is ordered, because that
+ledger has already applied most of them. The node suspends its transfers until a reconciliation has ordered exactly
+the amounts that the ledger lacks (`nodes.bank.reconciliation`).
 """
 
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import chain
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
-from msgspec.structs import replace
 
-from nodes.audit.checks import audit
-from nodes.audit.reconcile import summarize_findings
+from interbank.money import format_money
 from nodes.bank.batch import BankState, Received, commit, load_state, open_accounts, process_batch
-from nodes.common.progress import Progress
-from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
+from nodes.core.hash_chain import ChainHead, check_checkpoint
 from nodes.core.kinds import ACCOUNT_OPERATIONS
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
+from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.outbox import detach
 from nodes.core.participant import Participant
-from nodes.core.records import (
-    GATEWAY,
-    RECORDS_LOST,
-    RECORDS_PAGE,
-    GatewayRecords,
-    Recovery,
-    encode_checkpoints,
-    last_gateway_recovery,
-)
-from nodes.core.registry import check_users, current_users
-from nodes.storage.copy import copy_bank, pages
-from nodes.storage.errors import DatabaseError, SchemaVersionError
-from nodes.storage.interface import BankStore, Database, GatewayStore
-from orchestrator.recovery.gateway import record_recovery
+from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_PAGE
+from nodes.core.validation import format_payment_id
+from nodes.storage.copy import pages
+from nodes.storage.interface import BankStore
+from orchestrator.recovery.bank_history import BankHistory
 from orchestrator.recovery.rules import RecoveryError, replay
-
-_DISCARD_OLD_COPY = (
-    "move the bank's database away and retry, which rebuilds its ledger from the gateway's decisions alone"
-)
-
-
-class LostBank(Struct):
-    """The bank to recover. Its ``database`` is either missing or an old copy."""
-
-    name: str
-    database: Database
-    has_own_ledger: bool | None = None
-    """Whether the bank has its own ledger.
-
-    If this is None, the answer is inferred from the old copy or, failing that, from the bank's past votes.
-    """
 
 
 class OpeningAccounts(NamedTuple):
@@ -71,63 +46,168 @@ class OpeningAccounts(NamedTuple):
     opening_minor: Mapping[str, int]
 
 
-class BankRecoveryResult(Struct):
-    """The result of recovering a bank.
+class RolledLedger(Struct):
+    """The result of `roll_forward`. ``head`` is the ledger's new chain head.
 
-    ``committed``, ``declined`` and ``in_doubt`` count the payments that were posted, were aborted, and remain in
-    doubt. ``opened`` counts the accounts whose opening balance is confirmed only by users.json. ``paid_in_minor``
-    is the total of all opening balances, in minor units.
+    ``committed``, ``declined`` and ``in_doubt`` count the transactions that were posted, were aborted, and remain
+    in doubt. ``opened`` counts the accounts whose opening balance came from the registry instead of a decision,
+    and ``opened_minor`` is the sum of those balances.
     """
 
+    head: ChainHead
     committed: int
     declined: int
     in_doubt: int
     opened: int
-    paid_in_minor: int
+    opened_minor: int
     currency: str
-    previous_file: str | None = None
-    has_own_ledger: bool = False
+    has_own_ledger: bool
+
+    def next_steps(self, bank: str) -> list[str]:
+        """Return what the operator still has to do for ``bank``, as lines to print."""
+        if self.has_own_ledger:
+            return [
+                f"{bank} has its own ledger, and declines payments until you run `cluster reconcile {bank}"
+                " --correct` after `cluster up`. That command transfers only the amounts that the ledger lacks."
+            ]
+        if self.opened:
+            return [
+                f"Check the opening balances that {bank} took from users.json, because no decision confirms them"
+                f" (accounts: {self.opened:,}, total: {format_money(self.opened_minor, self.currency)})."
+            ]
+        return []
 
 
-async def recover_bank(
-    bank: LostBank,
-    gateway: Database,
-    others: Mapping[str, Database],
-    actor: str,
-    reason: str,
-    *,
-    dry_run: bool = False,
-) -> BankRecoveryResult:
-    """Replace the bank's database with a database rebuilt from the decisions in ``gateway``.
+# -- what a ledger lacks --------------------------------------------------------
 
-    ``others`` contains the databases of the other banks, which need not exist. They are used only to detect that
-    the gateway's database is itself an old copy. Raises `RecoveryError` if the ledger cannot be rebuilt, and
-    `DatabaseError` if a database cannot be used.
+
+async def complete_until(store: BankStore, history: BankHistory) -> int:
+    """Return a sequence number of the gateway up to which the ledger has posted, or holds, every commit."""
+    audited = 0
+    # An idle bank stores no checkpoints, so an audit can be much more recent.
+    if (point := await history.audited_point()) and await store.chain_entry(point.head.number) == point.head:
+        # No chain entry covers the holds, so a slightly older copy can have the same head without them.
+        audited = 0 if await _lacking(store, point.unposted) else point.sequence
+    # The newest checkpoints can refer to entries that an earlier recovery of the gateway could not bring back.
+    for until in range((await store.chain_head()).number, 0, -CHAIN_PAGE):
+        for _, checkpoint in reversed((await store.read_chain(max(until - CHAIN_PAGE, 0), until)).checkpoints):
+            if (sequence := await history.sequence_at(checkpoint)) is not None:
+                return max(sequence, audited)
+    return audited
+
+
+async def explain_staleness(store: BankStore, history: BankHistory) -> str:
+    """Return why a ledger must be rolled forward, or an empty string if its bank can serve from it."""
+    checkpoint = await history.newest_checkpoint()
+    if checkpoint and (
+        error := check_checkpoint(checkpoint, await store.chain_entry(checkpoint.number), "the gateway")
+    ):
+        return error
+    # The gateway stores a checkpoint only every few seconds, so a ledger that matches it can still lack commits.
+    async for page in history.decisions(await complete_until(store, history)):
+        if lacking := await _lacking(store, page):
+            payment_id, initiator = lacking[0]
+            return f"it lacks payment {format_payment_id(payment_id)} of {initiator}, which was committed"
+    return ""
+
+
+async def _lacking(store: BankStore, decisions: Sequence[Decision]) -> list[IdempotencyKey]:
+    """Return the keys of the commits among ``decisions`` that the ledger has not posted and does not hold."""
+    held = {(hold.key, hold.epoch) for hold in await store.holds()}
+    commits = [(decision.transaction.key, decision.epoch) for decision in decisions if decision.is_committed]
+    keys = [key for key, epoch in commits if (key, epoch) not in held]
+    recorded = await store.load_entries(keys)
+    return [key for key in keys if key not in recorded or recorded[key].outcome is not Outcome.COMMITTED]
+
+
+# -- rolling forward ------------------------------------------------------------
+
+
+async def roll_forward(store: BankStore, history: BankHistory, has_own_ledger: bool | None) -> RolledLedger:
+    """Apply the decisions that the staged copy in ``store`` lacks.
+
+    If ``has_own_ledger`` is None, it is inferred from the copy or, failing that, from the bank's past votes. The
+    caller must audit the result, and record the recovery with the new chain head in the gateway's database.
+
+    Raises `RecoveryError` if the copy contradicts the history. After any error, the copy must be discarded.
     """
-    if not gateway.exists():
-        raise RecoveryError(
-            f"there is no database {gateway}: a bank's ledger is rebuilt from the gateway's decisions, so it"
-            " cannot be recovered while the gateway's database is also missing"
+    bank, now_us = history.bank, time.time_ns() // 1000
+    start = await complete_until(store, history)
+    has_own_ledger = await _has_own_ledger(store, history, has_own_ledger)
+    state = await load_state(bank, store)
+    ledger = state.participant.ledger
+    state.participant = Participant(bank, ledger, has_own_ledger=has_own_ledger)
+    with store.bulk_load():
+        # The aborts come first, because the money that their holds set aside may have been spent since.
+        aborts = await history.aborts(state.participant.in_doubt())
+        # An audit merges all records by time, so these entries must not be dated after the replayed decisions.
+        at_us = await history.time_after(start) or now_us
+        await process_batch(state, [Received([], [], aborts, None)], at_us, lambda _: None)
+        opened = OpeningAccounts(
+            await history.currency(), {} if has_own_ledger else await _missing_openings(state, history)
         )
-    async with await gateway.open_gateway() as decisions:
-        await _require_current_gateway(decisions, {**others, bank.name: bank.database})
-        checkpoint = await decisions.newest_checkpoint(bank.name)
-    with bank.database.staging() as staged, gateway.read_gateway() as records:
-        if records.file_errors:
-            raise RecoveryError(f"the gateway's database is damaged: {records.file_errors[0]}")
-        async with await staged.open_bank(bank.name) as store:
-            with store.bulk_load():
-                result = await _rebuild(bank, store, records, checkpoint)
-            head = await store.chain_head()
-        _audit_result(bank.name, staged, records)
-        if dry_run:
-            return result
-        result.previous_file = bank.database.replace_with(staged)
-    async with await gateway.open_gateway() as decisions:
-        follows, superseded = (await decisions.chain_head()).number, encode_checkpoints(filter(None, [checkpoint]))
-        recovery = Recovery(follows + 1, follows, actor, reason, time.time_ns() // 1000, superseded, bank.name)
-        await record_recovery(decisions, recovery, {bank.name: head})
-    return result
+        await open_all_accounts(state, opened, at_us)
+        ended = Counter({Outcome.DECLINED: len(aborts)})
+        async for page in history.decisions(start, list(ledger.holds)):
+            uncached = state.participant.missing_accounts([decision.transaction for decision in page])
+            ledger.cache(await store.load_accounts(uncached))
+            await _replay(state, page if has_own_ledger else await _open_before_use(state, history, page))
+            ended.update(entry.outcome for entry in ledger.uncommitted_entries)
+            await commit(state, now_us)
+        state.chain.add_checkpoint(GATEWAY, await history.head())
+        state.chain.flush_checkpoints()
+        outbox = detach(await store.outbox()) if has_own_ledger else {}
+        await store.commit(LedgerChanges(outbox=outbox), state.chain.take_changes())
+    return RolledLedger(
+        head=state.chain.head,
+        committed=ended[Outcome.COMMITTED],
+        declined=ended[Outcome.DECLINED],
+        in_doubt=len(ledger.holds),
+        opened=sum(map(bool, opened.opening_minor.values())),
+        opened_minor=sum(opened.opening_minor.values()),
+        currency=opened.currency,
+        has_own_ledger=has_own_ledger,
+    )
+
+
+async def _replay(state: BankState, decisions: Sequence[Decision]) -> None:
+    recorded = await state.store.load_entries([decision.transaction.key for decision in decisions])
+    for decision in decisions:
+        replay(state.participant, decision, recorded.get(decision.transaction.key))
+        # A page can contain two decisions on one transaction, and the second must see the result of the first.
+        for entry in state.participant.ledger.uncommitted_entries[-1:]:
+            recorded[entry.key] = entry
+
+
+async def _has_own_ledger(store: BankStore, history: BankHistory, declared: bool | None) -> bool:
+    accounts = await store.read_accounts("", len(await store.own_accounts()) + 1)
+    if customer := next((account for account in accounts if account.is_customer), None):
+        if declared not in (None, customer.is_external):
+            kind = "its own" if customer.is_external else "the built-in"
+            raise RecoveryError(
+                f"the copy shows that {history.bank} has {kind} ledger, which contradicts the ledger type given"
+                " for this recovery"
+            )
+        return customer.is_external
+    if declared is not None:
+        return declared
+    if await store.outbox():
+        return True
+    # Such a bank answers that each account exists, and declines all operations on accounts. A bank of release 1.0
+    # whose accounts all began empty looks the same, until it commits such an operation.
+    has_declined = False
+    async for page in history.decisions(0):
+        for decision in page:
+            transaction, exists = decision.transaction, decision.reason is Reason.ACCOUNT_EXISTS
+            if (exists and transaction.amount_minor) or (
+                decision.is_committed and transaction.kind in ACCOUNT_OPERATIONS
+            ):
+                return False
+            has_declined = has_declined or exists or decision.reason is Reason.MANAGED_BY_BANK
+    return has_declined
+
+
+# -- opening accounts -----------------------------------------------------------
 
 
 async def open_all_accounts(state: BankState, accounts: OpeningAccounts, at_us: int) -> None:
@@ -136,260 +216,66 @@ async def open_all_accounts(state: BankState, accounts: OpeningAccounts, at_us: 
         await open_accounts(state, dict(page), accounts.currency, at_us)
 
 
-async def _require_current_gateway(gateway: GatewayStore, banks: Mapping[str, Database]) -> None:
-    """Reject a gateway database that is older than any bank's checkpoint of it, because it lacks decisions."""
-    recovery = last_gateway_recovery(await gateway.recoveries())
-    superseded = recovery.superseded() if recovery else {}
-    for bank, database in banks.items():
-        checkpoint = await _last_checkpoint(bank, database)
-        if checkpoint is None or (bank in superseded and checkpoint.number <= superseded[bank].number):
-            continue
-        if error := check_checkpoint(checkpoint, await gateway.chain_entry(checkpoint.number), bank):
-            raise RecoveryError(
-                f"the gateway's database is an old copy, or the wrong database: {error}; replace it with the"
-                " newest copy, or run `cluster recover gateway --reason WHY` first"
-            )
-
-
-async def _last_checkpoint(bank: str, database: Database) -> PeerCheckpoint | None:
-    """Return a bank's last checkpoint of the gateway's chain, or None if its database is unreadable."""
-    if database.exists():
-        try:
-            async with await database.open_bank(bank) as store:
-                return await store.newest_checkpoint(GATEWAY)
-        except SchemaVersionError:
-            raise  # The database is intact, and may contradict the gateway.
-        except DatabaseError:
-            pass
-    return None
-
-
-async def _rebuild(
-    bank: LostBank, store: BankStore, gateway: GatewayRecords, checkpoint: PeerCheckpoint | None
-) -> BankRecoveryResult:
-    """Write the old copy to ``store``, and then apply all of the gateway's decisions.
-
-    ``checkpoint`` is the gateway's newest checkpoint of this bank's hash chain.
-    """
-    accounts = _declared_accounts(bank.name, gateway)
-    confirmed_sequence = await _copy_old(bank, store, gateway) if bank.database.exists() else 0
-    if has_own_ledger := _has_own_ledger(bank, gateway):
-        accounts = OpeningAccounts(accounts.currency, {})
-    is_stale = checkpoint and check_checkpoint(checkpoint, await store.chain_entry(checkpoint.number), GATEWAY)
-    state, now_us = await load_state(bank.name, store), time.time_ns() // 1000
-    ledger = state.participant.ledger
-    participant = state.participant = Participant(bank.name, ledger, has_own_ledger=has_own_ledger)
-    ended, lost = Counter({Outcome.DECLINED: await _abort_undecided(state, gateway, now_us)}), 0
-    opens, refused = _find_opens(bank.name, gateway)
-    others = {user: minor for user, minor in accounts.opening_minor.items() if user not in opens}
-    _require_unrefused(bank.name, others, refused)
-    # Dated no later than the first payment, because an audit merges all records by time.
-    first_us = next((page[0].created_at_us for page in gateway.decisions()), 0)
-    await open_all_accounts(state, OpeningAccounts(accounts.currency, others), first_us)
-    opened, paid_in_minor = await _check_openings(bank, accounts, store, confirmed_sequence)
-    paid_in_minor += sum(each.transaction.amount_minor for each in opens.values())
-    decisions = _decisions_of(bank.name, gateway, f"rebuilding {bank.name}'s ledger")
-    for page in pages(_open_before_use(bank.name, decisions, opens)):
-        transactions = [decision.transaction for decision in page]
-        ledger.cache(await store.load_accounts(participant.missing_accounts(transactions)))
-        recorded = await store.load_entries([transaction.key for transaction in transactions])
-        for decision in page:
-            last_sequence = ledger.last_sequence
-            lost += replay(participant, decision, recorded.get(decision.transaction.key))
-            ended[decision.outcome] += ledger.last_sequence - last_sequence
-        await commit(state, now_us)
-    if not is_stale and not lost:
-        raise RecoveryError(f"{bank.name}'s database is up to date with the gateway: there is nothing to recover")
-    state.chain.add_checkpoint(GATEWAY, gateway.position.head)
-    state.chain.flush_checkpoints()
-    await store.commit(LedgerChanges(outbox=detach() if has_own_ledger else {}), state.chain.take_changes())
-    return BankRecoveryResult(
-        committed=ended[Outcome.COMMITTED],
-        declined=ended[Outcome.DECLINED],
-        in_doubt=len(ledger.holds),
-        opened=opened,
-        paid_in_minor=paid_in_minor,
-        currency=accounts.currency,
-        has_own_ledger=has_own_ledger,
-    )
-
-
-def _has_own_ledger(bank: LostBank, gateway: GatewayRecords) -> bool:
-    if bank.database.exists():
-        with bank.database.read_bank(bank.name) as old:
-            if any(each.is_customer for each in old.accounts):
-                if bank.has_own_ledger not in (None, old.has_own_ledger):
-                    kind = "its own" if old.has_own_ledger else "the built-in"
-                    raise RecoveryError(
-                        f"{bank.database} shows that {bank.name} has {kind} ledger, which contradicts the ledger"
-                        " type given for this recovery"
-                    )
-                return old.has_own_ledger
-            if old.has_own_ledger and bank.has_own_ledger is None:
-                return True
-    if bank.has_own_ledger is not None:
-        return bank.has_own_ledger
-    # Such a bank answers that each account exists, and declines all operations on accounts. A bank of release 1.0
-    # whose accounts all began empty looks the same, until it commits such an operation.
-    has_declined = False
-    for decision in _decisions_of(bank.name, gateway, f"checking whether {bank.name} has its own ledger"):
-        transaction, exists = decision.transaction, decision.reason is Reason.ACCOUNT_EXISTS
-        if (exists and transaction.amount_minor) or (
-            decision.is_committed and transaction.kind in ACCOUNT_OPERATIONS
-        ):
-            return False
-        has_declined = has_declined or exists or decision.reason is Reason.MANAGED_BY_BANK
-    return has_declined
-
-
-def _declared_accounts(bank: str, gateway: GatewayRecords) -> OpeningAccounts:
-    registry = gateway.registry
-    if not (currency := next((each.currency for each in reversed(registry.changes) if each.currency), "")):
-        raise RecoveryError(
-            "the gateway's database does not list the accounts yet: start the gateway and apply users.json"
-            " (`cluster up` does both), then stop the gateway and recover the bank again"
-        )
-    if error := next(check_users(registry.changes, registry.users), None):
-        raise RecoveryError(f"the gateway's database is damaged: {error}")
-    accounts = ((user.name, user.account_at(bank)) for user in current_users(registry.users))
-    return OpeningAccounts(currency, {name: account.opening_minor for name, account in accounts if account})
-
-
-def _find_opens(bank: str, gateway: GatewayRecords) -> tuple[dict[str, Decision], list[Transaction]]:
-    """Return the committed OPEN of each user, and the OPENs whose opening balance the lost ledger had refused."""
-    opens, refused = {}, []
-    for decision in _decisions_of(bank, gateway, f"finding {bank}'s accounts"):
-        if decision.transaction.kind is Kind.OPEN and decision.is_committed:
-            opens[decision.transaction.payee] = decision
-        elif decision.reason is Reason.OPENING_BALANCE_DIFFERS:
-            refused.append(decision.transaction)
-    return opens, refused
-
-
-def _require_unrefused(bank: str, opening_minor: Mapping[str, int], refused: Iterable[Transaction]) -> None:
-    """Reject a declared opening balance that the lost ledger had refused. It would create or destroy money."""
-    for transaction in refused:
-        if opening_minor.get(user := transaction.payee) == transaction.amount_minor:
-            raise RecoveryError(
-                f"{bank} originally opened the account of {user} with a different balance from the one in"
-                " users.json: correct the opening balance in users.json, apply the file with `cluster up`, then"
-                " stop the cluster and recover the bank again"
-            )
-
-
-def _read_decisions(gateway: GatewayRecords, label: str) -> Iterator[Decision]:
-    """Yield all decisions, and show the progress under ``label``."""
-    with Progress(label, gateway.count) as progress:
-        yield from chain.from_iterable(progress.track(gateway.decisions()))
-
-
-def _decisions_of(bank: str, gateway: GatewayRecords, label: str) -> Iterator[Decision]:
-    decisions = chain(_read_decisions(gateway, label), _heuristic_commits(gateway))
-    return (decision for decision in decisions if bank in decision.transaction.banks)
-
-
-def _open_before_use(
-    bank: str, decisions: Iterable[Decision], opens: Mapping[str, Decision]
-) -> Iterator[Decision]:
-    """Yield the decisions, with each user's OPEN in ``opens`` before the first commit that uses its account.
+async def _open_before_use(state: BankState, history: BankHistory, page: Sequence[Decision]) -> list[Decision]:
+    """Return the decisions, with an account's OPEN inserted before any earlier commit that uses the account.
 
     A recovery of the gateway can put a credit earlier than the payee's bank posted it, and so before the OPEN.
     """
-    waiting = dict(opens)
-    for decision in decisions:
-        transaction = decision.transaction
-        for user, at in (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank):
-            if at == bank and user in waiting and decision.is_committed:
-                yield waiting.pop(user)
-        if decision != opens.get(transaction.payee):
-            yield decision
+    ordered, opened = list[Decision](), set[str]()
+    for decision in page:
+        if decision.is_committed:
+            for user in state.participant.missing_accounts([decision.transaction]) - opened:
+                if decision.transaction.kind is not Kind.OPEN:
+                    ordered += [opening for opening in await history.opens_of(user) if opening.is_committed]
+                opened.add(user)
+        ordered.append(decision)
+    return ordered
 
 
-async def _copy_old(bank: LostBank, store: BankStore, gateway: GatewayRecords) -> int:
-    """Copy the old database to ``store``. Return the last sequence that a checkpoint at the gateway confirms.
-
-    A database with nothing but unconfirmed opening balances is ignored. The bank created it when it was started
-    after the loss, and users.json may have been corrected since.
-    """
-    confirmed = 0
-    async with await bank.database.open_bank(bank.name) as old_store:
-        with Progress(f"checking the old copy of {bank.name}", gateway.position.head.number) as progress:
-            reached = 0
-            for covered_by, checkpoint in gateway.chain.checkpoints():
-                entry = await old_store.chain_entry(checkpoint.number) if checkpoint.node == bank.name else None
-                if entry and entry.hash == checkpoint.hash:
-                    confirmed = entry.last_sequence
-                progress.advance(covered_by - reached)
-                reached = covered_by
-    with bank.database.read_bank(bank.name) as old:
-        if old.file_errors:
-            raise RecoveryError(f"{bank.database} is damaged: {old.file_errors[0]}; {_DISCARD_OLD_COPY}")
-        if confirmed or old.holds or any(entry.payment_id for page in old.entries() for entry in page):
-            await copy_bank(old, store)
-    return confirmed
-
-
-async def _check_openings(
-    bank: LostBank, accounts: OpeningAccounts, store: BankStore, confirmed_sequence: int
-) -> tuple[int, int]:
-    """Return the number of opening balances that no checkpoint confirms, and the sum of all opening balances.
-
-    An unconfirmed opening balance must match the registry, because it does not appear in any decision.
-    """
-    unconfirmed, total_minor, user = 0, 0, ""
-    while openings := await store.read_openings(user, RECORDS_PAGE):
-        for entry in openings:
-            user, total_minor = entry.initiator, total_minor + entry.amount_minor
-            if entry.sequence <= confirmed_sequence:
-                continue
-            if entry.amount_minor != accounts.opening_minor.get(user):
-                raise RecoveryError(
-                    f"{bank.database} opened the account of {user} with a balance that differs from the declared"
-                    " opening balance, and none of the gateway's checkpoints of this bank confirms it:"
-                    f" {_DISCARD_OLD_COPY}"
-                )
-            unconfirmed += 1
-    return unconfirmed, total_minor
-
-
-async def _abort_undecided(state: BankState, gateway: GatewayRecords, now_us: int) -> int:
-    """Abort the holds that the gateway would answer with an abort, and return their number."""
-    coordinator = Coordinator(epoch=gateway.epoch, last_sequence=0, timeout_ms=0)
-    coordinator.resolved |= {each.attempt: each.commit for each in gateway.resolutions}
-    coordinator.restore_unresolved(each for each in gateway.contradictions if each.recorded == RECORDS_LOST)
-    participant = state.participant
-    recorded = _find_decisions(gateway, participant.ledger.holds)
-    answers = coordinator.answer_inquiry(participant.bank, participant.in_doubt(), recorded)
-    aborts = [each for each in answers if not each.commit]
-    await process_batch(state, [Received([], [], aborts, None)], now_us, lambda _: None)
-    return len(aborts)
-
-
-def _heuristic_commits(gateway: GatewayRecords) -> Iterator[Decision]:
-    """Yield the heuristic commits that have no decision row, because another attempt of the payment has it."""
-    commits = [resolution for resolution in gateway.resolutions if resolution.commit]
-    recorded = _find_decisions(gateway, {each.key for each in commits})
-    for each in commits:
-        decision = recorded.get(each.key)
-        if decision and decision.epoch != each.epoch:
-            yield replace(decision, epoch=each.epoch, outcome=Outcome.COMMITTED, decided_at_us=each.at_us)
-
-
-def _find_decisions(gateway: GatewayRecords, keys: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Decision]:
-    decisions = _read_decisions(gateway, "finding the payments that were in doubt") if keys else ()
-    return {each.transaction.key: each for each in decisions if each.transaction.key in keys}
-
-
-def _audit_result(bank: str, staged: Database, gateway: GatewayRecords) -> None:
-    """Audit the new ledger. Money cannot add up at one bank alone, and its new chain has no checkpoint yet."""
-    with staged.read_bank(bank) as ledger:
-        findings = [
-            finding
-            for finding in audit(gateway, [ledger]).findings
-            if finding.check != "money" and (finding.check, finding.node) != ("checkpoint", bank)
-        ]
-    if findings:
+async def _missing_openings(state: BankState, history: BankHistory) -> dict[str, int]:
+    """Return the declared opening balances of the accounts that neither the copy nor a committed OPEN provides."""
+    if not await history.currency():
         raise RecoveryError(
-            f"{bank}'s database contradicts the gateway's decisions: {summarize_findings(findings)}; if you are"
-            f" sure that the gateway's database is the newest copy, {_DISCARD_OLD_COPY}"
+            "the gateway's database does not list the accounts yet: start the gateway and apply users.json"
+            " (`cluster up` does both), then stop the cluster and run the recovery again"
         )
+    declared, missing = await history.opening_balances(), {}
+    await _check_openings(state.store, history, declared)
+    for users in pages(declared):
+        existing = (account.name for account in await state.store.load_accounts(users))
+        for user in sorted(set(users).difference(existing, state.participant.ledger.opening)):
+            opens = await history.opens_of(user)
+            if any(decision.is_committed for decision in opens):
+                continue
+            refusals = {(decision.reason, decision.transaction.amount_minor) for decision in opens}
+            if (Reason.OPENING_BALANCE_DIFFERS, declared[user]) in refusals:
+                raise RecoveryError(
+                    f"{history.bank} originally opened the account of {user} with a different balance from the one"
+                    " in users.json: correct the opening balance in users.json, apply the file with `cluster up`,"
+                    " then stop the cluster and run the recovery again"
+                )
+            missing[user] = declared[user]
+    return missing
+
+
+async def _check_openings(store: BankStore, history: BankHistory, declared: Mapping[str, int]) -> None:
+    """Require the registry, or a checkpoint at the gateway, to confirm each opening balance without a decision.
+
+    No audit can check these entries, so a forged copy could otherwise use them to create money.
+    """
+    (sequence, user), after = (0, ""), ""
+    while openings := await store.read_openings(after, RECORDS_PAGE):
+        differing = (entry for entry in openings if entry.amount_minor != declared.get(entry.initiator))
+        sequence, user = max([(sequence, user), *((entry.sequence, entry.initiator) for entry in differing)])
+        after = openings[-1].initiator
+    if not sequence:
+        return
+    async for checkpoint in history.checkpoints():
+        entry = await store.chain_entry(checkpoint.number)
+        if entry and entry.hash == checkpoint.hash and entry.last_sequence >= sequence:
+            return
+    raise RecoveryError(
+        f"the copy of {history.bank}'s ledger opened the account of {user} with a balance that differs from the"
+        " declared opening balance, and none of the gateway's checkpoints of this bank confirms it: move the"
+        " bank's database away and retry"
+    )

@@ -1,180 +1,351 @@
-"""The manifest of a backup, which records that its files passed an audit and which backup it is based on.
+"""Writes a backup's manifest, and reads a backup through its manifest.
 
-A full backup contains a database for each node. An incremental backup contains only the records added since its
-*previous* backup, which it identifies by the checksum of that backup's manifest. A *chain* consists of a full
-backup and a sequence of incremental backups, each based on the one before.
+The manifest lists the SHA-256 of every file, and is authenticated with an HMAC whose key is not in the backup.
+Anyone may have written to a backup's directory, so its files are read only through `Backup`, which verifies the
+same bytes that it returns, and never uses an unlisted file or a symbolic link.
+
+A backup is *unauthenticated* if its HMAC cannot be checked: release 1.2 wrote it, its key is lost, or it is a
+plain copy of a stopped cluster's directory. A forger can imitate each of these cases, so such a backup is opened
+only at the operator's explicit request.
 """
 
+import fcntl
+import hmac
 import os
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from hashlib import sha256
-from pathlib import Path
-from typing import NamedTuple
+import stat
+from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from enum import StrEnum, auto
+from hashlib import file_digest, sha256
+from pathlib import Path, PurePath
+from typing import BinaryIO, NamedTuple
 
-from msgspec import Struct
+from msgspec import DecodeError, Raw, Struct, json
 
-from nodes.audit.checkpoint import CHECKPOINT_KIND, AuditCheckpoint
+from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport
 from nodes.common.clock import clock
+from nodes.common.platform import IS_LINUX, fsync
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead
-from orchestrator.config.paths import MANIFEST, ClusterFolder
+from nodes.core.records import GATEWAY
+from nodes.security.hmac_keys import fingerprint
+from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import API, MANIFEST, ClusterFolder
 from orchestrator.ops.audit import Contents
-from orchestrator.ops.checked_files import read_checked, write_checked
-from orchestrator.output.errors import CommandError
+from orchestrator.output.errors import CommandError, errors_with_path
 
+OUTBOX = "outbox"
+"""The name under which `Backup.copy_database` finds the shell's outbox."""
+
+_FORMAT, _FORMAT_1_2 = 2, 1
 _KIND = "backup manifest"
 _CHECKPOINT = "backup-checkpoint.json"
+_MANIFEST_BYTES_MAX = 16 * 1024 * 1024
 _CHUNK_BYTES = 1024 * 1024
-_RESTORE_ANOTHER = "restore another copy of this backup, or an earlier backup"
-_TAKE_FULL = "take a full backup by omitting --since"
+_FICLONE = 0x40049409
+"""The ioctl that creates a reflink on Linux. Python defines it only from version 3.12."""
+_USE_ANOTHER = "use another copy of this backup, or an earlier backup"
+_IF_TRUSTED = (
+    "and nobody else could write to it, repeat the command with --unauthenticated, which audits all records, and"
+    " check the operators that it lists"
+)
 
 
-class Previous(Struct, frozen=True):
-    """The backup that an incremental backup is based on.
+class Problem(StrEnum):
+    """Why a backup cannot be used."""
 
-    ``path`` is relative to the directory that contains the incremental backup.
-    """
+    NOT_A_BACKUP = auto()
+    UNAUTHENTICATED = auto()
+    WRONG_KEY = auto()
+    OTHER_CLUSTER = auto()
+    DAMAGED = auto()
+    INCREMENTAL = auto()
+    NEWER_RELEASE = auto()
 
-    path: str
-    sha256: str
+
+class BackupError(CommandError):
+    """A backup cannot be used. ``cause`` is the message without the advice."""
+
+    def __init__(self, problem: Problem, cause: str, advice: str = _USE_ANOTHER) -> None:
+        super().__init__(f"{cause}: {advice}")
+        self.problem, self.cause = problem, cause
 
 
 class Manifest(Struct, frozen=True):
-    """The contents of backup.json.
-
-    The configuration files have no checksums, because an operator must be able to edit them to rehearse a restore.
-    """
+    """The contents of backup.json."""
 
     created_at_us: int
     contents: Contents
     heads: Mapping[str, ChainHead]
-    """The last entry of each node's hash chain, by node name."""
+    """The last entry of each node's hash chain, by node name. Empty for a directory without a manifest."""
     files: Mapping[str, str]
-    """The SHA-256 of each file in state/, by its name."""
-    keys: Mapping[str, str]
-    """The SHA-256 of each file in certs/, by its path relative to that directory."""
-    checkpoint_sha256: str
-    previous: Previous | None = None
+    """The SHA-256 of each file, by its path relative to the backup. An empty string means that it is unknown."""
+    cluster_id: str = ""
+    key_fingerprint: str = ""
+    """Identifies the HMAC's key, so that a wrong key is not reported as an edit. Empty before release 2.0."""
+    timeline: int = 0
+    """The gateway's timeline, or 0 if it is unknown, as it is in a snapshot of running nodes."""
+
+
+class _ManifestOf12(Manifest, frozen=True):
+    """Release 1.2 listed only state/ and certs/, each with paths relative to that directory."""
+
+    keys: Mapping[str, str] = {}
+    previous: object = None
+
+
+class _Envelope(Struct):
+    format: int
+    kind: str
+    sha256: str
+    """Detects accidental damage even if the key is lost."""
+    content: Raw
+    hmac: str = ""
 
 
 class Backup(NamedTuple):
-    """A backup's directory, its manifest, and the checksum of that manifest."""
+    """An opened backup. Its methods raise `BackupError` if a file is missing, unreadable or changed.
+
+    A ``name`` is a path relative to the backup, such as ``state/HDFC.db``.
+    """
 
     path: Path
     manifest: Manifest
-    sha256: str
+    is_authenticated: bool
+    """If this is False, the caller must run a full audit, and show the operators that the backup contains."""
 
-    def read_checkpoint(self) -> AuditCheckpoint:
-        """Return the audit checkpoint from which the next incremental backup starts. Raises `CommandError`."""
-        path = self.path / _CHECKPOINT
-        checkpoint, digest = read_checked(path, AuditCheckpoint, CHECKPOINT_KIND, _TAKE_FULL)
-        if digest != self.manifest.checkpoint_sha256:
-            raise CommandError(f"{path} does not belong to this backup: {_TAKE_FULL}")
-        return checkpoint
+    @property
+    def nodes(self) -> list[str]:
+        """The gateway and the banks whose databases the backup contains."""
+        stems = {PurePath(name).stem for name in self.manifest.files} - {API, OUTBOX}
+        return sorted(filter(self.has_database, stems))
+
+    def has(self, name: str) -> bool:
+        """Return whether a file belongs to the backup."""
+        return name in self.manifest.files
+
+    def has_database(self, node: str) -> bool:
+        """Return whether the backup contains the database of a node, of the API, or the `OUTBOX`."""
+        return self.has(f"state/{node}.db")
+
+    def read(self, name: str) -> bytes:
+        """Return the verified contents of a small file."""
+        with _open_regular(self.path / name) as file:
+            content = file.read()
+        self._verify(name, sha256(content).hexdigest())
+        return content
+
+    def read_checkpoint(self) -> AuditCheckpoint | None:
+        """Return the checkpoint of the audit that the backup passed, or None if the backup is unauthenticated."""
+        return json.decode(self.read(_CHECKPOINT), type=AuditCheckpoint) if self.is_authenticated else None
+
+    def copy(self, name: str, target: Path, *, sync: bool = True) -> None:
+        """Copy a file to ``target``, which must not exist, and verify the copy. Only its owner can read the copy.
+
+        The copy is durable unless ``sync`` is False. Raises `OSError` if ``target`` cannot be written.
+        """
+        with _open_regular(self.path / name) as file, errors_with_path(target), create_private(target) as copy:
+            try:
+                self._verify(name, _hash_file(target) if _reflink(file, copy) else _copy_and_hash(file, copy))
+                if sync:
+                    fsync(copy.fileno())
+            except BaseException:
+                target.unlink()
+                raise
+
+    def copy_database(self, node: str, target: Path, *, sync: bool = True) -> None:
+        """Like `copy`, for one of the databases that `has_database` reports."""
+        self.copy(f"state/{node}.db", target, sync=sync)
+        if self.has(wal := f"state/{node}.db-wal"):  # Only a copy of the directory of killed nodes lists one.
+            self.copy(wal, Path(f"{target}-wal"), sync=sync)
+
+    def copy_databases(self, nodes: Iterable[str], target: ClusterFolder, *, sync: bool = True) -> None:
+        """Copy several databases into the state/ directory of ``target``, in parallel."""
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda node: self.copy_database(node, target.database(node), sync=sync), nodes))
+
+    def _verify(self, name: str, digest: str) -> None:
+        if self.manifest.files.get(name) not in (digest, ""):
+            raise BackupError(Problem.DAMAGED, f"{self.path / name} was changed after the backup was taken")
 
 
-def write_manifest(backup: ClusterFolder, report: AuditReport, previous: Backup | None, target: Path) -> None:
-    """Record that the files of ``backup``, which is about to be renamed to ``target``, have passed an audit."""
+# -- the manifest ---------------------------------------------------------------
+
+
+def write_manifest(root: Path, report: AuditReport, key: bytes, cluster_id: str, timeline: int) -> Backup:
+    """Record that the files in the directory ``root`` have passed the audit that produced ``report``."""
     assert report.checkpoint is not None
-    paths = sorted(backup.state.iterdir())
-    with Progress("computing the checksums", sum(path.stat().st_size for path in paths)) as progress:
-        files = {path.name: _hash_file(path, progress) for path in paths}
-    link = Previous(os.path.relpath(previous.path, target.parent.resolve()), previous.sha256) if previous else None
-    checkpoint_sha256 = write_checked(backup.root / _CHECKPOINT, report.checkpoint, CHECKPOINT_KIND)
-    manifest = Manifest(
-        clock.wall_us(),
-        Contents.of(report),
-        report.checkpoint.heads,
-        files,
-        _hash_keys(backup),
-        checkpoint_sha256,
-        link,
-    )
-    write_checked(backup.root / MANIFEST, manifest, _KIND)
+    atomic_write(root / _CHECKPOINT, json.encode(report.checkpoint))
+    names = sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_file())
+    with ThreadPoolExecutor() as pool:
+        files = dict(zip(names, pool.map(_hash_file, map(root.joinpath, names)), strict=True))
+    heads = report.checkpoint.heads
+    manifest = Manifest(clock.wall_us(), Contents.of(report), heads, files, cluster_id, fingerprint(key), timeline)
+    content = json.encode(manifest)
+    envelope = _Envelope(_FORMAT, _KIND, sha256(content).hexdigest(), Raw(content), _sign(key, content))
+    atomic_write(root / MANIFEST, json.encode(envelope) + b"\n")
+    return Backup(root.resolve(), manifest, is_authenticated=True)
 
 
-def find_newest(path: Path) -> Backup:
-    """Return the backup at ``path``, or the newest backup inside that directory. Raises `CommandError`."""
-    if (path / MANIFEST).exists():
-        return _read(path, _TAKE_FULL)
-    if newest := max(_backups_in(path), key=lambda backup: backup.manifest.created_at_us, default=None):
-        return newest
-    raise CommandError(f"{path} contains no backup on which to base an incremental backup: {_TAKE_FULL}")
+def find_backups(
+    path: Path, key: bytes | None, cluster_id: str = "", *, unauthenticated: bool = False
+) -> tuple[list[Backup], list[BackupError]]:
+    """Open the backup at ``path``, or all backups inside that directory. See `open_backup`.
 
+    Returns the usable backups, newest first, and an error for each of the others. Unauthenticated backups come
+    last, because their times may be forged.
+    """
 
-def find_chain(path: Path) -> list[Backup]:
-    """Return all backups needed to restore the backup at ``path``, oldest first. Raises `CommandError`."""
-    chain = [_read(path, _RESTORE_ANOTHER)]
-    while previous := chain[-1].manifest.previous:
-        chain.append(_find_previous(chain[-1].path, previous))
-    return chain[::-1]
+    def contains(directory: Path, *names: str) -> bool:
+        return any(os.path.lexists(directory / name) for name in names)
 
-
-def verify_file(backup: Backup, name: str, digest: str) -> None:
-    """Raise `CommandError` unless ``digest`` is the SHA-256 that the file ``name`` had when it was audited."""
-    if digest != backup.manifest.files[name]:
-        advice = _RESTORE_ANOTHER
-        if not backup.manifest.previous:
-            advice += (
-                f"; if you have started a cluster in that directory, delete its {MANIFEST} so that the restore"
-                " audits the databases instead of verifying their checksums"
-            )
-        raise CommandError(f"{backup.path / 'state' / name} was changed after the backup was taken: {advice}")
-
-
-def verify_keys(backup: Backup, copy: ClusterFolder) -> None:
-    """Raise `CommandError` unless ``copy`` has the certificates and keys that the backup was taken with."""
-    found = _hash_keys(copy)
-    if wrong := sorted(name for name, digest in backup.manifest.keys.items() if found.get(name) != digest):
-        raise CommandError(
-            f"{ClusterFolder(backup.path).certs / wrong[0]} is missing, or was changed after the backup was taken:"
-            f" {_RESTORE_ANOTHER}"
-        )
-
-
-def _hash_keys(folder: ClusterFolder) -> dict[str, str]:
-    paths = sorted(path for path in folder.certs.rglob("*") if path.is_file())
-    return {str(path.relative_to(folder.certs)): sha256(path.read_bytes()).hexdigest() for path in paths}
-
-
-def _find_previous(path: Path, previous: Previous) -> Backup:
-    """Find the previous backup at its recorded path, or next to this backup if it was moved or renamed."""
-    expected = Path(os.path.normpath(path.parent / previous.path))
-    problem = f"{expected} is missing"
-    if expected.exists():
+    paths = [child for child in sorted(path.glob("*")) if contains(child, MANIFEST, _CHECKPOINT)]
+    if not paths and contains(path, MANIFEST, f"state/{GATEWAY}.db"):
+        paths = [path]
+    backups, errors = [], []
+    for candidate in paths:
         try:
-            if (found := _read(expected, "it cannot be used")).sha256 == previous.sha256:
-                return found
-            problem = f"{expected} is a different backup"
-        except CommandError as error:
-            problem = str(error)
-    for found in _backups_in(path.parent):
-        if found.sha256 == previous.sha256:
-            return found
-    raise CommandError(
-        f"{path} is an incremental backup and requires the previous backup, but {problem}; put the previous"
-        f" backup into {path.parent}, or restore an earlier backup"
-    )
+            backups.append(open_backup(candidate, key, cluster_id, unauthenticated=unauthenticated))
+        except BackupError as error:
+            errors.append(error)
+    backups.sort(key=lambda backup: (backup.is_authenticated, backup.manifest.created_at_us), reverse=True)
+    return backups, errors
 
 
-def _backups_in(folder: Path) -> Iterator[Backup]:
-    for manifest in folder.glob(f"*/{MANIFEST}"):
-        with suppress(CommandError):
-            yield _read(manifest.parent, "")
+def open_backup(path: Path, key: bytes | None, cluster_id: str = "", *, unauthenticated: bool = False) -> Backup:
+    """Read the manifest of the backup at ``path``, and authenticate it with ``key``. Raises `BackupError`.
+
+    ``key`` is None if it is lost, and ``cluster_id`` is empty if it is unknown. With ``unauthenticated``, a backup
+    whose HMAC cannot be checked is accepted, unless it is evidently damaged or belongs to another cluster.
+    """
+    path = path.resolve()
+    if not os.path.lexists(path / MANIFEST):
+        manifest, problem = _list_directory(path), Problem.UNAUTHENTICATED
+        cause, advice = f"it has no {MANIFEST}", f"if it is a copy of a stopped cluster's directory, {_IF_TRUSTED}"
+    else:
+        envelope, manifest = _read_manifest(path / MANIFEST)
+        if envelope.format == _FORMAT_1_2:
+            problem, cause = Problem.UNAUTHENTICATED, "its manifest has no HMAC"
+            advice = f"if you took this backup with release 1.2, {_IF_TRUSTED}"
+        elif key and hmac.compare_digest(envelope.hmac.encode(), _sign(key, bytes(envelope.content)).encode()):
+            return Backup(path, manifest, is_authenticated=True)
+        elif key and manifest.key_fingerprint == fingerprint(key):
+            raise BackupError(Problem.DAMAGED, f"{path / MANIFEST} was changed after the backup was taken")
+        elif cluster_id and manifest.cluster_id and manifest.cluster_id != cluster_id:
+            advice = "choose a backup of this cluster, or use an empty directory and the other cluster's --keys"
+            raise BackupError(Problem.OTHER_CLUSTER, f"{path} is a backup of another cluster", advice)
+        else:
+            problem = Problem.WRONG_KEY if key else Problem.UNAUTHENTICATED
+            cause = "it was taken with a different key" if key else "its key is not in this directory"
+            advice = (
+                "pass --keys with the file that `cluster keys save` wrote when this backup's key was in use; if"
+                f" that file is lost, but the backup is yours {_IF_TRUSTED}"
+            )
+    if not unauthenticated:
+        raise BackupError(problem, f"{path} cannot be authenticated, because {cause}", advice)
+    return Backup(path, manifest, is_authenticated=False)
 
 
-def _read(path: Path, advice: str) -> Backup:
-    manifest, digest = read_checked(path / MANIFEST, Manifest, _KIND, advice)
-    if any(Path(name).name != name or name == ".." for name in (*manifest.files, *manifest.heads)):
-        raise CommandError(f"{path / MANIFEST} refers to a file outside the backup: {advice}")
-    return Backup(path.resolve(), manifest, digest)
+def _sign(key: bytes, content: bytes) -> str:
+    return hmac.new(key, f"{_KIND} {_FORMAT}\n".encode() + content, sha256).hexdigest()
 
 
-def _hash_file(path: Path, progress: Progress) -> str:
+def _read_manifest(path: Path) -> tuple[_Envelope, Manifest]:
+    try:
+        with _open_regular(path) as file:
+            envelope = json.decode(file.read(_MANIFEST_BYTES_MAX), type=_Envelope)
+        if envelope.format not in (_FORMAT, _FORMAT_1_2):
+            cause = f"{path} is damaged, or was written by a newer release"
+            raise BackupError(Problem.NEWER_RELEASE, cause, "use that release, or another backup")
+        if (envelope.kind, envelope.sha256) != (_KIND, sha256(envelope.content).hexdigest()):
+            raise BackupError(Problem.DAMAGED, f"{path} was changed after the backup was taken")
+        if envelope.format == _FORMAT_1_2:
+            manifest = _upgrade(json.decode(envelope.content, type=_ManifestOf12), path.parent)
+        else:
+            manifest = json.decode(envelope.content, type=Manifest)
+    except (DecodeError, UnicodeDecodeError, RecursionError, OSError) as error:
+        raise BackupError(Problem.DAMAGED, f"{path} is damaged ({error})") from error
+    if any(name.startswith("/") or ".." in name.split("/") or "\0" in name for name in manifest.files):
+        raise BackupError(Problem.DAMAGED, f"{path} refers to a file outside the backup")
+    return envelope, manifest
+
+
+def _upgrade(old: _ManifestOf12, path: Path) -> Manifest:
+    if old.previous:
+        raise BackupError(
+            Problem.INCREMENTAL,
+            f"{path} is an incremental backup of release 1.2, which this release cannot read",
+            "use the full backup at the start of its chain, or restore it with release 1.2 and then upgrade",
+        )
+    files = {f"state/{name}": digest for name, digest in old.files.items()}
+    files |= {f"certs/{name}": digest for name, digest in old.keys.items()}
+    return Manifest(old.created_at_us, old.contents, old.heads, _list_files(path, "*") | files)
+
+
+def _list_directory(path: Path) -> Manifest:
+    files = _list_files(path, "*", "state/*.db", "state/*.db-wal", "certs/**/*")
+    if f"state/{GATEWAY}.db" not in files:
+        raise BackupError(
+            Problem.NOT_A_BACKUP,
+            f"{path} is not a backup of a cluster, because it contains neither {MANIFEST} nor state/{GATEWAY}.db",
+            "if this directory contains several backups, specify one of them",
+        )
+    return Manifest(0, Contents({}, 0, 0, ()), {}, files)
+
+
+def _list_files(root: Path, *patterns: str) -> dict[str, str]:
+    return {str(path.relative_to(root)): "" for glob in patterns for path in root.glob(glob) if path.is_file()}
+
+
+# -- files ----------------------------------------------------------------------
+
+
+def create_private(path: Path) -> BinaryIO:
+    """Create a file that only its owner can read, without calling chmod, which a share may refuse."""
+    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
+def _open_regular(path: Path) -> BinaryIO:
+    try:
+        if os.path.realpath(path) == str(path) and stat.S_ISREG(path.lstat().st_mode):
+            # The flags cover a file that is replaced by a link or a named pipe at this moment.
+            return open(
+                path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
+            )
+    except OSError as error:
+        raise _unreadable(path, error) from error
+    raise BackupError(Problem.DAMAGED, f"{path} is a symbolic link, or is not a regular file")
+
+
+def _unreadable(path: Path | str, error: OSError) -> BackupError:
+    return BackupError(Problem.DAMAGED, f"{path} is missing or unreadable ({error.strerror})")
+
+
+def _reflink(source: BinaryIO, target: BinaryIO) -> bool:
+    """Make ``target`` share the blocks of ``source``, and return whether the file system can do that."""
+    try:
+        return IS_LINUX and not fcntl.ioctl(target, _FICLONE, source.fileno())
+    except OSError:
+        return False
+
+
+def _copy_and_hash(source: BinaryIO, target: BinaryIO) -> str:
+    def read() -> bytes:
+        try:
+            return source.read(_CHUNK_BYTES)
+        except OSError as error:
+            raise _unreadable(source.name, error) from error
+
     digest = sha256()
-    with path.open("rb") as file:
-        for chunk in progress.track(iter(lambda: file.read(_CHUNK_BYTES), b"")):
+    with Progress(f"copying {Path(source.name).name}", os.fstat(source.fileno()).st_size) as progress:
+        for chunk in progress.track(iter(read, b"")):
             digest.update(chunk)
+            target.write(chunk)
+    target.flush()
     return digest.hexdigest()
+
+
+def _hash_file(path: Path) -> str:
+    with path.open("rb") as file:
+        return file_digest(file, sha256).hexdigest()

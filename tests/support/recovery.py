@@ -17,8 +17,9 @@ from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
 from orchestrator.recovery.access import AccessChoice
-from orchestrator.recovery.bank import BankRecoveryResult, LostBank, recover_bank
+from orchestrator.recovery.bank import RolledLedger
 from orchestrator.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
+from orchestrator.recovery.lost_bank import LostBank, recover_bank
 from orchestrator.recovery.replay import Heads
 from tests.support.in_process_cluster import BANKS, complete
 from tests.support.registry import declare, seed_registry
@@ -86,7 +87,7 @@ def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: An
 
 def rebuild_bank(
     paths: Mapping[str, Path], bank: str, opening_minor: Mapping[str, int], **options: bool
-) -> BankRecoveryResult:
+) -> RolledLedger:
     """Have eve recover one of the banks, after `declare_in_file`."""
     declare_in_file(paths["gateway"], opening_minor)
     others = {node: database_at(path) for node, path in paths.items()}

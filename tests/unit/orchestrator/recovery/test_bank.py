@@ -17,7 +17,7 @@ from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.storage import database_at
 from nodes.storage.errors import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
-from orchestrator.recovery.bank import LostBank, recover_bank
+from orchestrator.recovery.lost_bank import LostBank, recover_bank
 from orchestrator.recovery.rules import RecoveryError
 from tests.support import stored_records
 from tests.support.databases import alter, flip_bit, rehash_chain
@@ -131,7 +131,7 @@ def test_every_balance_is_restored_and_the_gateway_accepts_the_bank_again(cluste
     result = recover(cluster)
     assert read_accounts(cluster) == before
     assert (result.committed, result.declined, result.in_doubt) == ((4, 2, 0) if is_old else (5, 2, 0))
-    assert (result.opened, result.paid_in_minor) == (0 if is_old else 2, 2 * OPENING_MINOR)
+    assert (result.opened, result.opened_minor) == ((0, 0) if is_old else (2, 2 * OPENING_MINOR))
     assert handshake(cluster) == ""
     report = cluster.audit()
     assert report.findings == []
@@ -403,7 +403,7 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr("orchestrator.recovery.bank.record_recovery", die)
+        patched.setattr("orchestrator.recovery.lost_bank.record_recovery", die)
         with pytest.raises(KeyboardInterrupt):
             recover(cluster)
     assert "`cluster recover HDFC --reason WHY`" in handshake(cluster)
@@ -540,7 +540,8 @@ def test_accounts_that_a_copy_has_opened_since_must_be_in_the_registry(cluster, 
     assert_refused(
         cluster, "opened the account of carol with a balance that differs from the declared opening balance"
     )
-    assert recover(cluster, opening={**OPENING, "carol": 70}).opened == 1
+    recover(cluster, opening={**OPENING, "carol": 70})
+    assert read_accounts(cluster)["carol"] == (70, 0)
 
 
 def test_an_empty_database_created_after_the_loss_does_not_set_the_opening_balances(cluster):

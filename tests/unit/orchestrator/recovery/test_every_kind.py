@@ -33,7 +33,7 @@ def test_a_cluster_that_is_rebuilt_without_logs_behaves_like_the_original(histor
         if node == "gateway":
             assert rebuild_gateway(paths).windows == {2: True}
         else:
-            assert rebuild_bank(paths, node, OPENINGS).paid_in_minor == 2 * OPENING_MINOR
+            assert rebuild_bank(paths, node, OPENINGS).opened_minor == 2 * OPENING_MINOR
     assert_behaves_like(history, tmp_path)
 
 
