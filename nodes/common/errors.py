@@ -50,6 +50,10 @@ class TransientError(ConfigError):
     """A `ConfigError` that may resolve itself, such as a port that is in use or a certificate not yet valid."""
 
 
+class RecoveryNeeded(ConfigError):
+    """A node's database is stale or damaged, so the node cannot serve until `cluster recover` has run."""
+
+
 class DiskError(Exception, metaclass=ABCMeta):
     """The disk is full or failing.
 

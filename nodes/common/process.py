@@ -6,6 +6,7 @@ Exit codes tell the supervisor whether a restart can help:
     0                   stopped by SIGTERM or SIGINT
     2                   invalid options
     `EXIT_CONFIG`       an operator must fix something first
+    `EXIT_RECOVER`      the database is stale or damaged
     `EXIT_TEMPFAIL`     retry later: port or database in use, disk full, certificate not yet valid
     any other           crashed
     ==================  ==========================================================================
@@ -35,12 +36,13 @@ import uvloop
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.names import is_address
 from interbank.tls import TlsFiles
-from nodes.common.errors import ConfigError, DiskError, TransientError
+from nodes.common.errors import ConfigError, DiskError, RecoveryNeeded, TransientError
 from nodes.common.exit_reason import exit_reason_option, report_exit
 from nodes.common.location import Location, PostgresLocation, parse_database
 from nodes.common.platform import set_parent_death_signal
 from nodes.core.clocks import MAX_OFFSET_DEFAULT_S
 
+EXIT_RECOVER = 65
 EXIT_CRASHED = 70
 EXIT_TEMPFAIL = 75
 EXIT_CONFIG = 78
@@ -360,7 +362,7 @@ def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:
             return EXIT_TEMPFAIL
         if isinstance(error, ConfigError):
             report_exit(f"error: {error}{error.hint}")
-            return EXIT_CONFIG
+            return EXIT_RECOVER if isinstance(error, RecoveryNeeded) else EXIT_CONFIG
         report_exit(f"fatal: {type(error).__name__}: {error}")
         raise
     return 0

@@ -35,6 +35,7 @@ class WarningCode(StrEnum):
     ACCOUNT_REFUSED = auto()
     CAP_NEARLY_REACHED = auto()
     COMMIT_LOG_BEHIND = auto()
+    COMMIT_LOG_HUNG = auto()
     COMMIT_LOG_UNWRITABLE = auto()
     TRANSACTION_LOG_BEHIND = auto()
     TRANSACTION_LOG_UNWRITABLE = auto()

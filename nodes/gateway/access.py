@@ -115,7 +115,7 @@ class Access:
             if status.is_ready:
                 add_warning(
                     status,
-                    WarningCode.NOT_APPLIED,
+                    WarningCode.DATABASE_DIVERGED if self._loss else WarningCode.NOT_APPLIED,
                     self._loss or f"the gateway is not serving any users: it is {NOT_APPLIED}",
                 )
             else:

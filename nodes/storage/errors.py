@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from nodes.common.errors import ConfigError, TransientError
+from nodes.common.errors import ConfigError, RecoveryNeeded, TransientError
 from nodes.core.hash_chain import ChainHead
 
 
@@ -21,7 +21,7 @@ class SchemaVersionError(DatabaseError):
     """The database was written by a version of this program whose schema cannot be migrated to this one's."""
 
 
-class CorruptDatabase(DatabaseError):
+class CorruptDatabase(DatabaseError, RecoveryNeeded):
     """The file exists, but its contents cannot be trusted."""
 
     hint = ", or move it away and let `cluster recover` rebuild it from the other nodes' records"

@@ -288,7 +288,7 @@ class _CostMeter:
                 process = psutil.Process(pid)
                 cpu, memory, written = process.cpu_times(), process.memory_info(), written_bytes(pid)
                 cpu_s = cpu.user + cpu.system
-                for backend in process.children(recursive=True) if role in (POSTGRES, LEDGER) else ():
+                for backend in process.children(recursive=True) if role in (POSTGRES, LEDGER, "gateway") else ():
                     with suppress(psutil.NoSuchProcess):
                         cpu_s += sum(backend.cpu_times()[:2])
             except psutil.NoSuchProcess as error:

@@ -1049,6 +1049,11 @@ class ClusterConfig(_Section):
         require_standby = isinstance(config, _NodeConfig) and config.require_standby
         return PostgresLocation(config.database, self.folder.read_cluster_id(), password_file, require_standby)
 
+    @property
+    def commit_log_root(self) -> Path:
+        """The directory that contains the commit logs of all gateway processes."""
+        return self.folder.root / self.gateway.commit_log
+
     def commit_log(self, member: str, folder: ClusterFolder | None = None) -> Path:
         """Return the directory of the commit log of one gateway process.
 

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -14,12 +15,14 @@ from interbank.tls import CertificateError, check_key_permissions
 from interbank.v1.access_pb2 import ROLE_CUSTOMER, ROLE_OPERATOR
 from interbank.v1.admin_pb2 import CheckProviderRequest, ProviderFinding
 from nodes.common.errors import ConfigError
+from nodes.common.hung_disk import within_timeout
 from nodes.common.outgoing_proxy import Proxy
 from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
+from nodes.core.records import GATEWAY
 from nodes.core.roles import Role
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
 from nodes.storage.errors import DatabaseError
-from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig, load_config
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, OidcConfig, load_config
 from orchestrator.config.lock import LockHeld, file_lock, is_held
 from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
@@ -75,6 +78,7 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
             "configuration", "warn", "`demo: true` allows users of the console to kill nodes", advice
         )
     checks: dict[str, Callable[[ClusterConfig], Iterator[CheckResult]]] = {
+        "commit log": _check_commit_log,
         "users": _check_users,
         "certificates": _check_certificates,
         "ports": _check_ports,
@@ -117,6 +121,29 @@ def _check_disks(folder: ClusterFolder) -> Iterator[CheckResult]:
             yield CheckResult("disk", "fail" if free < DISK_FULL else "warn", detail, advice)
         else:
             yield CheckResult("disk", "ok", detail)
+
+
+def _check_commit_log(config: ClusterConfig) -> Iterator[CheckResult]:
+    """Check that the disk of each local commit log responds, and that it would survive the databases' disk."""
+    has_local_data = any(node.database in ("", SUPERVISED) for node in config.nodes.values())
+    for log in (config.commit_log(member.name) for member in config.members_of(GATEWAY) if member.is_local):
+        try:
+            device = within_timeout(log, partial(_find_device, log))
+        except OSError as error:
+            advice = "repair or remount that disk; until then, a recovery would lack the newest payments"
+            yield CheckResult("commit log", "fail", f"{log}: {error.strerror}", advice)
+            return
+        if has_local_data and not config.demo and device == _find_device(config.folder.state):
+            detail = f"{log} is on the same disk as the databases, so one failure can destroy both"
+            advice = "set `gateway.commit_log` in cluster.yaml to a directory on another disk"
+            yield CheckResult("commit log", "warn", detail, advice)
+            return
+        yield CheckResult("commit log", "ok", f"the disk of {log} can be read")
+
+
+def _find_device(path: Path) -> int:
+    """Return the ID of the file system that contains ``path``, or in which ``path`` would be created."""
+    return next(filter(Path.exists, (path, *path.parents))).stat().st_dev
 
 
 def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
@@ -409,7 +436,6 @@ def _check_databases(config: ClusterConfig) -> Iterator[CheckResult]:
         yield _from_message("configuration", "fail", message)
     for node in preflight.nodes_with_lost_database(config):
         advice = (
-            f"put the newest copy of the file back, or rebuild the database with `cluster recover {node} --reason"
-            " WHY`"
+            "put the newest copy of the file back, or rebuild the database with `cluster recover --reason WHY`"
         )
         yield CheckResult("databases", "fail", f"{config.database(node)} is missing", advice)

@@ -244,6 +244,8 @@ def _is_in_doubt_too_long(nodes: Nodes) -> bool:
 
 def hint(nodes: Nodes) -> str:
     """Return the command that the operator most likely needs next."""
+    if any(map(_needs_recovery, nodes)):
+        return f"{'' if nodes[0].state == 'DEPLOYED' else 'cluster down && '}cluster recover --reason WHY"
     return f"cluster {next(_hints(nodes))}"
 
 
@@ -273,6 +275,12 @@ def _hints(nodes: Nodes) -> Iterator[str]:
     if _is_in_doubt_too_long(nodes):
         yield "indoubt ls"
     yield "audit" if nodes[0].state == "DEPLOYED" else "shell"
+
+
+def _needs_recovery(node: NodeStatus) -> bool:
+    # The role matters, because a compromised bank can report any warning.
+    has_refused = node.role == "gateway" and node.has_warning(WarningCode.DATABASE_DIVERGED)
+    return has_refused or node.reason_code == ReasonCode.RECOVERY_NEEDED
 
 
 # Output

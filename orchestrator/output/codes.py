@@ -21,6 +21,7 @@ class ReasonCode(StrEnum):
     # The process has exited.
     EXITED = auto()
     CONFIG_ERROR = auto()
+    RECOVERY_NEEDED = auto()
     TEMPORARY_FAILURE = auto()
     CRASHED = auto()
     KILLED = auto()

@@ -28,7 +28,7 @@ Invariants:
   every client, and would let anyone who can overload a node also kill it.
 - The less CPU time a busy node gets while it starts, the longer it may take, because a restart would only repeat
   its work.
-- Exit code 78 is fatal at once: the configuration is wrong, and a restart will not help.
+- Exit codes 65 and 78 are fatal at once: the database or the configuration is wrong, and a restart will not help.
 - External causes never count towards the start limit: exit code 75 (a full disk, a port in use, a certificate
   that is not valid now), a spawn that fails, and a SIGKILL from elsewhere, usually the OOM killer. The node is
   restarted with exponential backoff until the cause is gone.
@@ -77,6 +77,7 @@ _NO_REASON = Reason(ReasonCode.NONE, "")
 _EXIT_REASONS = {
     os.EX_OK: ReasonCode.EXITED,
     os.EX_CONFIG: ReasonCode.CONFIG_ERROR,
+    os.EX_DATAERR: ReasonCode.RECOVERY_NEEDED,
     os.EX_TEMPFAIL: ReasonCode.TEMPORARY_FAILURE,
     -signal.SIGKILL: ReasonCode.KILLED,
     -STACK_SIGNAL: ReasonCode.KILLED,
@@ -295,7 +296,7 @@ def _exited(node: NodeState, event: Exited, policy: RestartPolicy, now_s: float,
 def _schedule_restart(
     node: NodeState, event: Exited, policy: RestartPolicy, now_s: float, jitter: float
 ) -> NodeState:
-    if event.code == os.EX_CONFIG:
+    if event.code in (os.EX_CONFIG, os.EX_DATAERR):
         return replace(node, state=ProcessState.FATAL, should_run=False)
     starts = sum(now_s - start_s < policy.start_limit_window_s for start_s in node.starts_s)
     if starts >= policy.start_limit:

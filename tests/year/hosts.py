@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from nodes.common.process import EXIT_CONFIG
+from nodes.common.process import EXIT_RECOVER
 
 CHECKOUT = Path(__file__).parents[2]
 PYTHON = "/srv/checkout/.venv/bin/python"
@@ -105,7 +105,7 @@ class Host:
 
     def await_refusal(self) -> str:
         """Wait until the node has refused to start, and return the journal without its JSON log records."""
-        assert self._take_process().wait() == EXIT_CONFIG
+        assert self._take_process().wait() == EXIT_RECOVER
         lines = (self.root / "journal").read_text().splitlines(keepends=True)
         return "".join(line for line in lines if not line.startswith("{"))
 

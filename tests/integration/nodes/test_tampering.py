@@ -3,7 +3,7 @@
 import pytest
 
 from interbank.v1 import payment_pb2
-from nodes.common.process import EXIT_CONFIG, EXIT_CRASHED
+from nodes.common.process import EXIT_CRASHED, EXIT_RECOVER
 from tests.support.databases import alter
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
@@ -28,7 +28,7 @@ def test_a_node_refuses_to_serve_a_tampered_database(tmp_path, name, statement, 
         InProcessCluster(tmp_path).stop()
         nodes.seed(name)
         alter(tmp_path / f"{name}.db", statement)
-        assert nodes.spawn(name).wait(DEADLINE_S) == EXIT_CONFIG
+        assert nodes.spawn(name).wait(DEADLINE_S) == EXIT_RECOVER
         assert message in nodes.stderr(name)
         assert len(nodes.stderr(name).splitlines()) == 1
 

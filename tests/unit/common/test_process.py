@@ -15,7 +15,15 @@ from click.testing import CliRunner
 
 from nodes.common.errors import ConfigError, TransientError
 from nodes.common.exit_reason import exit_reason_option
-from nodes.common.process import EXIT_CONFIG, EXIT_CRASHED, EXIT_TEMPFAIL, node_options, parse_duration, run_node
+from nodes.common.process import (
+    EXIT_CONFIG,
+    EXIT_CRASHED,
+    EXIT_RECOVER,
+    EXIT_TEMPFAIL,
+    node_options,
+    parse_duration,
+    run_node,
+)
 from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, DatabaseInUse
 
 
@@ -60,7 +68,7 @@ def test_a_corrupt_database_is_reported_with_the_command_that_rebuilds_it(capfd)
     async def serve(stop):
         raise CorruptDatabase("SBI.db is damaged; restore the newest intact copy")
 
-    assert run_node(serve) == EXIT_CONFIG
+    assert run_node(serve) == EXIT_RECOVER
     assert "intact copy, or move it away and let `cluster recover` rebuild it" in capfd.readouterr().err
 
 

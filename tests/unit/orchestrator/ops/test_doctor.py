@@ -25,6 +25,11 @@ from tests.unit.orchestrator.described import node
 HASH = hash_password("a long one")
 
 
+@pytest.fixture(autouse=True)
+def separate_disks(monkeypatch):
+    monkeypatch.setattr(checks, "_find_device", hash)
+
+
 @pytest.fixture
 def folder(tmp_path):
     """Return the folder of a cluster that was up once and has nothing wrong with it."""

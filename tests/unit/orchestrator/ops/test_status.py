@@ -299,6 +299,13 @@ def test_the_hint_is_the_command_that_helps(fields, command):
     assert hint([stopped("HDFC")]) == "cluster up"
 
 
+def test_a_node_that_exited_or_was_refused_because_of_its_database_needs_a_recovery():
+    recover, diverged = "cluster down && cluster recover --reason WHY", warned("database_diverged")
+    assert hint([node("gateway", state="FATAL"), node(state="FATAL", reason_code="recovery_needed")]) == recover
+    assert hint([node("gateway", **diverged), node(is_ready=False)]) == recover
+    assert hint([node("gateway"), node(**diverged)]) != recover
+
+
 def replica(number, *, leads=False, **fields):
     place = {"is_leader": leads, "leader_address": ""}
     return replace(node("gateway", replica=place, **fields), name=f"gateway-{number}")

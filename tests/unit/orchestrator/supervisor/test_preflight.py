@@ -1,5 +1,7 @@
 """No node starts if accounts would be opened a second time, and other users get no access to the files."""
 
+import os
+
 import pytest
 from click.testing import CliRunner
 
@@ -7,6 +9,7 @@ from orchestrator.cli.lifecycle import down
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import cluster_lock
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.doctor import run_checks
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.preflight import (
     nodes_with_lost_database,
@@ -84,16 +87,36 @@ def test_the_database_of_a_remote_bank_is_not_expected_here(paid):
     assert nodes_with_lost_database(config) == []
 
 
-def test_accounts_are_not_opened_again_if_all_databases_are_gone(paid, run):
+@pytest.mark.parametrize("log", ["logs/transactions.json", "logs/commit-log.head", "commit-log/gateway/1.log"])
+def test_accounts_are_not_opened_again_if_all_databases_are_gone(paid, run, log):
     configure(paid, "HDFC", "ICICI", "SBI")
-    paid.logs.mkdir()
-    (paid.logs / "transactions.json").write_text('{"sequence": 1}\n')
+    (paid.root / log).parent.mkdir(parents=True)
+    (paid.root / log).write_text('{"sequence": 1}\n')
     moved = paid.state.rename(paid.root / "moved")
     code, _, stderr = run("up")
     assert (code, "there are no databases in " in stderr) == (1, True)
     assert not paid.state.exists(), "or `mv` would put the old folder inside it"
     moved.rename(paid.state)
     require_databases(load_config(paid.config))
+
+
+def test_a_start_does_not_wait_for_a_commit_log_that_cannot_be_read(paid, tmp_path_factory, monkeypatch):
+    monkeypatch.setattr("nodes.common.hung_disk.HUNG_AFTER_S", 0.01)
+    (log := tmp_path_factory.mktemp("share") / "gateway").mkdir()
+    os.mkfifo(log / "owner")
+    config = configure(paid, "HDFC", extra=f"gateway: {{commit_log: '{log.parent}'}}")
+    require_databases(config)
+    record_stores(config)
+    assert (log / "owner").is_fifo(), "a log whose owner is unknown is not claimed"
+    (log / "owner").write_text("")
+
+
+@pytest.mark.parametrize(
+    ("extra", "status"), [("", "warn"), ("demo: true", "ok"), ("gateway: {commit_log: /dev/other-disk}", "ok")]
+)
+def test_doctor_warns_if_one_disk_contains_both_the_databases_and_the_commit_log(folder, extra, status):
+    configure(folder, "HDFC", extra=extra)
+    assert next(result.status for result in run_checks(folder) if result.check == "commit log") == status
 
 
 def test_world_readable_password_hashes_are_made_private(folder):

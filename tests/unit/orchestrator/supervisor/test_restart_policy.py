@@ -411,6 +411,7 @@ def test_the_backoff_doubles_up_to_its_cap_and_half_of_it_is_random(failures, ji
         (Exited(0), "exited"),
         (Exited(None, "no memory"), "spawn_failed"),
         (Exited(-9, is_chaos=True), "killed_by_chaos"),
+        (Exited(65), "recovery_needed"),
         (Exited(78, "certs/ca/ca.crt is missing"), "config_error"),
     ],
 )
