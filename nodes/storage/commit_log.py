@@ -5,28 +5,38 @@ Each commit log directory belongs to one process, and contains these files:
     <timeline>.log              the current segment
     <timeline>.log.<time>.zst   the closed segments (`nodes.telemetry.archives`)
     head                        the position of the database, which the log should have reached
+    set-aside-<time>/           segments that the gateway could not authenticate, and therefore did not continue
 
 A *timeline* is one line of history. A restore starts a new timeline, and so does a recovery that is not exact. The
 log of a new timeline starts again from the first entry of the hash chain, so that records from an abandoned
 timeline are never replayed.
 
-A segment is a sequence of frames, each of which consists of a length, a CRC-32 and a MessagePack value. The first
-frame is a `_Header`, and every other frame is a `Commit`. The CRC is cumulative over the whole log, so a frame
-cannot be removed or moved without being detected.
+A segment is a sequence of frames, each of which consists of a length, a CRC-32, a MessagePack value and a *tag*.
+The first frame is a `_Header`, and every other frame is a `Commit`. The tag is an HMAC of the timeline, the
+previous tag and the value, and a header names the last tag of the previous segment. Without the key, a frame can
+therefore not be added, removed or moved. The CRC distinguishes damage from a wrong key, and still detects damage
+when the key is lost. The frames of release 1.2 have no tag.
+
+Wherever a ``key`` may be None, None means that the files are read without authentication.
 
 The *head file* reveals a log that has been truncated or has fallen behind the database. It is overwritten in
 place, which works even on a full disk. The gateway keeps a second head file next to its audit log, in case the
-whole commit log directory fails.
+whole commit log directory fails. An HMAC cannot show that a file is the newest version, so a head file also
+records its own inode number and change time, which a copy cannot keep.
 
 Source: PostgreSQL manual, Continuous Archiving and Point-in-Time Recovery (segments and timelines).
 """
 
 import fcntl
+import hmac
 import os
 import re
+import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, suppress
+from enum import Enum, auto
 from io import BufferedIOBase
+from operator import itemgetter
 from pathlib import Path
 from struct import Struct as Layout
 from zlib import crc32
@@ -50,10 +60,17 @@ SEGMENT_BYTES = 16 * 1024 * 1024
 NO_SERIAL = -1
 """The serial number of a log that does not yet contain a complete snapshot of the unchained tables."""
 
-_VERSION = 1
+_VERSION = 2
+_TAG_BYTES = 16
 _FRAME = Layout("<II")
 _FRAME_BYTES_MAX = 1024 * 1024 * 1024
 _HEAD_BYTES = 512
+_HEAD_TEXT_BYTES = _HEAD_BYTES - 2 * _TAG_BYTES
+_HEAD_ATTEMPTS = 3
+_HEAD_WRITE_NS = 10_000_000
+"""How much later than the time that a head file records its change time may be."""
+_TIMESTAMP_RESOLUTION_NS = 2_000_000_000
+"""How much earlier the change time may be, because file systems round it down."""
 _SEGMENT_NAME = re.compile(r"([0-9]{1,18})\.log")
 
 
@@ -70,11 +87,12 @@ class Commit(Struct, array_like=True, gc=False):
 
 
 class _Header(Struct):
-    """The position of the log before a segment, and its CRC up to there."""
+    """The position of the log before a segment, and the CRC and the tag of the frame there."""
 
     version: int
     start: LogPosition
     crc: int
+    tag: bytes = b""
 
 
 _encode, _decode_commit = msgpack.Encoder().encode, msgpack.Decoder(Commit).decode
@@ -86,41 +104,67 @@ def advance(position: LogPosition, commit: Commit) -> LogPosition:
     return LogPosition(position.timeline, commit.serial, head, position.epoch)
 
 
+def _sign(key: bytes, context: bytes, data: bytes) -> bytes:
+    return hmac.digest(key, context + data, "sha256")[:_TAG_BYTES]
+
+
+def _sign_frame(key: bytes, timeline: int, previous_tag: bytes, data: bytes) -> bytes:
+    return _sign(key, b"%s %d %s" % (b"commit" if previous_tag else b"segment", timeline, previous_tag), data)
+
+
+def _sign_head(key: bytes, text: bytes) -> bytes:
+    return text + _sign(key, b"head ", text).hex().encode()
+
+
 # -- head files -----------------------------------------------------------------
 
 
+class _HeadRecord(Struct):
+    position: LogPosition
+    boot_id: str
+    inode: int = 0
+    written_at_ns: int = 0
+
+
 class Head(Struct, frozen=True):
-    """The content of a head file. ``boot_id`` shows whether the machine has restarted since it was written."""
+    """What a head file shows. ``boot_id`` shows whether the machine has restarted since it was written."""
 
     position: LogPosition
     boot_id: str
+    is_original: bool
+    """Whether this is the very file that the gateway wrote, and nothing else has changed it since."""
 
 
-def read_heads(location: LogLocation) -> dict[Path, Head]:
-    """Return the contents of each head file that exists and can be read, keyed by path."""
-    heads = {}
-    for path in location.head_files:
-        with suppress(OSError, DecodeError):
-            heads[path] = json.decode(path.read_bytes(), type=Head)
-    return heads
+def read_head(path: Path, key: bytes | None) -> Head | None:
+    """Return what a head file shows, or None if the file is missing, unreadable or not authentic."""
+    head = None
+    for _ in range(_HEAD_ATTEMPTS):  # A running gateway may be overwriting the file.
+        with suppress(OSError, DecodeError, UnicodeError), path.open("rb") as file:
+            status, data = os.fstat(file.fileno()), file.read(_HEAD_BYTES)
+            text = data[:_HEAD_TEXT_BYTES]
+            if key is None or (key and hmac.compare_digest(data, _sign_head(key, text))):
+                record = json.decode(text, type=_HeadRecord)
+                is_on_time = (
+                    -_TIMESTAMP_RESOLUTION_NS <= status.st_ctime_ns - record.written_at_ns <= _HEAD_WRITE_NS
+                )
+                head = Head(record.position, record.boot_id, is_on_time and status.st_ino == record.inode)
+                if head.is_original:
+                    break
+    return head
 
 
-def list_timelines(folder: Path) -> list[int]:
-    """Return the timelines that have a segment in a directory, oldest first. Raises OSError."""
-    names = (_SEGMENT_NAME.fullmatch(path.name) for path in archives.list_logs(folder))
-    return sorted({int(name[1]) for name in names if name})
-
-
-def find_timeline(folder: Path) -> int:
-    """Return the newest timeline that has a segment in a directory, or 0 if there is none. Raises OSError."""
-    return max(list_timelines(folder), default=0)
+def read_heads(location: LogLocation, key: bytes | None) -> dict[Path, Head]:
+    """Return the result of `read_head` for each usable head file, keyed by path."""
+    return {path: head for path in location.head_files if (head := read_head(path, key))}
 
 
 class HeadFile:
     """The writer of one head file. It locks the file, so that two gateways cannot share a log."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, key: bytes) -> None:
         self._path = path
+        self._key = key
+        self._inode = 0
         self._descriptor: int | None = None
         self._boot_id = boot_id()
 
@@ -143,14 +187,21 @@ class HeadFile:
                 " log and the audit log"
             ) from None
         fsync_directory(self._path.parent)
-        return not os.fstat(self._descriptor).st_size
+        status = os.fstat(self._descriptor)
+        self._inode = status.st_ino
+        return not status.st_size
 
     def write(self, position: LogPosition, *, sync: bool) -> None:
         """Overwrite the file, if it is open. Raises OSError."""
-        if self._descriptor is not None:
-            os.pwrite(self._descriptor, json.encode(Head(position, self._boot_id)).ljust(_HEAD_BYTES), 0)
-            if sync:
-                fsync(self._descriptor)
+        if self._descriptor is None:
+            return
+        for _ in range(_HEAD_ATTEMPTS):  # After a delayed write, the file would look like a copy.
+            record = _HeadRecord(position, self._boot_id, self._inode, time.time_ns())
+            os.pwrite(self._descriptor, _sign_head(self._key, json.encode(record).ljust(_HEAD_TEXT_BYTES)), 0)
+            if time.time_ns() - record.written_at_ns <= _HEAD_WRITE_NS:
+                break
+        if sync:
+            fsync(self._descriptor)
 
     def close(self) -> None:
         """Close the file, which releases the lock."""
@@ -166,82 +217,226 @@ def _is_at(descriptor: int, path: Path) -> bool:
 # -- reading --------------------------------------------------------------------
 
 
+class Fault(Enum):
+    """The reasons why a commit log, or the rest of one, cannot be used."""
+
+    WRONG_KEY = auto()
+    UNAUTHENTICATED = auto()
+    """The segment has the format of release 1.2."""
+    DAMAGED = auto()
+    """A record is damaged or forged."""
+    GAP = auto()
+    TORN = auto()
+    """The last record is incomplete, as after a crash or while it is being written."""
+    DIVERGED = auto()
+    """The log records another history than the copy of the database that it should continue."""
+    BEHIND = auto()
+    """The log ends before that copy does."""
+
+
 class LogDamaged(Exception):
-    """A segment cannot be read beyond a certain point.
+    """A part of a commit log cannot be trusted."""
 
-    ``is_torn`` is True if the segment ends in the middle of a frame.
-    """
-
-    def __init__(self, message: str, *, is_torn: bool = False) -> None:
+    def __init__(self, message: str, fault: Fault = Fault.DAMAGED) -> None:
         super().__init__(message)
-        self.is_torn = is_torn
+        self.fault = fault
 
 
 class _SegmentReader:
-    """Reads one segment. ``crc`` and ``offset`` are those after the last intact frame. Raises `LogDamaged`."""
+    """Reads one segment. ``link`` (a CRC and a tag) and ``offset`` are those after the last intact frame.
 
-    def __init__(self, stream: BufferedIOBase, name: Path) -> None:
-        self.crc = self.offset = 0
-        self._stream = stream
-        self._name = name
-        try:
-            self.header = msgpack.decode(self._read_frame() or b"", type=_Header)
-        except DecodeError:
-            raise LogDamaged(f"{name} has no header", is_torn=not self.offset) from None
-        if self.header.version != _VERSION:
+    The constructor raises `LogDamaged` if the header cannot be trusted. Reading can raise OSError.
+    """
+
+    def __init__(self, stream: BufferedIOBase, name: Path, key: bytes | None) -> None:
+        self._stream, self._name, self._key = stream, name, key
+        self._timeline = int(name.name.partition(".")[0])
+        self._crc = self._read_bytes = 0
+        if (frame := self._read_frame()) is None:
+            raise self._torn()
+        payload, is_intact = frame
+        untagged = _decode_header(payload)
+        data, tag = (payload, b"") if untagged else (payload[:-_TAG_BYTES], payload[-_TAG_BYTES:])
+        if not is_intact or not (header := _decode_header(data)) or header.start.timeline != self._timeline:
+            raise LogDamaged(f"{name} has a damaged or forged header")
+        if key is not None and untagged:
+            raise LogDamaged(
+                f"{name} has no HMAC, so it was written by release 1.2 or forged", Fault.UNAUTHENTICATED
+            )
+        if not self._is_authentic(b"", data, tag):
+            raise LogDamaged(
+                f"{name} was written with another key, so the key is wrong, or the file belongs to another"
+                " cluster or was forged",
+                Fault.WRONG_KEY,
+            )
+        if header.version > _VERSION:
             raise LogDamaged(f"{name} was written by a later release")
+        self.header, self.link, self.offset = header, (self._crc, tag), self._read_bytes
 
-    def frames(self) -> Iterator[bytes]:
-        """Yield the encoded commits."""
-        return iter(self._read_frame, None)
+    def frames(self) -> Iterator[bytes | LogDamaged]:
+        """Yield each encoded commit, or an error in its place. Raises `LogDamaged` if no next frame is found."""
+        previous_tag = self.link[1]
+        while frame := self._read_frame():
+            payload, is_intact = frame
+            data, tag = (payload[:-_TAG_BYTES], payload[-_TAG_BYTES:]) if previous_tag else (payload, b"")
+            if is_intact and self._is_authentic(previous_tag, data, tag):
+                self.link, self.offset = (self._crc, tag), self._read_bytes
+                yield data
+            else:
+                yield self._damaged(self.offset)
+            previous_tag = tag
 
-    def _read_frame(self) -> bytes | None:
+    def _is_authentic(self, previous_tag: bytes, data: bytes, tag: bytes) -> bool:
+        if not self._key:  # Anybody could sign with an empty key.
+            return self._key is None
+        return hmac.compare_digest(tag, _sign_frame(self._key, self._timeline, previous_tag, data))
+
+    def _read_frame(self) -> tuple[bytes, bool] | None:
+        """Return the next frame's payload and whether its CRC is correct, or None at the end of the segment."""
         if not (prefix := self._stream.read(_FRAME.size)):
             return None
-        size, crc = _FRAME.unpack(prefix) if len(prefix) == _FRAME.size else (1, 0)
-        if size <= _FRAME_BYTES_MAX and len(data := self._stream.read(size)) < size:
-            raise LogDamaged(f"{self._name} ends in the middle of a record, at byte {self.offset:,}", is_torn=True)
-        if not 0 < size <= _FRAME_BYTES_MAX or crc32(data, self.crc) != crc:
-            raise LogDamaged(f"{self._name} has a wrong checksum at byte {self.offset:,}")
-        self.crc, self.offset = crc, self.offset + _FRAME.size + size
-        return data
+        if len(prefix) < _FRAME.size:
+            raise self._torn()
+        size, crc = _FRAME.unpack(prefix)
+        if not _TAG_BYTES * (self._key is not None) < size <= _FRAME_BYTES_MAX:
+            raise self._damaged(self._read_bytes)
+        if len(payload := self._stream.read(size)) < size:
+            # A flipped bit in the length also points past the end, but then the whole frame is present.
+            is_whole = any(
+                crc32(payload[: size ^ (1 << bit)], self._crc) == crc for bit in range(size.bit_length())
+            )
+            raise self._damaged(self._read_bytes) if is_whole else self._torn()
+        is_intact = crc32(payload, self._crc) == crc
+        self._crc, self._read_bytes = crc, self._read_bytes + _FRAME.size + size
+        return payload, is_intact
+
+    def _damaged(self, offset: int) -> LogDamaged:
+        return LogDamaged(f"{self._name} has a damaged or forged record at byte {offset:,}")
+
+    def _torn(self) -> LogDamaged:
+        fault = Fault.TORN if _SEGMENT_NAME.fullmatch(self._name.name) else Fault.DAMAGED
+        return LogDamaged(f"{self._name} ends in the middle of a record, at byte {self._read_bytes:,}", fault)
 
 
-def list_segments(folder: Path, timeline: int, entry: int = 0) -> list[Path]:
-    """Return the segments of a timeline, oldest first, omitting any that end before chain entry ``entry``.
+def _decode_header(data: bytes) -> _Header | None:
+    try:
+        return msgpack.decode(data, type=_Header)
+    except (DecodeError, UnicodeError, RecursionError):
+        return None
 
-    The omitted segments are not read, and only the headers of the others are. Raises OSError.
+
+def _read_start(segment: Path, key: bytes | None) -> LogPosition | Fault:
+    """Return the position at which a segment starts, or the reason why its header cannot be trusted."""
+    try:
+        with archives.open_file(segment) as stream:
+            return _SegmentReader(stream, segment, key).header.start
+    except LogDamaged as error:
+        return error.fault
+    except OSError:
+        return Fault.DAMAGED
+
+
+def _list_segments(folder: Path, timeline: int) -> list[Path]:
+    return archives.list_files(folder / f"{timeline}.log")
+
+
+def list_timelines(folder: Path) -> list[int]:
+    """Return the timelines that the file names in a directory claim, oldest first. Raises OSError."""
+    names = (_SEGMENT_NAME.fullmatch(path.name) for path in archives.list_logs(folder))
+    return sorted({int(name[1]) for name in names if name})
+
+
+def find_timeline(folder: Path, key: bytes | None) -> int:
+    """Return the newest timeline that has an authentic segment in a directory, or else 0. Raises OSError."""
+    for timeline in reversed(list_timelines(folder)):
+        if any(isinstance(_read_start(file, key), LogPosition) for file in _list_segments(folder, timeline)):
+            return timeline
+    return 0
+
+
+def list_set_aside(folder: Path) -> list[Path]:
+    """Return the directories into which a gateway has moved segments that it did not continue."""
+    return sorted(folder.glob("set-aside-*"))
+
+
+def recorded_positions(
+    location: LogLocation, key: bytes, end: LogPosition | None = None
+) -> tuple[dict[Path, LogPosition], bool]:
+    """Return the positions that a log and its head files record, and whether those positions are authenticated.
+
+    Files that cannot be authenticated count only if no file can, as on the first start after an upgrade or with a
+    new key. ``end`` is the position of an open `LogWriter`, which saves reading its segment.
     """
-    segments = archives.list_files(folder / f"{timeline}.log")
+    for tried in (key, None):
+        known = {path: head.position for path, head in read_heads(location, tried).items()}
+        with suppress(OSError):
+            if timeline := find_timeline(location.folder, tried):
+                logged = (
+                    end
+                    if end and end.timeline == timeline
+                    else _find_end(location.folder, timeline, tried).position
+                )
+                known = {location.folder: logged, **known}
+        if known:
+            return known, tried is not None
+    return {}, True
+
+
+def read_log(
+    folder: Path, timeline: int, key: bytes | None, entry: int = 0, label: str = "reading the commit log"
+) -> Iterator[LogPosition | Commit | LogDamaged]:
+    """Yield the commits of a timeline, from the segment that contains the chain entry number ``entry``.
+
+    A `LogPosition` is the start of the first segment, or of a segment that does not continue the previous one. A
+    `LogDamaged` takes the place of records that cannot be trusted, and reading continues after them if possible.
+    The log may grow and be rotated meanwhile. Progress is shown under ``label``.
+    """
+    current, link = folder / f"{timeline}.log", None
+    seen: set[tuple[int, bytes]] = set()
+    with ExitStack() as stack:
+        try:
+            # The current segment is opened first. If it is then rotated, it is found twice rather than missed.
+            opened = {}
+            with suppress(FileNotFoundError):
+                opened[current] = stack.enter_context(current.open("rb"))
+            # A single listing can miss both names of a segment that is being compressed.
+            closed = sorted({*archives.list_archives(current), *archives.list_archives(current)})
+        except OSError as error:
+            yield _explain(current, error)
+            return
+        segments = _skip_to(entry, closed, key) + list(opened)
+        progress = stack.enter_context(Progress(label, sum(map(_estimate_bytes, segments))))
+        for file in segments:
+            try:
+                with opened.get(file) or archives.open_file(file) as stream:
+                    segment = _SegmentReader(stream, file, key)
+                    if file == current and segment.link in seen:
+                        continue
+                    seen.add(segment.link)
+                    if link != (segment.header.crc, segment.header.tag):
+                        if link:
+                            yield LogDamaged(f"the segment before {file} is missing or truncated", Fault.GAP)
+                        yield segment.header.start
+                    link = segment.link
+                    for frame in segment.frames():
+                        link = segment.link
+                        yield frame if isinstance(frame, LogDamaged) else _decode_typed(frame)
+            except (LogDamaged, DecodeError, UnicodeError, OSError) as error:
+                yield _explain(file, error)
+            progress.advance(_estimate_bytes(file))
+
+
+def _skip_to(entry: int, segments: list[Path], key: bytes | None) -> list[Path]:
     for index in reversed(range(len(segments) if entry else 0)):
-        with suppress(LogDamaged, OSError), archives.open_file(segments[index]) as stream:
-            if _SegmentReader(stream, segments[index]).header.start.head.number < entry:
-                return segments[index:]
+        if isinstance(start := _read_start(segments[index], key), LogPosition) and start.head.number < entry:
+            return segments[index:]
     return segments
 
 
-def read_log(segments: Sequence[Path], label: str = "reading the commit log") -> Iterator[LogPosition | Commit]:
-    """Yield the position at which the first of the ``segments`` starts, and then yield every commit.
-
-    Progress is shown under ``label``. If a commit is damaged or does not follow the previous commit, `LogDamaged`
-    is raised after all earlier commits have been yielded.
-    """
-    crc: int | None = None
-    with Progress(label, sum(map(_estimate_bytes, segments))) as progress:
-        for file in segments:
-            with _explain_damage(file), archives.open_file(file) as stream:
-                segment, left_bytes = _SegmentReader(stream, file), _estimate_bytes(file)
-                if crc is None:
-                    yield segment.header.start
-                elif segment.header.crc != crc:
-                    raise LogDamaged(f"the segment before {file} is missing or truncated")
-                for frame in segment.frames():
-                    commit = _decode_commit(frame)
-                    commit.rows = with_types(commit.rows)
-                    yield commit
-                    progress.advance(done_bytes := min(_FRAME.size + len(frame), left_bytes))
-                    left_bytes -= done_bytes
-                crc = segment.crc
+def _decode_typed(frame: bytes) -> Commit:
+    commit = _decode_commit(frame)
+    commit.rows = with_types(commit.rows)
+    return commit
 
 
 def _estimate_bytes(segment: Path) -> int:
@@ -252,82 +447,121 @@ def _estimate_bytes(segment: Path) -> int:
         return SEGMENT_BYTES
 
 
-@contextmanager
-def _explain_damage(segment: Path) -> Iterator[None]:
-    try:
-        yield
-    except DecodeError as error:
-        raise LogDamaged(f"{segment} contains a record that a gateway would never write ({error})") from error
-    except OSError as error:
-        raise LogDamaged(f"{segment} cannot be read: {error.strerror}" if error.errno else str(error)) from error
+def _explain(segment: Path, error: Exception) -> LogDamaged:
+    if isinstance(error, LogDamaged):
+        return error
+    if isinstance(error, OSError):
+        return LogDamaged(f"{segment} cannot be read: {error.strerror}" if error.errno else str(error))
+    return LogDamaged(f"{segment} contains a record that a gateway would never write ({error})")
 
 
 # -- writing --------------------------------------------------------------------
 
 
+class _End(Struct):
+    """The place after the last frame that a writer can continue."""
+
+    position: LogPosition
+    segment: Path | None = None
+    link: tuple[int, bytes] = (0, b"")
+    offset: int = 0
+
+
+def _find_end(folder: Path, timeline: int, key: bytes | None) -> _End:
+    """Find the end of the newest usable segment. A closed segment is usable only if all of it is intact."""
+    starts = ((_read_start(file, key), file) for file in _list_segments(folder, timeline))
+    usable = [(start.head.number, file) for start, file in starts if isinstance(start, LogPosition)]
+    # Sorting by position keeps an old segment under a newer name from being continued.
+    for _, file in reversed(sorted(usable, key=itemgetter(0))):  # noqa: C413 (the last of equal ones comes first)
+        frames: list[bytes] = []
+        segment, is_intact = None, False
+        with suppress(LogDamaged, OSError), archives.open_file(file) as stream:
+            segment = _SegmentReader(stream, file, key)
+            for frame in segment.frames():
+                if isinstance(frame, LogDamaged):
+                    raise frame
+                frames.append(frame)
+            is_intact = True
+        if segment is None or not (is_intact or _SEGMENT_NAME.fullmatch(file.name)):
+            continue
+        start = segment.header.start
+        with suppress(DecodeError, UnicodeError):
+            serial = _decode_commit(frames[-1]).serial if frames else start.serial
+            heads: Iterator[ChainHead] = (
+                entry for frame in reversed(frames) for entry in reversed(_decode_commit(frame).chain.entries)
+            )
+            return _End(
+                replace(start, serial=serial, head=next(heads, start.head)), file, segment.link, segment.offset
+            )
+    return _End(LogPosition(timeline, NO_SERIAL, genesis_head(GATEWAY)))
+
+
 class LogWriter:
-    """Appends commits to the log of one timeline. ``end`` is the position after the last intact commit.
+    """Appends commits to the log of one timeline. ``end`` is the position after the last authentic commit.
 
     The constructor only reads the log, so call `open` before appending. Any method can raise OSError, after which
     only `close` may be called.
     """
 
-    def __init__(self, folder: Path, timeline: int) -> None:
-        self.end = LogPosition(timeline, NO_SERIAL, genesis_head(GATEWAY))
+    def __init__(self, folder: Path, timeline: int, key: bytes) -> None:
+        found = _find_end(folder, timeline, key)
+        self.end = found.position
         self._path = folder / f"{timeline}.log"
-        self._crc = self._size = 0
+        self._key = key
+        self._continued = found.segment
+        self._link, self._size = found.link, found.offset if found.segment == self._path else 0
         self._descriptor: int | None = None
         self._archiver: archives.Archiver | None = None
-        for file in reversed(archives.list_files(self._path)):
-            if self._find_end(file):
-                break
-
-    def _find_end(self, file: Path) -> bool:
-        """Continue after the last intact frame of a segment. Return False if the segment has no header."""
-        frames: list[bytes] = []
-        segment = None
-        with suppress(LogDamaged), archives.open_file(file) as stream:
-            segment = _SegmentReader(stream, file)
-            frames += segment.frames()
-        if segment is None:
-            return False
-        try:
-            serial = _decode_commit(frames[-1]).serial if frames else segment.header.start.serial
-            heads: Iterator[ChainHead] = (
-                entry for frame in reversed(frames) for entry in reversed(_decode_commit(frame).chain.entries)
-            )
-            self.end = replace(self.end, serial=serial, head=next(heads, segment.header.start.head))
-        except DecodeError as error:
-            raise OSError(
-                f"{file} contains a record that a gateway would never write: move the commit log's directory away"
-            ) from error
-        self._crc, self._size = segment.crc, segment.offset if file == self._path else 0
-        return True
 
     def open(self) -> None:
-        """Prepare to append. This truncates the log at ``end``, because the database can supply the rest again."""
-        self._archiver = self._archiver or archives.Archiver(self._path)
-        self._descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        """Prepare to append. This cuts the log off at ``end``, because the database can supply the rest again."""
+        self._set_aside()
+        self._archiver = archives.Archiver(self._path)
+        self._open_segment()
+
+    def _set_aside(self) -> None:
+        """Move away the segments after ``end``, and all segments that were not written with this key."""
+        folder = self._path.parent
+        own = _list_segments(folder, self.end.timeline)
+        unwanted = own[own.index(self._continued) + 1 :] if self._continued in own else own
+        for timeline in list_timelines(folder):
+            for file in _list_segments(folder, timeline):
+                if _read_start(file, self._key) in (Fault.WRONG_KEY, Fault.UNAUTHENTICATED):
+                    unwanted.append(file)
+        target = folder / f"set-aside-{time.time_ns()}"
+        for file in unwanted:
+            if _read_start(file, self._key) is not Fault.TORN:  # A full disk leaves such a file at each attempt.
+                target.mkdir(mode=0o700, exist_ok=True)
+                archives.move(file, target / file.name)
+
+    def _open_segment(self) -> None:
+        self._descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         os.ftruncate(self._descriptor, self._size)
         if not self._size:
-            header, self._crc = _Header(_VERSION, self.end, self._crc), 0
+            header, self._link = _Header(_VERSION, self.end, *self._link), (0, b"")
             self._write(_encode(header))
             fsync_directory(self._path.parent)
 
     @property
     def is_in_place(self) -> bool:
-        """Whether the open segment is still at its path, and has not been moved or deleted."""
-        return self._descriptor is not None and _is_at(self._descriptor, self._path)
+        """Whether the open segment has not been moved, deleted, truncated or extended by anybody else."""
+        return (
+            self._descriptor is not None
+            and _is_at(self._descriptor, self._path)
+            and os.fstat(self._descriptor).st_size == self._size
+        )
 
     def append(self, commit: Commit) -> None:
         """Write a commit with one system call, so that it survives if the process is killed."""
         if self._size >= SEGMENT_BYTES:
             assert self._archiver is not None
+            if not self.is_in_place:  # Only the current segment can still be repaired.
+                raise OSError("another process has changed the current segment")
             self.sync()
             self._close_segment()
             self._archiver.rotate()
             self._size = 0
-            self.open()
+            self._open_segment()
         self._write(_encode(commit))
         self.end = advance(self.end, commit)
 
@@ -355,8 +589,9 @@ class LogWriter:
 
     def _write(self, data: bytes) -> None:
         assert self._descriptor is not None
-        self._crc = crc32(data, self._crc)
-        frame = _FRAME.pack(len(data), self._crc) + data
+        tag = _sign_frame(self._key, self.end.timeline, self._link[1], data)
+        crc = crc32(payload := data + tag, self._link[0])
+        self._link, frame = (crc, tag), _FRAME.pack(len(payload), crc) + payload
         self._size += len(frame)
         while frame:
             frame = frame[os.write(self._descriptor, frame) :]

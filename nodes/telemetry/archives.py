@@ -71,11 +71,8 @@ class Archiver:
 
     def set_aside(self, file: Path) -> None:
         """Move the current file or an archive out of the log, to a name that is never deleted. Raises OSError."""
-        target = f"{self._path}.set-aside-{time.time_ns()}"
         with self._lock:
-            for suffix in ("", _SUFFIX):
-                with suppress(FileNotFoundError):
-                    Path(f"{file}{suffix}").rename(f"{target}{suffix}")
+            move(file, Path(f"{self._path}.set-aside-{time.time_ns()}"))
 
     def close(self) -> None:
         """Tell the background thread to stop after its current archive, and return without waiting."""
@@ -119,6 +116,13 @@ class Archiver:
                         archive.unlink()
             finally:
                 partial.unlink(missing_ok=True)
+
+
+def move(file: Path, target: Path) -> None:
+    """Rename a log file or an archive, in whichever forms it exists. Raises OSError."""
+    for suffix in ("", _SUFFIX):
+        with suppress(FileNotFoundError):
+            Path(f"{file}{suffix}").rename(f"{target}{suffix}")
 
 
 def list_archives(log: Path) -> list[Path]:

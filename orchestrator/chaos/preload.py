@@ -41,6 +41,7 @@ from orchestrator.chaos.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYM
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError
+from orchestrator.pki.hmac_keys import require_hmac_key
 from orchestrator.recovery.bank import OpeningAccounts, open_all_accounts
 from orchestrator.recovery.rules import RecoveryError, replay
 from orchestrator.supervisor import postgres
@@ -193,7 +194,8 @@ async def _preload(config: ClusterConfig, payees: int, payments: int) -> None:
         if len(customers) < 3:
             raise CommandError(f"{config.users} needs a merchant and two more customers with accounts")
         gateway = await files.enter_async_context(await database_at(config.database(GATEWAY)).open_gateway())
-        commit_log = files.enter_context(closing(CommitLog(config.commit_logs()[0])))
+        key = require_hmac_key(config.folder, config.folder.commit_log_key)
+        commit_log = files.enter_context(closing(CommitLog(config.commit_logs()[0], key)))
         await commit_log.require_current(gateway)
         await commit_log.lead(gateway)
         log_file = config.folder.transaction_log(config.members_of(GATEWAY)[0].name)

@@ -17,6 +17,7 @@ from nodes.common.process import exit_with_parent
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.records import GATEWAY
 from nodes.core.registry import DeclaredUser
+from nodes.security.hmac_keys import load_hmac_key
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from nodes.storage.interface import Database
@@ -123,6 +124,7 @@ _PATH = click.Path(path_type=Path)
     help="The file descriptor to which progress messages are written. The default is standard error.",
 )
 @click.option("--dry-run", is_flag=True, help="Show what the recovery would rebuild, without changing anything.")
+@click.option("--key", type=click.Path(path_type=Path), help="The file with the key of the commit logs.")
 def main(  # noqa: PLR0913 - one for each option
     *,
     node: str,
@@ -141,6 +143,7 @@ def main(  # noqa: PLR0913 - one for each option
     lifeline_fd: int | None,
     progress_fd: int | None,
     dry_run: bool,
+    key: Path | None,
 ) -> None:
     """Rebuild the database of a node, and print the result as JSON.
 
@@ -170,7 +173,9 @@ def main(  # noqa: PLR0913 - one for each option
             order = GatewayRecovery(
                 actor=actor,
                 reason=reason,
-                heads=Heads([LogLocation(*folders) for folders in commit_logs]),
+                heads=Heads(
+                    [LogLocation(*folders) for folders in commit_logs], load_hmac_key(key) if key else None
+                ),
                 choice=AccessChoice(choice) if choice else None,
                 declared=msgpack.decode(declared_users.read(), type=list[DeclaredUser]) if declared_users else (),
                 time_zone=time_zone,

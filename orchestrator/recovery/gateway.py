@@ -123,11 +123,6 @@ class _Start(Struct):
         lines = [log.describe() for log in self.logs] or [heads.describe_missing_logs()]
         if self.copy and self.copy.position.head.number:
             lines.append(f"The existing database ends at {describe_position(self.copy.position.head)}.")
-        if not self.log and any(log.start.head.number for log in self.logs):
-            lines.append(
-                "The first segments of the commit log were deleted. To replay the rest, you need gateway.db from"
-                " a backup that covers the deleted segments, or, on PostgreSQL, a physical backup of the database."
-            )
         return "\n".join([*lines, f"There may be later changes that are not known, because {doubt}."])
 
 
@@ -147,7 +142,7 @@ async def recover_gateway(
                 await _copy_addresses(database, store)
             with store.bulk_load(), closing(Grouping()) as tail:
                 with database.read_gateway() if database.exists() else nullcontext(None) as old:
-                    start = _choose_start(old, order.heads, ledgers)
+                    start = _choose_start(old, order.heads)
                     if start.copy:
                         await copy_gateway(start.copy, store, order.time_zone)
                 if start.log:
@@ -159,16 +154,15 @@ async def recover_gateway(
     return result
 
 
-def _choose_start(old: GatewayRecords | None, heads: Heads, ledgers: Sequence[BankRecords]) -> _Start:
+def _choose_start(old: GatewayRecords | None, heads: Heads) -> _Start:
     if old and old.file_errors:
         raise RecoveryError(f"the gateway's database is damaged: {old.file_errors[0]}; move it away and retry")
     position = old.position if old and old.position.head.number else LogPosition()
-    logs = examine_logs(heads, position.timeline, [position.head], ledgers)
-    for log in logs:
-        is_whole = not log.start.head.number
-        is_further = log.length and log.end.is_after(position) and log.end.head.number >= position.head.number
-        if is_further and (is_whole or position.head in log.known):
-            return _Start(log.end, log.known, None if is_whole else old, log, logs)
+    for copy in dict.fromkeys([position, LogPosition()]):
+        logs = examine_logs(heads, copy)
+        for log in logs:
+            if log.length and log.end.is_after(position) and log.end.head.number >= position.head.number:
+                return _Start(log.end, log.known, old if copy.head.number else None, log, logs)
     known = heads.entries.intersection(old.chain.entries()) if old else set()
     return _Start(position, known, old, None, logs)
 
@@ -380,9 +374,8 @@ def _audit_result(staged: Database, ledgers: Sequence[BankRecords], start: _Star
     if findings:
         message = f"the databases contradict each other: {summarize_findings(findings)}"
         if start.log:
-            confirmed = f"up to {describe_position(start.log.confirmed)}" if start.log.confirmed else "at no point"
             message += (
-                f"; the banks confirm the commit log in {start.log.folder} {confirmed}. If a bank's"
+                f"; the commit log in {start.log.folder} was replayed. If a bank's"
                 " database is an old copy, replace it with the newest copy. Otherwise, the commit log belongs to"
                 " a timeline that was abandoned by a restore, and you must move the log away"
             )

@@ -1,41 +1,39 @@
 """Reads the commit logs of the gateway's replicas, determines how far each can be trusted, and replays one.
 
-This module does not depend on any particular feature of the gateway. A log is trusted up to the first of these
-points:
+This module does not depend on any particular feature of the gateway. It answers two separate questions:
 
-    - a record with an incorrect checksum, or a missing segment
-    - a record that does not match the hash chain
-    - the last chain entry that a bank's checkpoint confirms, if a later checkpoint contradicts the log or if the
-      log belongs to an abandoned timeline
-
-The trusted part of a log is not necessarily the *whole* history. To answer that question, the log is compared with
-the head files, which record how far the database had progressed.
+    - Which records can be trusted? A log is read from the position of a copy of the database, and is trusted up to
+      the first record that is missing or not authentic. Older records do not matter.
+    - Are those *all* records? An old copy of a log is just as authentic as the original, so only the original head
+      files can confirm where the history ends.
 """
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
-from heapq import merge
+from functools import partial
 from itertools import islice
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from pathlib import Path
 
-from msgspec import DecodeError, Struct, json
+from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.common.location import LogLocation
 from nodes.common.platform import boot_id
-from nodes.core.hash_chain import ChainHead, ChainPage, EntryContent, PeerCheckpoint, check_entry
+from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.models import Decision
-from nodes.core.records import GATEWAY, RECORDS_PAGE, BankRecords, LogPosition, Recovery
-from nodes.core.registry import RegistryChange, UserRow, check_users
-from nodes.core.settlement import Window
+from nodes.core.records import RECORDS_PAGE, LogPosition
+from nodes.core.registry import decode_changes
 from nodes.storage.commit_log import (
+    NO_SERIAL,
     Commit,
+    Fault,
     LogDamaged,
     advance,
     find_timeline,
-    list_segments,
+    list_set_aside,
     list_timelines,
     read_heads,
     read_log,
@@ -43,7 +41,12 @@ from nodes.storage.commit_log import (
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import CHAINED
 from nodes.storage.interface import GatewayStore
-from nodes.storage.verify import Action
+
+_EMPTY = LogPosition()
+_REMEDIES = {
+    Fault.WRONG_KEY: " Pass this cluster's keys with --keys, or pass --unauthenticated if they are lost.",
+    Fault.UNAUTHENTICATED: " Pass --unauthenticated only if release 1.2 was the last to run this cluster.",
+}
 
 
 def describe_position(head: ChainHead, at_us: int = 0) -> str:
@@ -61,15 +64,23 @@ def describe_position(head: ChainHead, at_us: int = 0) -> str:
 class Heads:
     """The head files of all replicas, which record where the gateway's history should end.
 
-    To rule out later commits, a head file is needed from every replica, because any replica may have been the last
-    leader.
+    To rule out later commits, one of the two head files is needed from every replica, because any replica may have
+    been the last leader. ``key`` authenticates the head files and the logs, and is None or empty if it is lost.
+    ``unauthenticated`` also admits files that the key does not authenticate, but those never overrule authentic
+    files. Create this object before reading a log that is still being written.
     """
 
-    def __init__(self, locations: Sequence[LogLocation]) -> None:
-        self.locations = locations
-        found = {location: read_heads(location) for location in locations}
-        self._heads = {path: head for heads in found.values() for path, head in heads.items()}
-        self._missing = [location.folder for location in locations if not found[location]]
+    def __init__(
+        self, locations: Sequence[LogLocation], key: bytes | None, *, unauthenticated: bool = False
+    ) -> None:
+        self.locations, self.key, self.admits_unauthenticated = locations, key or b"", unauthenticated
+        self.are_authenticated = not unauthenticated or any(
+            read_heads(location, self.key) or _find_timeline(location.folder, self.key) for location in locations
+        )
+        self._found = {
+            location: read_heads(location, self.key if self.are_authenticated else None) for location in locations
+        }
+        self._heads = {path: head for heads in self._found.values() for path, head in heads.items()}
         self.timeline = max((head.position.timeline for head in self._heads.values()), default=0)
         self.epoch = max((head.position.epoch for head in self._heads.values()), default=0)
 
@@ -80,12 +91,12 @@ class Heads:
 
     @property
     def are_from_this_boot(self) -> bool:
-        """Whether the current timeline's head files were all written since the machine last booted.
+        """Whether the current timeline's head files are originals from the machine's current boot.
 
         If they were, no power failure can have lost commits that were written but not yet synced to disk.
         """
         current = [head for head in self._heads.values() if head.position.timeline == self.timeline]
-        return bool(boot_id()) and all(head.boot_id == boot_id() for head in current)
+        return bool(boot_id()) and {head.boot_id for head in current if head.is_original} == {boot_id()}
 
     def describe_missing_logs(self) -> str:
         """Return a sentence that reports that no commit log was found, and where it was expected."""
@@ -112,13 +123,33 @@ class Heads:
                 return f"{path} shows that the database had a different history"
         return ""
 
-    def explain_doubt(self, position: LogPosition, known: Iterable[ChainHead]) -> str:
-        """Like `find_later`, but also report a missing head file, since later commits could then exist."""
+    def explain_doubt(
+        self, position: LogPosition, known: Iterable[ChainHead], *, is_database: bool = False
+    ) -> str:
+        """Like `find_later`, but also report that nothing confirms the end, since later commits could then exist.
+
+        ``is_database`` says that the history is the gateway's own surviving database, on which the gateway would
+        start. Copies of the head files are then sufficient.
+        """
         if later := self.find_later(position, known):
             return later
-        if self._missing or not self._heads:
-            return f"{self._missing[0] if self._missing else 'the commit log'} is missing, or has no head file"
-        return ""
+        for location, heads in self._found.items():
+            if not heads:
+                return f"{location.folder} is missing, or has no authentic head file"
+            # An original that a copy has overtaken was left behind when the gateway moved elsewhere.
+            if not is_database and not any(
+                head.is_original and not any(other.position.is_after(head.position) for other in heads.values())
+                for head in heads.values()
+            ):
+                return (
+                    f"nothing confirms that the history ends there: {next(iter(heads))} is a copy, was changed"
+                    " later, or was written by release 1.2"
+                )
+        return "" if self._heads else "the commit log is missing"
+
+    def reach(self, position: LogPosition) -> bool:
+        """Return whether a head file records ``position`` or a later one."""
+        return any(not position.is_after(head.position) for head in self._heads.values())
 
 
 def next_timeline(heads: Heads, *positions: LogPosition) -> int:
@@ -126,7 +157,7 @@ def next_timeline(heads: Heads, *positions: LogPosition) -> int:
 
     The number is based on the current time, so that it is also higher than the timelines on other hosts.
     """
-    logged = (find_timeline(location.folder) for location in heads.locations)
+    logged = (_find_timeline(location.folder, heads.key) for location in heads.locations)
     return 1 + max(time.time_ns() // 1000, heads.timeline, *logged, *(position.timeline for position in positions))
 
 
@@ -134,251 +165,174 @@ def next_timeline(heads: Heads, *positions: LogPosition) -> int:
 
 
 class TrustedLog(Struct):
-    """The trusted part of a commit log.
-
-    It consists of the first ``length`` commits in ``segments``, and runs from position ``start`` to ``end``.
-    """
+    """The trusted part of a commit log: the ``length`` commits that lead from ``copy`` to ``end``."""
 
     folder: Path
-    segments: Sequence[Path]
-    start: LogPosition
+    copy: LogPosition
     end: LogPosition
+    read: Callable[[str], Iterator[LogPosition | Commit | LogDamaged]]
+    """Reads the files, and shows the progress under the given label."""
+    is_authenticated: bool
+    continues: bool = False
+    """Whether the log contains the copy's last chain entry. Otherwise, it cannot be replayed on that copy."""
     length: int = 0
     at_us: int = 0
     """The time of the newest decision or registry change in the trusted part, or 0 if there is none."""
     known: set[ChainHead] = set()
-    """The chain entries that the caller asked about and that the trusted part contains."""
-    confirmed: ChainHead | None = None
-    """The last chain entry that a bank's checkpoint confirms."""
+    """The chain entries, out of those of the copy and the head files, that the history up to ``end`` includes."""
+    fault: Fault | None = None
     problem: str = ""
     """The reason why the rest of the log cannot be trusted. It is empty if the whole log is trusted."""
-    is_torn: bool = False
-    """Whether the only untrusted part is an incomplete last record, which a crash can leave behind."""
+
+    @property
+    def is_torn(self) -> bool:
+        """Whether the only untrusted part is an incomplete last record, which a crash can leave behind."""
+        return self.fault is Fault.TORN
 
     def commits(self) -> Iterator[Commit]:
-        """Read the trusted commits again. Raises `LogDamaged` if the files have changed since."""
-        found = (item for item in read_log(self.segments, "replaying the commit log") if isinstance(item, Commit))
-        return islice(found, self.length)
+        """Read and verify the trusted commits again. Raises `LogDamaged` if they have changed since."""
+        again = replace(self, continues=False, length=0)
+        yield from islice(_follow(again, "replaying the commit log"), self.length)
+        if self.length and (again.length, again.end) != (self.length, self.end):
+            raise LogDamaged(f"the commit log in {self.folder} changed while it was read: repeat the command")
 
     def describe(self) -> str:
         """Return a sentence that states how far the log can be trusted, and why it cannot be trusted further."""
-        if not self.length:
-            problem = self.problem or "it contains no commits"
-            return f"The commit log in {self.folder} cannot be used: {problem}."
+        if not self.continues:
+            remedy = _REMEDIES.get(self.fault, "") if self.fault else ""
+            return f"The commit log in {self.folder} cannot be used: {self.problem}.{remedy}"
         end = describe_position(self.end.head, self.at_us)
         if not self.problem:
             return f"The commit log in {self.folder} is intact up to {end}, where it ends."
         return f"The commit log in {self.folder} can be trusted only up to {end}: {self.problem}."
 
+    def explain_doubt(self, heads: Heads) -> str:
+        """Return why the history may have continued after ``end``, or an empty string if it provably has not."""
+        if not self.continues:
+            return self.problem
+        if doubt := heads.explain_doubt(self.end, self.known):
+            return doubt
+        if self.fault and not self.is_torn and not heads.are_from_this_boot:
+            return "the log continues after the damage, and a power failure may have left its head files behind"
+        return ""
 
-def examine_logs(
-    heads: Heads, newest_timeline: int, asked: Iterable[ChainHead], banks: Sequence[BankRecords]
-) -> list[TrustedLog]:
-    """Verify the newest timeline in each directory, and return the logs, the most advanced first.
 
-    ``newest_timeline`` is the timeline of the existing database, if there is one. Each result reports in ``known``
-    which chain entries the log contains, out of the entries in ``asked`` and in the head files. Raises OSError if
-    a directory cannot be read.
+def examine_logs(heads: Heads, copy: LogPosition = _EMPTY) -> list[TrustedLog]:
+    """Verify the part of each replica's log that follows ``copy``, and return the logs, the most advanced first.
+
+    ``copy`` is the position of a copy of the gateway's database, by default an empty one. A log that cannot be
+    used is returned with its `TrustedLog.fault`.
     """
-    timelines = _newest_timelines(heads)
-    newest, wanted = max(newest_timeline, heads.timeline, *timelines.values(), 0), {*asked, *heads.entries}
-    return _furthest_first(
-        _examine(folder, timeline, wanted, banks, is_abandoned=timeline < newest)
-        for folder, timeline in timelines.items()
-    )
+    folders = [location.folder for location in heads.locations]
+    logs = _examine_newest(heads, folders, heads.key, copy)
+    if heads.admits_unauthenticated and not any(log.continues and log.end.serial != NO_SERIAL for log in logs):
+        # The gateway may have set its old log aside, and lost its database before the new log was complete.
+        folders = [log.folder for log in logs if log.fault in _REMEDIES] + [
+            aside for folder in folders for aside in list_set_aside(folder)
+        ]
+        others = _examine_newest(heads, folders, None, copy)
+        others = [log for log in others if not heads.are_authenticated or heads.reach(log.end)]
+        logs = [log for log in logs if log.folder not in {other.folder for other in others}] + others
+    newest = max(copy.timeline, heads.timeline, *(log.end.timeline for log in logs if log.continues))
+    for log in logs:
+        if log.continues and log.end.timeline < newest:
+            log.continues, log.length, log.known, log.fault = False, 0, set(), Fault.DIVERGED
+            log.problem = "it belongs to a timeline that was abandoned by a restore or a recovery"
+    return sorted(logs, key=attrgetter("continues", "end.head.number", "end.serial"), reverse=True)
 
 
-def examine_later_logs(heads: Heads, backup: ChainHead, before: set[ChainHead]) -> list[TrustedLog]:
-    """Like `examine_logs`, but for a restore, which needs only the history after the backup.
+def examine_earlier_logs(heads: Heads, copy: LogPosition) -> list[TrustedLog]:
+    """Return the logs of abandoned timelines that continue ``copy``.
 
-    ``backup`` is the backup's last chain entry, and ``before`` contains the chain entries of interest that are
-    part of the backup. A log that contains ``backup`` is verified only from the segment that holds that entry,
-    because the entry's hash covers all earlier history, including ``before``. Any other log is verified from its
-    beginning.
+    There is no way to tell whether these logs are complete. Raises OSError if a directory cannot be read.
     """
-    logs, wanted = [], {backup, *before, *heads.entries}
-    for folder, timeline in _newest_timelines(heads).items():
-        if log := _verify_after(folder, timeline, wanted, backup):
-            log.known |= before
-        logs.append(log or _verify(folder, timeline, wanted))
-    return _furthest_first(logs)
-
-
-def examine_earlier_logs(heads: Heads, backup: ChainHead) -> list[TrustedLog]:
-    """Return the logs of older timelines that contain ``backup``, the last chain entry of a backup.
-
-    Each log is read from that entry onwards. There is no way to tell whether these logs are complete. Raises
-    OSError if a directory cannot be read.
-    """
+    key = heads.key if heads.are_authenticated else None
+    folders = [location.folder for location in heads.locations]
+    newest = max(copy.timeline, heads.timeline, *(_find_timeline(folder, key) for folder in folders))
     return [
         log
-        for location in heads.locations
-        for timeline in list_timelines(location.folder)[:-1]
-        if (log := _verify_after(location.folder, timeline, {backup}, backup))
+        for folder in folders
+        for timeline in list_timelines(folder)
+        if timeline < newest and (log := _examine(heads, folder, timeline, key, copy)).continues
     ]
 
 
-def _newest_timelines(heads: Heads) -> dict[Path, int]:
-    folders = (location.folder for location in heads.locations)
-    return {folder: timeline for folder in folders if (timeline := find_timeline(folder))}
+def _find_timeline(folder: Path, key: bytes | None) -> int:
+    with suppress(OSError):
+        return find_timeline(folder, key)
+    return 0
 
 
-def _furthest_first(logs: Iterable[TrustedLog]) -> list[TrustedLog]:
-    return sorted(logs, key=attrgetter("end.timeline", "end.head.number", "end.serial"), reverse=True)
+def _examine_newest(
+    heads: Heads, folders: Iterable[Path], key: bytes | None, copy: LogPosition
+) -> list[TrustedLog]:
+    logs = []
+    for folder in folders:
+        with suppress(OSError):  # One replica's failed disk must not keep the other logs from being used.
+            # If no timeline is authentic, reading any of them reveals the reason.
+            if timeline := find_timeline(folder, key) or max(list_timelines(folder), default=0):
+                logs.append(_examine(heads, folder, timeline, key, copy))
+    return logs
 
 
-def _examine(
-    folder: Path, timeline: int, wanted: set[ChainHead], banks: Sequence[BankRecords], *, is_abandoned: bool
-) -> TrustedLog:
-    checkpoints = _Checkpoints(banks)
-    log = _verify(folder, timeline, wanted, on_entry=checkpoints.compare)
-    log.confirmed = checkpoints.confirmed
-    if checkpoints.contradiction and checkpoints.confirmed:
-        problem = (
-            f"{checkpoints.contradiction}, so the rest of the log was edited or belongs to an abandoned timeline"
-        )
-    elif checkpoints.contradiction:
-        problem = "no bank has seen any of its history, so it was edited or belongs to another cluster"
-    elif is_abandoned:
-        problem = "it belongs to another cluster, or to a timeline that was abandoned by a restore or a recovery"
-    elif checkpoints.has_more() and not checkpoints.confirmed and not log.start.head.number:
-        problem = f"{log.problem or 'it ends early'}, and no bank confirms that it belongs to this cluster"
-    else:
-        return log
-    until = log.confirmed.number if log.confirmed else 0
-    log = _verify(folder, timeline, wanted, until=until)
-    log.confirmed, log.problem, log.is_torn = checkpoints.confirmed, problem, False
-    return log
-
-
-class _Checkpoints:
-    """Compares a hash chain, entry by entry, with the checkpoints that the banks have of it.
-
-    A hash covers all earlier entries, so a match confirms everything before it.
-    """
-
-    def __init__(self, banks: Sequence[BankRecords]) -> None:
-        self.confirmed: ChainHead | None = None
-        """The last entry that a checkpoint has matched."""
-        self.contradiction = ""
-        """The first mismatch after that entry."""
-        self._remaining = merge(*map(self._checkpoints_of, banks), key=itemgetter(0))
-        self._next = next(self._remaining, None)
-
-    @staticmethod
-    def _checkpoints_of(bank: BankRecords) -> Iterator[tuple[int, str, bytes]]:
-        found = (checkpoint for _, checkpoint in bank.chain.checkpoints() if checkpoint.node == GATEWAY)
-        return ((checkpoint.number, bank.name, checkpoint.hash) for checkpoint in found if checkpoint.number)
-
-    def has_more(self) -> bool:
-        return self._next is not None
-
-    def compare(self, entry: ChainHead, recovery: Recovery | None) -> None:
-        if recovery and recovery.node == GATEWAY:  # It supersedes the earlier checkpoints.
-            self.contradiction = ""
-        while self._next is not None and self._next[0] <= entry.number:
-            (number, bank, hash_), self._next = self._next, next(self._remaining, None)
-            if number == entry.number and hash_ == entry.hash:
-                self.confirmed, self.contradiction = entry, ""
-            elif number == entry.number and entry != self.confirmed:
-                self.contradiction = self.contradiction or (
-                    f"{bank} has seen a different version of chain entry {number:,}"
-                )
-
-
-def _verify_after(folder: Path, timeline: int, wanted: set[ChainHead], first: ChainHead) -> TrustedLog | None:
-    """Verify a log from the segment with the entry ``first``. Return None if the log does not contain it."""
-    log = _verify(folder, timeline, wanted, first=first)
-    return log if first in log.known else None
-
-
-def _verify(
-    folder: Path,
-    timeline: int,
-    wanted: set[ChainHead],
-    *,
-    on_entry: Callable[[ChainHead, Recovery | None], None] = lambda _entry, _recovery: None,
-    first: ChainHead | None = None,
-    until: int | None = None,
-) -> TrustedLog:
-    """Read a log up to its first damage, or up to the last commit that ends at or before the entry ``until``.
-
-    If ``first``, which must be among ``wanted``, is given, this skips the segments before that entry, and stops
-    as soon as the log has passed the entry's number without containing the entry.
-    """
-    segments = list_segments(folder, timeline, first.number if first else 0)
-    log = TrustedLog(folder, segments, LogPosition(timeline), LogPosition(timeline))
+def _examine(heads: Heads, folder: Path, timeline: int, key: bytes | None, copy: LogPosition) -> TrustedLog:
+    read = partial(read_log, folder, timeline, key, copy.head.number)
+    log, wanted = TrustedLog(folder, copy, LogPosition(timeline), read, key is not None), heads.entries
     try:
-        for item in read_log(segments, "verifying the commit log"):
-            if isinstance(item, LogPosition):
-                log.start = log.end = item
-                log.known = wanted & {item.head}
-                on_entry(item.head, None)
-                continue
-            if first and log.end.head.number >= first.number and first not in log.known:
-                break
-            end = advance(log.end, item)
-            if until is not None and (end.head.number > until or log.end.head.number == until):
-                break
-            actions = _verify_commit(item, log.end.head)
-            for entry in item.chain.entries:
-                on_entry(
-                    entry,
-                    next((each for each in actions.get(entry.number, ()) if isinstance(each, Recovery)), None),
-                )
-            log.known |= wanted.intersection(item.chain.entries)
-            times = [
-                each.at_us for found in actions.values() for each in found if isinstance(each, RegistryChange)
-            ]
-            log.at_us = item.decisions[-1].decided_at_us if item.decisions else max(times, default=log.at_us)
-            log.end, log.length = end, log.length + 1
+        for commit in _follow(log, "verifying the commit log"):
+            log.known |= wanted.intersection(commit.chain.entries)
     except LogDamaged as error:
-        log.problem, log.is_torn = str(error), error.is_torn
+        is_forged = log.continues and error.fault in _REMEDIES
+        log.fault, log.problem = Fault.DAMAGED if is_forged else error.fault, str(error)
+    if log.continues:
+        log.known |= {copy.head, *(entry for entry in wanted if entry.number < copy.head.number)}
     return log
 
 
-def _verify_commit(commit: Commit, previous: ChainHead) -> dict[int, list[Action]]:
-    """Recompute the hashes of a commit, and return its operator actions by entry. Raises `LogDamaged`."""
-    try:
-        actions, users = _read_actions(commit)
-    except DecodeError as error:
-        raise LogDamaged(f"the record after {describe_position(previous)} was edited ({error})") from error
-    changes = [action for found in actions.values() for action in found if isinstance(action, RegistryChange)]
-    errors, start = list(check_users(changes, users)), previous.last_sequence
-    checkpoints: dict[int, list[PeerCheckpoint]] = {}
-    for number, checkpoint in commit.chain.checkpoints:
-        checkpoints.setdefault(number, []).append(checkpoint)
-    for entry in commit.chain.entries:
-        found = actions.get(entry.number, [])
-        content = EntryContent(
-            commit.decisions[previous.last_sequence - start : entry.last_sequence - start],
-            checkpoints.get(entry.number, ()),
-            sorted(action.action for action in found),
-            next((action.follows for action in found if isinstance(action, Recovery)), None),
-        )
-        errors += filter(None, [check_entry(previous, entry, content)])
-        previous = entry
-    numbers = {entry.number for entry in commit.chain.entries}
-    if start + len(commit.decisions) != previous.last_sequence or not numbers.issuperset([*actions, *checkpoints]):
-        errors.append("the hash chain does not cover all of the next record")
-    if errors:
-        raise LogDamaged(f"it was edited: {errors[0]}")
-    return actions
+def _follow(log: TrustedLog, label: str) -> Iterator[Commit]:
+    """Yield the commits from the one with the copy's last chain entry on, and advance ``log`` past each of them.
+
+    Every change that the copy lacks comes after that entry. Raises `LogDamaged` where the trusted part ends.
+    """
+    copy, damage = log.copy, None
+    for item in log.read(label):
+        if isinstance(item, LogDamaged):
+            if log.continues:
+                raise item
+            damage = damage or item
+            continue
+        if isinstance(item, LogPosition):
+            # The missing records may have ended a session that the copy has. A backup (serial 0) has none.
+            log.end, is_late = item, 0 < copy.serial < item.serial or (not copy.head.number and item.serial >= 0)
+            log.continues = item.head == copy.head and not is_late and not damage
+            if not log.continues and item.head.number >= copy.head.number:
+                raise damage or LogDamaged(
+                    f"its segments up to {describe_position(item.head)} are missing, so it needs a backup that"
+                    f" reaches that far, but the records before the gap end at {describe_position(copy.head)}",
+                    Fault.GAP,
+                )
+            continue
+        log.at_us = _time_of(item) or log.at_us
+        log.end = advance(log.end, item)
+        if log.continues or copy.head in item.chain.entries:
+            log.continues, log.length = True, log.length + 1
+            yield item
+        elif log.end.head.number >= copy.head.number:
+            raise damage or LogDamaged(
+                f"its history does not include {describe_position(copy.head)} of the database, so one of the two"
+                " belongs to an abandoned timeline or to another cluster",
+                Fault.DIVERGED,
+            )
+    if not log.continues:
+        end = describe_position(log.end.head, log.at_us)
+        raise damage or LogDamaged(f"it ends at {end}, before {describe_position(copy.head)}", Fault.BEHIND)
 
 
-def _read_actions(commit: Commit) -> tuple[dict[int, list[Action]], list[UserRow]]:
-    """Return the operator actions of a commit by entry, and its users' records. Raises `DecodeError`."""
-    actions: dict[int, list[Action]] = {}
-    users: list[UserRow] = []
-    encoded = {"settlement_window": Window, "registry_change": RegistryChange}
-    for change in commit.rows:
-        if change.table == "user_record":
-            users += change.rows
-        elif change.table in CHAINED:
-            for row in change.rows:
-                action = json.decode(row.record, type=encoded[change.table]) if change.table in encoded else row
-                actions.setdefault(row.entry, []).append(action)
-    return actions, users
+def _time_of(commit: Commit) -> int:
+    if commit.decisions:
+        return commit.decisions[-1].decided_at_us
+    rows = (row for change in commit.rows if change.table == "registry_change" for row in change.rows)
+    return max((change.at_us for change in decode_changes(row.record for row in rows)[0]), default=0)
 
 
 # -- replaying ------------------------------------------------------------------

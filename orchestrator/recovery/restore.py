@@ -51,6 +51,7 @@ from orchestrator.config.paths import API, MANIFEST, ClusterFolder
 from orchestrator.config.users import read_users
 from orchestrator.ops.audit import Contents, bank_databases
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from orchestrator.pki.hmac_keys import read_hmac_key
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.recovery.access import (
     AccessChoice,
@@ -73,7 +74,7 @@ from orchestrator.recovery.replay import (
     Heads,
     describe_position,
     examine_earlier_logs,
-    examine_later_logs,
+    examine_logs,
     next_timeline,
 )
 from orchestrator.recovery.rules import RecoveryError
@@ -184,7 +185,10 @@ def restore_backup(
             contents = chain[-1].manifest.contents if chain else _stage_unverified(backup, staging, config)
             asyncio.run(_prepare_databases(staging, config.banks))
             settings = config if is_new else current
-            heads, declared = Heads(settings.commit_logs(folder)), _read_declared(settings)
+            heads, declared = (
+                Heads(settings.commit_logs(folder), read_hmac_key(folder, folder.commit_log_key)),
+                _read_declared(settings),
+            )
             order = _RestoreOrder(actor, choice, declared, includes_configuration)
             try:
                 access = asyncio.run(_restore_access(staging, gateway, heads, order))
@@ -352,13 +356,13 @@ async def _read_later_changes(
     shared = {backup, await store.chain_entry(1) or backup}
     before = shared | {entry for entry in heads.entries if await store.tables.has_entry(entry)}
 
-    def explain_doubt(end: LogPosition, known: set[ChainHead]) -> str:
+    def explain_doubt(end: LogPosition, known: set[ChainHead], *, is_database: bool = False) -> str:
         if backup not in known:
             return (
                 "the known history does not include the backup, so the backup is either newer or from an"
                 " abandoned timeline"
             )
-        return heads.explain_doubt(end, known)
+        return heads.explain_doubt(end, known, is_database=is_database)
 
     position, doubt, notes = LogPosition(), "", [f"The backup ends at {describe_position(backup)}."]
     if replaced is not None:
@@ -371,12 +375,14 @@ async def _read_later_changes(
                 known |= before if records.chain.start else set()
                 if is_intact and known & shared:
                     position = records.position
-                    if not (doubt := explain_doubt(position, known)):
+                    if not (doubt := explain_doubt(position, known, is_database=True)):
                         return position, ""
                     notes.append(f"The current database ends at {describe_position(position.head)}.")
-    logs = examine_later_logs(heads, backup, before)
+    logs = examine_logs(heads, LogPosition(head=backup))
+    if not any(log.continues for log in logs):
+        logs = examine_logs(heads)
     for log in logs:
-        if log.known & shared:
+        if log.continues:
             await later.read_log(log)
             if not (doubt := explain_doubt(log.end, log.known)) and not position.is_after(log.end):
                 return position, ""
@@ -386,7 +392,7 @@ async def _read_later_changes(
         else:
             notes.append(f"The commit log in {log.folder} is not used: it shares no history with the backup.")
     notes += [] if logs else [heads.describe_missing_logs()]
-    for log in examine_earlier_logs(heads, backup):
+    for log in examine_earlier_logs(heads, LogPosition(head=backup)):
         await later.read_log(log)
         notes.append(f"The changes from the abandoned timeline {log.end.timeline} are reapplied. {log.describe()}")
     return position, "\n".join(
@@ -552,7 +558,11 @@ def recover_node(  # noqa: PLR0913 - one for each option
             banks = bank_databases(config, bank_files)
             for log in config.commit_logs():
                 command += ["--commit-log", str(log.folder), str(log.logs)]
-            command += ["--declared-users=-", *([f"--uncertain-access={choice}"] if choice else [])]
+            command += [
+                f"--key={folder.commit_log_key}",
+                "--declared-users=-",
+                *([f"--uncertain-access={choice}"] if choice else []),
+            ]
             declared = msgpack.encode(_read_declared(config))
         else:
             # Recovering a bank needs no other bank's database, so those of remote banks may be missing.

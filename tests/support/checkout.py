@@ -13,6 +13,7 @@ from nodes.core.models import Kind, MandateTerms, Period, Reason, RequestTerms, 
 from nodes.core.payment_requests import approval_of, cancellation_of, request_expiry_of
 from nodes.gateway.actions.expiry import due_expiries
 from nodes.gateway.logs.commit_log import CommitLog
+from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import CHECKOUT_KINDS, DEADLINE_US, new_id
 from tests.support.in_process_cluster import InProcessCluster, complete
 from tests.support.recovery import log_location
@@ -63,7 +64,7 @@ def follow_up(cluster: InProcessCluster) -> list[Kind]:
 
 def write_checkout_history(folder: Path) -> SimpleNamespace:
     """Leave a stopped cluster and its commit log in ``folder``. The banks know only of one revocation."""
-    cluster, log = InProcessCluster(folder), CommitLog(log_location(folder))
+    cluster, log = InProcessCluster(folder), CommitLog(log_location(folder), COMMIT_LOG_KEY)
     complete(log.require_current(cluster.gateway.store)), complete(log.lead(cluster.gateway.store))
     paid, cancelled, expired, still_open = request(10), request(11), request(12, deadline_us=1), request(13)
     anchored = replace(TERMS, period=Period.ANCHORED_MONTH)

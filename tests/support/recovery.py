@@ -21,6 +21,7 @@ from orchestrator.recovery.bank import RolledLedger
 from orchestrator.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
 from orchestrator.recovery.lost_bank import LostBank, recover_bank
 from orchestrator.recovery.replay import Heads
+from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, complete
 from tests.support.registry import declare, seed_registry
 
@@ -70,7 +71,7 @@ def log_location(folder: Path) -> LogLocation:
 @contextmanager
 def logging_commits(store: GatewayStore, location: LogLocation) -> Iterator[CommitLog]:
     """Record the commits of a SQLite store, as a gateway does."""
-    with closing(CommitLog(location)) as log:
+    with closing(CommitLog(location, COMMIT_LOG_KEY)) as log:
         complete(log.require_current(store))
         complete(log.lead(store))
         yield log
@@ -81,7 +82,7 @@ def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: An
     """Have eve recover the gateway from its ``logs`` and the other ``paths``. Without logs, all access stays."""
     banks = {node: database_at(path) for node, path in paths.items()}
     options = {"choice": None if logs else AccessChoice.KEEP} | options
-    order = GatewayRecovery(actor="eve", reason="disk lost", heads=Heads(logs), **options)
+    order = GatewayRecovery(actor="eve", reason="disk lost", heads=Heads(logs, COMMIT_LOG_KEY), **options)
     return asyncio.run(recover_gateway(banks.pop("gateway"), banks, order))
 
 

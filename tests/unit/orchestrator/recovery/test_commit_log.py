@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 from unittest.mock import patch
 
@@ -15,7 +16,6 @@ from nodes.common.errors import ConfigError
 from nodes.common.location import LogLocation
 from nodes.core import mandates
 from nodes.core.api_keys import ApiKey, KeyStatus
-from nodes.core.hash_chain import ChainPage, EntryContent, extend_chain
 from nodes.core.models import Contradiction, Reason
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.records import RegisteredFile
@@ -31,6 +31,7 @@ from nodes.telemetry.archives import Archiver, list_archives
 from orchestrator.recovery.access import AccessChoice, ChoiceNeeded
 from orchestrator.recovery.rules import RecoveryError
 from tests.support.checkout import approval, charge, grant, reason_of, request
+from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import close, payment, settle
 from tests.support.fsyncs import recording_fsyncs
 from tests.support.in_process_cluster import InProcessCluster, complete
@@ -156,15 +157,14 @@ def full_disk():
         yield
 
 
-def rewrite(cluster, edit):
-    """Edit the commits of the log, and give them valid checksums."""
-    timeline = int(cluster.segment.stem)
-    _, *commits = commit_log.read_log([cluster.segment])
-    cluster.segment.unlink()
-    with closing(commit_log.LogWriter(cluster.location.folder, timeline)) as writer:
-        writer.open()
-        for commit in edit(commits):
-            writer.append(commit)
+def put_back(files):
+    """Overwrite files in place with their earlier contents, at a time that the file system tells apart."""
+    later_ns = time.time_ns() + 20_000_000
+    for path, data in files.items():
+        wait_until(
+            lambda path=path, data=data: path.write_bytes(data) and path.stat().st_ctime_ns > later_ns,
+            "the file's change time advances",
+        )
 
 
 # -- an intact log --------------------------------------------------------------
@@ -239,7 +239,7 @@ def test_a_withdrawal_is_synced_before_it_is_acknowledged_and_a_payment_is_not(u
         assert fsync.call_count == 4
         with full_disk():
             used.commit(sessions=SessionChanges(ended=["other"]))
-        assert fsync.call_count == 4 + len(commit_log.read_heads(used.location))
+        assert fsync.call_count == 4 + len(used.location.head_files)
 
 
 async def test_payments_are_synced_at_the_start_periodically_before_a_rotation_and_at_the_end(used):
@@ -330,7 +330,7 @@ def test_segments_that_a_backup_covers_can_be_deleted(segmented):
         path.with_name(f"{path.name}.zst").unlink()
     before = segmented.tables()
     segmented.database.unlink()
-    segmented.assert_refused("need gateway.db from a backup")
+    segmented.assert_refused("needs a backup")
     (segmented.folder / "copy").rename(segmented.database)
     assert segmented.recover().uncertain is None
     for name in ("decision", "user_record", "password", "registered_file", "settlement_window"):
@@ -372,11 +372,15 @@ def damage(change):
     return apply
 
 
-def drop_a_revocation(cluster):
-    count = len(list(commit_log.read_log([cluster.segment]))) - 1
+def drop_a_record(data, at):
+    return data[:at] + data[at + 8 + int.from_bytes(data[at : at + 4], "little") :]
+
+
+def put_back_the_log_and_both_heads(cluster):
+    kept = {path: path.read_bytes() for path in (cluster.segment, *cluster.location.head_files)}
     with cluster.running():
         cluster.withdraw_everything()
-    rewrite(cluster, lambda commits: commits[:count] + commits[count + 1 :])
+    put_back(kept)
 
 
 GAPS = {
@@ -386,9 +390,10 @@ GAPS = {
     "truncated in a record": (damage(lambda data, at: data[: at + 20]), "ends in the middle of a record"),
     "a flipped bit": (
         damage(lambda data, at: data[: at + 20] + bytes([data[at + 20] ^ 1]) + data[at + 21 :]),
-        "can be trusted only up to transaction 7 .* has a wrong checksum at byte",
+        "can be trusted only up to transaction 7 .* has a damaged or forged record at byte",
     ),
-    "edited": (drop_a_revocation, "can be trusted only up to transaction 7 .* it was edited"),
+    "edited": (damage(drop_a_record), "can be trusted only up to transaction 7 .* damaged or forged"),
+    "rolled back": (put_back_the_log_and_both_heads, "is intact up to transaction 7 .*nothing confirms"),
 }
 
 
@@ -407,25 +412,9 @@ def test_withdrawn_access_returns_only_if_the_operator_accepts_that(used, cause,
     used.assert_exact_recovery()
 
 
-def test_a_rehashed_log_is_trusted_only_as_far_as_the_banks_confirm_it(used):
-    def forge(commits):
-        head = None
-        for commit in commits:
-            if commit.decisions and commit.decisions[0].sequence >= 6:
-                commit.decisions = [replace(found, decided_at_us=1) for found in commit.decisions]
-                head = extend_chain(head, EntryContent(commit.decisions))
-                commit.chain = ChainPage([head])
-            head = commit.chain.entries[-1] if commit.chain.entries else head
-            yield commit
-
-    rewrite(used, forge)
-    used.database.unlink()
-    used.assert_refused("trusted only up to transaction [1-5] .* has seen a different version of chain entry")
-
-
 def test_the_log_of_another_cluster_contributes_nothing(used, tmp_path):
     other = Logged(tmp_path / "other")
-    with other.running():
+    with patch("tests.support.recovery.COMMIT_LOG_KEY", bytes(32)), other.running():
         other.store_user(new_user(entry("mallory"), "hash", "eve"), mallory="hash")
         other.nodes.pay(), other.nodes.pay()
     shutil.rmtree(used.location.folder)
@@ -453,7 +442,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
     shutil.rmtree(used.folder / "commit-log")
     shutil.copytree(abandoned, used.folder / "commit-log")
     used.database.unlink()
-    used.assert_refused("can be trusted only up to transaction .* abandoned")
+    used.assert_refused("cannot be used: .* abandoned")
     used.recover(choice=AccessChoice.KEEP)
     with open_store(used.database) as store:
         assert complete(store.load_decisions([undone.key])) == {}
@@ -538,7 +527,7 @@ def test_a_database_that_is_current_is_not_recovered(used):
 def test_two_gateways_cannot_share_a_log(used):
     with (
         used.running() as nodes,
-        closing(CommitLog(used.location)) as second,
+        closing(CommitLog(used.location, COMMIT_LOG_KEY)) as second,
         pytest.raises(ConfigError, match="another gateway"),
     ):
         complete(second.require_current(nodes.gateway.store))
