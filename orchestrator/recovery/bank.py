@@ -68,7 +68,7 @@ class RolledLedger(Struct):
         if self.has_own_ledger:
             return [
                 f"{bank} has its own ledger, and declines payments until you run `cluster reconcile {bank}"
-                " --correct` after `cluster up`. That command transfers only the amounts that the ledger lacks."
+                " --correct --reason WHY` after `cluster up`. That transfers only what the ledger lacks."
             ]
         if self.opened:
             return [

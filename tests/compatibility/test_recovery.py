@@ -47,7 +47,7 @@ def test_a_commit_log_recovers_the_gateway_exactly(recording, tmp_path):
         restore(recording, cluster, None)
         unpack_recovery_files(recording, cluster)
         (tmp_path / "state/gateway.db").unlink()
-        assert not cluster.report("recover", "gateway", "--reason", "lost")["uncertain"]
+        assert not cluster.report("recover", "--reason", "lost")["uncertain"]
         assert_has_recorded_history(cluster, recording)
 
 
@@ -55,5 +55,5 @@ def test_a_lost_ledger_is_recovered_with_the_accounts_that_release_1_0_opened(tm
     with RunningCluster(tmp_path, is_web=True) as cluster:
         restore(FROM_1_0, cluster, None)
         (tmp_path / "state/ICICI.db").unlink()
-        cluster.run("recover", "ICICI", "--reason", "lost")
+        cluster.run("recover", "--reason", "lost")
         assert_has_recorded_history(cluster, FROM_1_0)

@@ -49,9 +49,13 @@ def cluster(tmp_path):
         yield cluster
 
 
-def sql(cluster, statement):
+def connect(cluster):
     options = json.loads(ClusterFolder(cluster.folder).example_ledger("HDFC").options.read_text())
-    with psycopg.connect(options["dsn"]) as database:
+    return psycopg.connect(options["dsn"])
+
+
+def sql(cluster, statement):
+    with connect(cluster) as database:
         cursor = database.execute(statement)
         return cursor.fetchall() if cursor.description else None
 
@@ -146,21 +150,36 @@ def test_a_restored_cluster_does_not_vote_until_the_later_payments_are_undone_in
     assert changes(cluster) == expected
 
 
-def test_a_lost_database_is_recovered_without_calls_and_its_hold_is_then_reversed(cluster):
-    cluster.shell("alice", "pay bob@ICICI 100 from HDFC", "authorize bob@ICICI 20 from HDFC")
-    with ThreadPoolExecutor(1) as threads, begin_hold(cluster, threads):
+@pytest.mark.parametrize("lost", [["HDFC"], ["HDFC", "ICICI", "gateway"]], ids=["without a backup", "all nodes"])
+def test_after_a_recovery_the_ledger_receives_only_what_it_lacks_and_the_hold_is_reversed(cluster, lost):
+    cluster.shell("alice", "pay bob@ICICI 60 from HDFC", "authorize bob@ICICI 20 from HDFC")
+    if "gateway" in lost:
+        cluster.run("backup")
+    with cluster.client("alice") as alice:
+        authorization = alice.authorize("alice@HDFC", "bob@HDFC", "9", "INR")
+    assert pay(cluster, "alice@HDFC", "bob@ICICI", "40") == "committed"
+    wait_until(lambda: changes(cluster).get("@clearing") == 10_000, "transfers")
+    with (
+        cluster.client("bob") as bob,
+        connect(cluster) as ledger,
+        ThreadPoolExecutor(1) as threads,
+        begin_hold(cluster, threads),
+    ):
+        ledger.execute("LOCK transfers IN EXCLUSIVE MODE")  # The capture commits, but its transfer must wait.
+        assert bob.capture(authorization.id).outcome == "committed"
         pids = [cluster.nodes()[name].pid for name in ("HDFC", "gateway", "ICICI")]
         for pid in (psutil.Process(pids[0]).ppid(), *pids):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+        ledger.close()
     cluster.run("down")
-    for path in cluster.folder.glob("state/HDFC.db*"):
+    for path in [path for name in lost for path in cluster.folder.glob(f"state/{name}.db*")]:
         path.unlink()
-    assert "`cluster reconcile HDFC --correct" in cluster.run("recover", "HDFC", "--reason", "disk lost").stderr
+    assert "`cluster reconcile HDFC --correct" in cluster.run("recover", "--reason", "disk lost").stderr
     assert "hint: cluster reconcile HDFC" in cluster.run("up", expect=16).stdout
     assert_stopped(cluster)
-    assert correct(cluster)["corrected_minor"] == {"@suspense": -700, "alice": 700}
-    assert changes(cluster) == {"alice": -12_100, "@clearing": 10_100, "@suspense": 2_000}
+    assert correct(cluster)["corrected_minor"] == {"@suspense": -1_600, "alice": 700, "bob": 900}
+    assert changes(cluster) == {"alice": -13_000, "bob": 900, "@clearing": 10_100, "@suspense": 2_000}
 
 
 def test_a_node_stays_stopped_through_a_failover_and_its_successor_is_corrected(tmp_path):

@@ -326,7 +326,7 @@ def test_a_removed_passkey_stays_removed_after_a_restore_and_a_recovery(cluster,
     cluster.run("down")
     for path in (cluster.folder / "state").glob("gateway.db*"):
         path.unlink()
-    cluster.run("recover", "gateway", "--reason", "lost its disk")
+    cluster.run("recover", "--reason", "lost its disk")
     assert_removed("recovered")
     cluster.run("audit")
 

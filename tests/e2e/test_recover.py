@@ -43,16 +43,16 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
     shutil.copy(f"{backup}/state/gateway.db", cluster.folder / "state")
     refused = cluster.run("up", "--wait", "10m", expect=None)  # Waiting cannot help, so it returns early.
     assert refused.returncode & 2
-    assert re.search(r"gateway .* its database is stale .*`cluster recover gateway --reason WHY`", refused.stdout)
+    assert re.search(r"gateway .* its database is stale .*`cluster recover --reason WHY`", refused.stdout)
     cluster.run("down")
 
     insert_holds(cluster)
     shutil.rmtree(cluster.folder / "commit-log")
-    recover = ["recover", "gateway", "--reason", "the copy of last night", "--by", "eve"]
+    recover = ["recover", "--reason", "the copy of last night", "--by", "eve"]
     preview = cluster.run(*recover, "--dry-run").stderr
     assert "2 committed and 1 declined transactions from the banks' ledgers would be rebuilt" in preview
     assert "There is no commit log" in cluster.run(*recover, expect=1).stderr
-    result = run_json(cluster, *recover, "--uncertain-access", "keep")
+    result = run_json(cluster, *recover, "--uncertain-access", "keep")["gateway"]
     assert (result["committed"], result["declined"], len(result["unknown"])) == (2, 1, 2)
     cluster.run("up", expect=None)  # It fails if the start is so slow that the holds count as stuck.
 
@@ -96,7 +96,7 @@ def test_a_gateway_that_is_recovered_from_an_old_copy_keeps_its_declines_windows
     config.write_text(uncapped)
     shutil.copy(f"{backup}/state/gateway.db", cluster.folder / "state")
 
-    assert not cluster.report("recover", "gateway", "--reason", "disk lost")["uncertain"]
+    assert cluster.report("recover", "--reason", "disk lost")["is_exact"]
     cluster.run("up")
     assert "0 paid now, 0 already paid, 1 declined" in pay_file("december", 900, expect=3)
     pay_file("december", 901, expect=1)

@@ -101,6 +101,6 @@ def test_a_secured_account_stays_so_after_a_restore_and_a_recovery(cluster, open
     cluster.run("down")
     for path in (cluster.folder / "state").glob("gateway.db*"):
         path.unlink()
-    cluster.run("recover", "gateway", "--reason", "lost its disk")
+    cluster.run("recover", "--reason", "lost its disk")
     cluster.run("up")
     assert_secured()

@@ -80,7 +80,7 @@ class DivergenceCheck:
         if evidence := _check_bank(challenge, response):
             return (
                 f"{bank}'s database is stale or was replaced ({evidence}): restore the newest copy of the"
-                f" database or, if that copy is lost, run `cluster down` and then `cluster recover {bank}"
+                f" database or, if that copy is lost, run `cluster down` and then `cluster recover"
                 " --reason WHY`"
             )
         if evidence := await _check_gateway(state.store, bank, response):
@@ -100,7 +100,7 @@ class DivergenceCheck:
     def _report_stale_gateway(self, bank: str, evidence: str) -> str:
         error = (
             f"its database is stale or was replaced ({evidence}): run `cluster down` and then `cluster recover"
-            " gateway --reason WHY` or, if no payment has been made since the newest copy of the database,"
+            " --reason WHY` or, if no payment has been made since the newest copy of the database,"
             " restore that copy"
         )
         self._reporters.add(bank)

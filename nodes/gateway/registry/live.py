@@ -74,7 +74,7 @@ class LiveRegistry:
             return ""
         return (
             "the gateway's database is empty, although it has served users before, and applying users.json would"
-            " bring back disabled users and old passwords: stop the cluster, and run `cluster recover gateway"
+            " bring back disabled users and old passwords: stop the cluster, and run `cluster recover"
             f" --reason WHY` or `cluster restore`; to start again with an empty database, delete {marker} on the"
             " gateway's host"
         )

@@ -97,18 +97,18 @@ def test_a_restore_says_which_database_must_move_to_another_host(folder, run):
 
 def test_a_lost_database_is_recovered_as_net_flows_and_is_stopped(folder, run):
     folder.database("SBI").unlink()
-    assert "`cluster reconcile SBI --correct" in run("recover", "SBI", "--reason", "disk lost").stderr
+    assert "`cluster reconcile SBI --correct" in run("recover", "--reason", "disk lost").stderr
     assert is_stopped(folder)
     assert_intact(run)
 
 
 def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folder, run):
-    assert "HDFC has the built-in ledger" in run("recover", "HDFC", "--reason", "x", "--own-ledger").stderr
+    assert "HDFC has the built-in ledger" in run("recover", "--reason", "x", "--own-ledger").stderr
 
 
 def test_a_recovery_of_the_gateway_without_logs_says_that_enrolments_are_lost(folder, run):
     folder.database("gateway").unlink()
-    assert "each bank must check `cluster customer ls`" in run("recover", "gateway", "--reason=x", KEEP).stderr
+    assert "each bank must check `cluster customer ls`" in run("recover", "--reason=x", KEEP).stderr
 
 
 def test_a_recovery_of_the_gateway_does_not_stop_the_bank(folder, run):

@@ -127,7 +127,7 @@ def test_every_balance_is_restored_and_the_gateway_accepts_the_bank_again(cluste
     lose(cluster)
     if is_old:
         put_back_old_copy(cluster)
-        assert "`cluster down` and then `cluster recover HDFC --reason WHY`" in handshake(cluster)
+        assert "`cluster down` and then `cluster recover --reason WHY`" in handshake(cluster)
     result = recover(cluster)
     assert read_accounts(cluster) == before
     assert (result.committed, result.declined, result.in_doubt) == ((4, 2, 0) if is_old else (5, 2, 0))
@@ -406,7 +406,7 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
         patched.setattr("orchestrator.recovery.lost_bank.record_recovery", die)
         with pytest.raises(KeyboardInterrupt):
             recover(cluster)
-    assert "`cluster recover HDFC --reason WHY`" in handshake(cluster)
+    assert "`cluster recover --reason WHY`" in handshake(cluster)
     recover(cluster)
     assert read_accounts(cluster) == before
     assert handshake(cluster) == ""

@@ -320,7 +320,7 @@ def test_a_gateway_that_has_lost_its_database_refuses_to_create_the_users_again(
             gateway = Administered(store)
             with closing(PaymentAuditLog(folder.logs / "audit.log")) as gateway.audit:
                 await gateway.start()
-                with pytest.raises(FailedPrecondition, match="cluster recover gateway"):
+                with pytest.raises(FailedPrecondition, match="cluster recover"):
                     await gateway.apply(FILE)
                 assert await gateway.users() == {}
                 await gateway.close()
