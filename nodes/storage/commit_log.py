@@ -36,7 +36,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from enum import Enum, auto
 from io import BufferedIOBase
-from operator import itemgetter
 from pathlib import Path
 from struct import Struct as Layout
 from zlib import crc32
@@ -173,8 +172,11 @@ class HeadFile:
 
         Raises `ConfigError` if another gateway has locked the file, and OSError if it cannot be opened.
         """
-        if self._descriptor is not None and _is_at(self._descriptor, self._path):
-            return False
+        if self._descriptor is not None:
+            if _is_at(self._descriptor, self._path):
+                return False
+            with suppress(OSError):  # If its directory is moved back later, the file must not confirm an old end.
+                os.ftruncate(self._descriptor, 0)
         self.close()
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -469,10 +471,14 @@ class _End(Struct):
 
 def _find_end(folder: Path, timeline: int, key: bytes | None) -> _End:
     """Find the end of the newest usable segment. A closed segment is usable only if all of it is intact."""
-    starts = ((_read_start(file, key), file) for file in _list_segments(folder, timeline))
-    usable = [(start.head.number, file) for start, file in starts if isinstance(start, LogPosition)]
-    # Sorting by position keeps an old segment under a newer name from being continued.
-    for _, file in reversed(sorted(usable, key=itemgetter(0))):  # noqa: C413 (the last of equal ones comes first)
+    usable, seen = [], set()
+    for file in _list_segments(folder, timeline):
+        with suppress(LogDamaged, OSError), archives.open_file(file) as stream:
+            # A log that was copied during a rotation contains one segment under two names.
+            if (link := _SegmentReader(stream, file, key).link) not in seen:
+                seen.add(link)
+                usable.append(file)
+    for file in reversed(usable):
         frames: list[bytes] = []
         segment, is_intact = None, False
         with suppress(LogDamaged, OSError), archives.open_file(file) as stream:

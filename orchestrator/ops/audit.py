@@ -32,6 +32,7 @@ from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.lock import cluster_read_lock
 from orchestrator.config.paths import MANIFEST
 from orchestrator.ops.admin_client import connect_bank, connect_gateway
+from orchestrator.ops.audit_commit_log import audit_commit_logs
 from orchestrator.ops.checked_files import read_checked, write_checked
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.reconcile import audit_own_ledger
@@ -91,7 +92,7 @@ def audit_running(
             error.add_note("the cluster is down: run `cluster audit --files` to audit its databases")
         raise
     outside = [each for name in report.own_ledgers for each in audit_own_ledger(config, name)]
-    return report._replace(findings=[*report.findings, *outside])
+    return audit_commit_logs(report._replace(findings=[*report.findings, *outside]), config, is_running=True)
 
 
 def _audit_snapshot(config: ClusterConfig, outbox: Path | None, since: AuditCheckpoint | None) -> AuditReport:
@@ -223,7 +224,8 @@ def audit_stopped(
     refuse_stale_files(config)
     with cluster_read_lock(config.folder.state), postgres.running(config):
         banks = bank_databases(config, bank_files)
-        return audit_files(config.database(GATEWAY), banks, read_receipts(outbox), since)
+        report = audit_files(config.database(GATEWAY), banks, read_receipts(outbox), since)
+        return audit_commit_logs(report, config, is_running=False)
 
 
 def refuse_stale_files(config: ClusterConfig, *, needs_logs: bool = False) -> None:

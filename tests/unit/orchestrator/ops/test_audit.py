@@ -19,7 +19,8 @@ WAITING_ID = new_payment_id()
 
 
 @pytest.fixture
-def config(tmp_path):
+def config(tmp_path, monkeypatch):
+    monkeypatch.setattr(audit, "audit_commit_logs", lambda report, *_, **__: report)  # see test_log_trust.py
     banks = "".join(f"  {bank}: {{address: 'localhost:{port}'}}\n" for port, bank in enumerate(BANKS, 1001))
     (tmp_path / "cluster.yaml").write_text(f"banks:\n{banks}")
     (tmp_path / "users.json").write_text('{"users": []}')
