@@ -72,6 +72,8 @@ from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
 from orchestrator.proxy.addresses import GATEWAY, Link, list_routes, split_address
 
+URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
+"""The parameters of a PostgreSQL URL whose values are paths."""
 SUPERVISED = "supervised"
 """The value of ``database`` that selects the PostgreSQL server that the supervisor runs."""
 _DEFAULT_CURRENCY = "INR"

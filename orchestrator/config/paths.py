@@ -7,6 +7,7 @@ import json
 import os
 import re
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -133,6 +134,11 @@ class ClusterFolder:
         """The directory for the databases, and for the supervisor's lock and socket."""
         return self.root / "state"
 
+    def relative(self, path: Path) -> Path | None:
+        """Return ``path`` relative to ``root``, or None if it is outside the cluster's directory."""
+        path = Path(os.path.normpath(path))
+        return path.relative_to(self.root) if path.is_relative_to(self.root) else None
+
     # -- certs/ -----------------------------------------------------------------
 
     @property
@@ -198,6 +204,11 @@ class ClusterFolder:
     def hmac_keys(self) -> tuple[Path, Path]:
         """Both HMAC keys."""
         return self.commit_log_key, self.backup_key
+
+    @property
+    def saved_keys_digest(self) -> Path:
+        """The file with a hash of the keys that `cluster keys save` last saved."""
+        return self.certs / "ca" / "saved.sha256"
 
     def fingerprint(self, hmac_key: Path) -> Path:
         """Return the path of the file with the fingerprint of one of the `hmac_keys`."""
@@ -406,14 +417,34 @@ def init_folder(
     for path in paths:
         if path.exists():
             raise CommandError(f"{path} already exists; nothing was written")
-    package = Path(__file__).parent.parent
-    templates = package / "templates" if (package / "templates").is_dir() else package.parent  # wheel or checkout
     root.mkdir(parents=True, exist_ok=True)
     for path in paths:
-        is_variant = is_replicated and path.name == CONFIG_NAME
-        template = package / "config" / "replicated.yaml" if is_variant else templates / path.name
         path.touch(mode=0o600, exist_ok=False)  # others could attack the password hashes offline
-        text = _DEMO_SETTING.sub(r"\1# ", template.read_text(encoding="utf-8"))
-        text = _FIRST_BANK.sub(rf"\g<0>{_EXAMPLE_LEDGER}", text) if has_own_ledger else text
-        path.write_text(text if has_web else _WEB_SECTION.sub("", text), encoding="utf-8")
+        text = _read_template(path.name, is_replicated=is_replicated)
+        path.write_text(_adapt_template(text, has_web=has_web, has_own_ledger=has_own_ledger), encoding="utf-8")
     return paths
+
+
+def is_unedited_template(config: Path) -> bool:
+    """Return whether a cluster.yaml is the checkout's demo, or is exactly what `init_folder` writes."""
+    text = config.read_text(encoding="utf-8", errors="replace")
+    if text == _read_template(CONFIG_NAME, is_replicated=False):
+        return "\ndemo: true" in text  # In a checkout, the template is the very file that an operator edits.
+    for is_replicated, has_web, has_own_ledger in product((False, True), repeat=3):
+        template = _read_template(CONFIG_NAME, is_replicated=is_replicated)
+        if text == _adapt_template(template, has_web=has_web, has_own_ledger=has_own_ledger):
+            return True
+    return False
+
+
+def _read_template(name: str, *, is_replicated: bool) -> str:
+    package = Path(__file__).parent.parent
+    templates = package / "templates" if (package / "templates").is_dir() else package.parent  # wheel or checkout
+    path = package / "config" / "replicated.yaml" if is_replicated and name == CONFIG_NAME else templates / name
+    return path.read_text(encoding="utf-8")
+
+
+def _adapt_template(text: str, *, has_web: bool, has_own_ledger: bool) -> str:
+    text = _DEMO_SETTING.sub(r"\1# ", text)
+    text = _FIRST_BANK.sub(rf"\g<0>{_EXAMPLE_LEDGER}", text) if has_own_ledger else text
+    return text if has_web else _WEB_SECTION.sub("", text)

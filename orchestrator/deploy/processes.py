@@ -22,6 +22,7 @@ from nodes.security.signing_keys import retired_keys_path
 from nodes.telemetry.logs import STDOUT
 from orchestrator.config.cluster_yaml import (
     SUPERVISED,
+    URL_FILE_PARAMETERS,
     ApiConfig,
     ClusterConfig,
     ConsoleConfig,
@@ -43,7 +44,6 @@ from orchestrator.supervisor.up import refresh
 Files = dict[str, bytes]
 """The content of each exported file, by its relative path."""
 
-_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 _WEB_PROBE = """import ssl, sys, urllib.request as r
 _, url, ca, renewed, *given = sys.argv
 for pair in [renewed], given:
@@ -200,7 +200,7 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
             sources["password"] = database.password_file
         server, _, query = database.url.partition("?")
         parameters = dict(parse_qsl(query))
-        for name in _FILE_PARAMETERS:
+        for name in URL_FILE_PARAMETERS:
             if parameters.get(name, "system") != "system":
                 sources[name], parameters[name] = folder.root / parameters[name], str(files_path / name)
         moved[database.url] = f"{server}?{urlencode(parameters, safe='/', quote_via=quote)}".removesuffix("?")

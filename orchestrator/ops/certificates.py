@@ -38,7 +38,7 @@ from orchestrator.pki.certificates import (
     sign_certificate,
 )
 from orchestrator.pki.issued_keys import is_key_revoked, learn_keys
-from orchestrator.pki.revocation import learn_revocations, sign_revocations
+from orchestrator.pki.revocation import learn_revocations, record_trust, sign_revocations
 from orchestrator.pki.rotation import (
     Rollout,
     RotationStep,
@@ -154,6 +154,7 @@ def deliver_revocations(
     confirms it. The list is also sent to revoked processes, including the identity ``revoked`` that has just been
     revoked, but they are not required to confirm it.
     """
+    record_trust(config)
     if not processes or not load_revocations(config.folder.revoked):
         return Delivery([], [])
     signed, leaves = sign_revocations(config.folder, _lists_of(processes)), _leaves_by_name(config)

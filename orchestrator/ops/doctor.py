@@ -35,6 +35,8 @@ from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_war
 from orchestrator.ops.users import is_running, list_users
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
+from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
+from orchestrator.pki.key_file import unsaved_keys_warning
 from orchestrator.supervisor import preflight
 from orchestrator.supervisor.control import Nodes, SupervisorTimeout
 from orchestrator.supervisor.postmaster import find_programs
@@ -225,7 +227,16 @@ def _check_certificates(config: ClusterConfig) -> Iterator[CheckResult]:
             yield CheckResult("certificates", "warn", detail, rotate)
         else:
             yield CheckResult("certificates", "ok", detail)
-    for key in sorted(config.folder.certs.rglob("*.key")):
+    yield from _check_keys(config.folder)
+
+
+def _check_keys(folder: ClusterFolder) -> Iterator[CheckResult]:
+    for key in folder.hmac_keys:
+        if folder.fingerprint(key).exists() and not read_hmac_key(folder, key):
+            yield _from_message("keys", "fail", f"{key} {explain_lost_key(folder, key)}")
+    if warning := unsaved_keys_warning(folder):
+        yield _from_message("key file", "warn", warning)
+    for key in sorted(folder.certs.rglob("*.key")):
         if key.exists() and check_key_permissions(key, key.stat()):
             advice = (
                 "run `cluster down` and then `cluster up` to correct the permissions; if the key is a mounted"

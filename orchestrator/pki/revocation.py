@@ -9,15 +9,19 @@ An entry is never removed. To readmit a bank or client, ``cluster certs rotate N
 import json
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 
 from interbank.names import Identity, PeerKind, match_name, parse_identity
 from interbank.tls import RevocationList, certificate_identity, load_revocations
 from nodes.security.revocation_list import SignedList, covers, load_lists, merge, sign_list
+from nodes.security.trust_record import TRUST_RECORD_NAME, encode_trust_record
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
+from orchestrator.config.lock import is_held
 from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
+from orchestrator.pki.hmac_keys import read_hmac_key
 from orchestrator.pki.issued_keys import learn_keys
 from orchestrator.pki.x509 import load_certificates, valid_from
 
@@ -82,6 +86,23 @@ def learn_revocations(folder: ClusterFolder, received: Sequence[SignedList] = ()
             write_revocations(folder, revoked)
 
 
+def known_revocations(folder: ClusterFolder) -> RevocationList:
+    """Return the entries of every list in ``folder``, which need not have any. Raises `CertificateError`."""
+    unsigned = [load_revocations(folder.revoked)] if folder.revoked.exists() else []
+    return merge([*unsigned, *(signed.revoked for signed in _load_signed(folder))])
+
+
+def record_trust(config: ClusterConfig) -> None:
+    """Update `nodes.security.trust_record` in the commit logs of a stopped cluster, as a running gateway does."""
+    folder, key = config.folder, read_hmac_key(config.folder, config.folder.commit_log_key)
+    if key and not (config.deployment or is_held(folder.supervisor_lock)):
+        content = encode_trust_record(key, folder.ca_certificate.read_bytes(), known_revocations(folder))
+        for log in config.commit_logs():
+            with suppress(OSError):  # The gateway writes the file again when it starts.
+                if log.folder.is_dir():
+                    atomic_write(log.folder / TRUST_RECORD_NAME, content)
+
+
 def sign_revocations(folder: ClusterFolder, received: Sequence[SignedList]) -> SignedList:
     """Return a signed list that contains every local entry and is at least as new as the ``received`` lists.
 
@@ -109,5 +130,10 @@ def _load_signed(folder: ClusterFolder) -> list[SignedList]:
 
 def write_revocations(folder: ClusterFolder, revoked: RevocationList) -> None:
     """Replace the revocation list."""
+    atomic_write(folder.revoked, encode_revocations(revoked), mode=0o644)
+
+
+def encode_revocations(revoked: RevocationList) -> bytes:
+    """Return the content of revoked.json."""
     rows = [{"identity": identity.uri, "before": before} for identity, before in revoked.items()]
-    atomic_write(folder.revoked, (json.dumps({"revoked": rows}, indent=2) + "\n").encode(), mode=0o644)
+    return (json.dumps({"revoked": rows}, indent=2) + "\n").encode()

@@ -1,0 +1,142 @@
+"""The key file that `cluster keys save` writes: a gzipped tar archive of the secrets that backups omit.
+
+The archive contains certs/ and the credential files that cluster.yaml refers to, with paths relative to the
+cluster's directory. It omits the token key. A new token key only makes users log in again, whereas a saved one may
+have been replaced since because it was stolen.
+"""
+
+import gzip
+import os
+import tarfile
+import time
+import zlib
+from contextlib import suppress
+from hashlib import sha256
+from io import BytesIO
+from pathlib import Path
+from urllib.parse import parse_qsl
+
+from nodes.security.hmac_keys import decode_hmac_key
+from nodes.security.signing_keys import retired_keys_path
+from orchestrator.config.cluster_yaml import URL_FILE_PARAMETERS, ClusterConfig, load_config
+from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import README, ClusterFolder
+from orchestrator.output.errors import CommandError
+from orchestrator.pki.authority import load_authority, require_usable_authority
+from orchestrator.pki.hmac_keys import require_hmac_key
+
+Files = dict[Path, bytes]
+"""The contents of files, by their paths relative to a cluster's directory."""
+RELATIVE = ClusterFolder(Path())
+"""The paths that serve as the keys of `Files`."""
+
+_ARCHIVE_BYTES_MAX = 64 * 1024 * 1024
+
+
+def save_keys(config: ClusterConfig, target: Path) -> list[Path]:
+    """Write the key file atomically, and return the secrets that it lacks, such as the key of an offline CA.
+
+    The caller holds the cluster's lock. Raises `CommandError`.
+    """
+    folder = config.folder
+    require_usable_authority(config)
+    for path in folder.hmac_keys:
+        require_hmac_key(folder, path)
+    files = {
+        name: path.read_bytes()
+        for path in (*folder.certs.rglob("*"), *list_credential_files(config))
+        if path.is_file() and (name := folder.relative(path)) and is_saved(name)
+    }
+    files[RELATIVE.saved_keys_digest] = _digest(config)
+    _require_safe_target(config, target, files)
+    buffer = BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
+        for path, content in sorted(files.items()):
+            member = tarfile.TarInfo(str(path))
+            member.size, member.mode, member.mtime = len(content), 0o600, int(time.time())
+            archive.addfile(member, BytesIO(content))
+    atomic_write(target, buffer.getvalue())
+    if os.access(folder.saved_keys_digest.parent, os.W_OK):
+        atomic_write(folder.saved_keys_digest, files[RELATIVE.saved_keys_digest])
+    omitted = [path for path in list_credential_files(config) if folder.relative(path) not in files]
+    return omitted if load_authority(folder) else [folder.ca_key, *omitted]
+
+
+def read_key_file(path: Path) -> Files:
+    """Return the contents of a key file, which may be a pipe. Raises `CommandError` or OSError."""
+    files = {}
+    with suppress(gzip.BadGzipFile, EOFError, zlib.error, tarfile.TarError), gzip.open(path) as file:
+        # The tarfile module would stop reading before the checksum at the end of the gzip stream.
+        with tarfile.open(fileobj=BytesIO(file.read(_ARCHIVE_BYTES_MAX)), mode="r:") as archive:
+            for member in archive:
+                name = Path(member.name)
+                if name.is_absolute() or ".." in name.parts or not (member.isfile() or member.isdir()):
+                    raise tarfile.TarError
+                if content := archive.extractfile(member):
+                    files[name] = content.read()
+        has_keys = all(decode_hmac_key(files.get(key, b"")) for key in RELATIVE.hmac_keys)
+        if has_keys and {RELATIVE.ca_certificate, RELATIVE.cluster_id} <= files.keys() and not file.read(1):
+            return files
+    raise CommandError(
+        f"{path} is damaged, or is not a file from `cluster keys save`: use another copy, or decrypt the file if"
+        " you have encrypted it"
+    )
+
+
+def unsaved_keys_warning(folder: ClusterFolder) -> str | None:
+    """Return a warning unless the current CA, HMAC keys and credential files have been saved.
+
+    Returns None in an operator's directory, which cannot know. Raises `ConfigError` if cluster.yaml is invalid.
+    """
+    config, saved = load_config(folder.config), folder.saved_keys_digest
+    if config.is_operator_copy or (saved.exists() and saved.read_bytes() == _digest(config)):
+        return None
+    problem = "have changed since they were saved" if saved.exists() else "have never been saved"
+    return (
+        f"the keys {problem}, and backups do not contain them: run `cluster keys save FILE`, and keep that file on"
+        " another machine"
+    )
+
+
+def is_saved(name: Path) -> bool:
+    """Return whether the file with this relative path is worth carrying to a new machine."""
+    omitted = RELATIVE.token_key, retired_keys_path(RELATIVE.token_key), RELATIVE.certs / README
+    return name not in omitted and name.suffix != ".part"
+
+
+def list_credential_files(config: ClusterConfig) -> list[Path]:
+    """Return the absolute paths of the passwords, secrets and TLS files that cluster.yaml refers to."""
+    paths = [config.proxy_credentials]
+    for store in config.stores.values():
+        parameters = parse_qsl(store.database.partition("?")[2])
+        paths += [Path(value) for name, value in parameters if name in URL_FILE_PARAMETERS and value != "system"]
+        paths.append(store.password_file)
+    for provider in filter(None, (config.staff_oidc, *(bank.oidc for bank in config.banks.values()))):
+        paths += [provider.client_secret_file, provider.ca]
+    for bank in config.banks.values():
+        if bank.ledger and not bank.has_example_ledger:
+            paths += bank.ledger.files.values()
+    return sorted({config.folder.root / path for path in paths if path})
+
+
+def _digest(config: ClusterConfig) -> bytes:
+    """Hash the files that cannot be recreated. Leaf certificates are reissued, so their renewal does not count."""
+    folder = config.folder
+    paths = folder.ca_certificate, *folder.hmac_keys, *filter(folder.relative, list_credential_files(config))
+    digests = b"".join(sha256(path.read_bytes()).digest() for path in paths if path.is_file())
+    return f"{sha256(digests).hexdigest()}\n".encode()
+
+
+def _require_safe_target(config: ClusterConfig, target: Path, files: Files) -> None:
+    folder = config.folder
+    for directory in (folder.certs, folder.root / "backups", folder.root / config.gateway.commit_log):
+        if target.resolve().is_relative_to(directory.resolve()):
+            raise CommandError(f"the key file must be kept apart from {directory}: choose another directory")
+    if target.exists():
+        with suppress(CommandError):
+            if target.is_file() and read_key_file(target)[RELATIVE.backup_key] == files[RELATIVE.backup_key]:
+                return
+        raise CommandError(
+            f"{target} already exists, and is not an earlier copy of these keys: choose another name, because"
+            " older backups may need that file"
+        )

@@ -1,0 +1,222 @@
+"""Selects the configuration files for a backup, and installs them on a new machine with the saved keys."""
+
+import re
+import shutil
+from collections.abc import Iterator
+from hashlib import sha256
+from pathlib import Path
+from typing import NamedTuple
+
+from nodes.security.trust_record import TrustRecord
+from nodes.storage import database_at
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
+from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import ClusterFolder, is_unedited_template
+from orchestrator.config.users import read_users
+from orchestrator.output.errors import CommandError
+from orchestrator.pki.certificates import list_leaves
+from orchestrator.pki.key_file import RELATIVE, Files, is_saved, list_credential_files
+from orchestrator.pki.revocation import encode_revocations, known_revocations
+from orchestrator.pki.x509 import certificate_pem, load_certificates
+from orchestrator.recovery.keys import Keys, install_hmac_keys, read_trust_records, update_certificates
+from orchestrator.recovery.manifest import Backup
+
+_WITH_CONFIGURATION = b"with the configuration\n"
+"""Written to `ClusterFolder.restoring`, to tell a repeated command that the users file came from a backup."""
+
+
+class Filled(NamedTuple):
+    """The result of `fill_directory`."""
+
+    config: ClusterConfig
+    notes: list[str]
+    """Sentences to show to the operator."""
+    is_users_file_old: bool
+    """Whether the users file came from the backup, so that it lacks the changes made since."""
+
+
+def copy_configuration(config: ClusterConfig, target: ClusterFolder) -> None:
+    """Write the files that a backup contains besides the databases into ``target``.
+
+    Only files that are known to be public are taken from certs/, because operators keep other secrets there too.
+    """
+    folder, leaves = config.folder, list_leaves(config)
+    paths = [
+        folder.config,
+        config.users,
+        folder.cluster_id,
+        folder.issued_keys,
+        *(leaf.request for leaf in leaves),
+    ]
+    files = {path: path.read_bytes() for path in paths if path.exists()}
+    for path in (folder.ca_certificate, *(leaf.certificate for leaf in leaves)):
+        if certificates := load_certificates(path):  # Encoding them again drops a key in the same file.
+            files[path] = certificate_pem(*certificates)
+    files[folder.revoked] = encode_revocations(known_revocations(folder))
+    _write(target, {name: content for path, content in files.items() if (name := folder.relative(path))})
+
+
+def fill_directory(
+    folder: ClusterFolder,
+    backup: Backup | None,
+    keys: Keys,
+    *,
+    unauthenticated: bool = False,
+    into: ClusterFolder | None = None,
+    keeps_databases: bool = False,
+) -> Filled:
+    """Give ``folder`` the configuration and the keys that it lacks. The caller holds the cluster's lock.
+
+    A directory that has its CA receives only lost HMAC keys. Any other receives certs/ and, unless it contains
+    databases, the backup's users file and cluster.yaml. A cluster.yaml that the operator has provided is kept. The
+    marker ``folder.restoring`` then blocks `cluster up` until the caller deletes it.
+
+    - ``unauthenticated`` allows new keys in place of lost ones, and the keys in a backup of release 1.2.
+    - ``into`` receives the files instead of ``folder``, which then does not change.
+    - ``keeps_databases`` accepts PostgreSQL servers that still contain data.
+
+    Raises `CommandError`, `ConfigError` or `DatabaseError` before anything is replaced. An interrupted call can be
+    repeated.
+    """
+    target = into or folder
+    if folder.ca_certificate.exists():
+        config = load_config(folder.config)
+        notes = list(install_hmac_keys(folder, target, keys, unauthenticated=unauthenticated))
+        is_repeated = folder.restoring.exists() and folder.restoring.read_bytes() == _WITH_CONFIGURATION
+        return Filled(config, notes, is_repeated)
+    is_new = not (folder.config.exists() and [*folder.state.glob("*.db"), *folder.state.glob("*.url")])
+    scratch = target.state / "configuration.part"
+    source, staged = (ClusterFolder(scratch / name, folder.config_name) for name in ("backup", "staged"))
+    shutil.rmtree(scratch, ignore_errors=True)
+    try:
+        target.state.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if backup:
+            _copy_verified(backup, source)
+        notes = list(_stage_settings(folder, source, staged, is_new=is_new))
+        config = load_config(staged.config)
+        notes += _stage_keys(folder, source, config, keys, unauthenticated=unauthenticated)
+        if is_new and not (into or keeps_databases):
+            _require_empty_servers(config, folder)
+        atomic_write(target.restoring, _WITH_CONFIGURATION if is_new and backup else b"")
+        notes += _install(_read(staged, staged.root), target)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+    return Filled(load_config(target.config), notes, is_new and backup is not None)
+
+
+def _copy_verified(backup: Backup, copy: ClusterFolder) -> None:
+    atomic_write(copy.config, backup.read(copy.config_name))
+    users = copy.relative(load_config(copy.config).users)
+    names = map(Path, backup.manifest.files)
+    _write(
+        copy, {name: backup.read(str(name)) for name in names if name == users or RELATIVE.certs in name.parents}
+    )
+
+
+def _stage_settings(
+    folder: ClusterFolder, backup: ClusterFolder, staged: ClusterFolder, *, is_new: bool
+) -> Iterator[str]:
+    """Choose and validate cluster.yaml and the users file."""
+    original = load_config(backup.config) if is_new and backup.config.exists() else None
+    if original and (not folder.config.exists() or is_unedited_template(folder.config)):
+        config = original
+    else:
+        config = load_config(folder.config)
+        if original:
+            _require_same_cluster(config, original)
+            yield f"{folder.config} is used instead of the backup's {folder.config_name}."
+    text = config.folder.config.read_bytes()
+    if original and config.second_approver is False:
+        # Applying this line would turn off a second approver that has been required since. Without the line,
+        # the database decides.
+        text = re.sub(rb"(?m)^(?=[\"']?second_approver\b)", b"# ", text)
+    atomic_write(staged.config, text)
+    users, name = (original or config).users, config.folder.relative(config.users)
+    if name and users.exists():
+        atomic_write(staged.root / name, users.read_bytes())
+        # The backup chooses this path. Unless the file is validated, it could overwrite a program.
+        read_users(load_config(staged.config))
+    else:
+        yield f"{config.users.name} was not restored: put the cluster's own copy in place before `cluster up`."
+
+
+def _require_same_cluster(config: ClusterConfig, original: ClusterConfig) -> None:
+    if (config.name, config.currency) != (
+        original.name,
+        original.currency,
+    ) or original.banks.keys() - config.banks:
+        raise CommandError(
+            f"{config.folder.config} does not describe the cluster in the backup, which has the name"
+            f" {original.name}, the currency {original.currency} and the banks {', '.join(original.banks)}:"
+            " correct that file, or delete it to use the backup's copy"
+        )
+
+
+def _stage_keys(
+    folder: ClusterFolder, backup: ClusterFolder, config: ClusterConfig, keys: Keys, *, unauthenticated: bool
+) -> Iterator[str]:
+    """Write certs/ and the credential files into ``config.folder``."""
+    staged, saved = config.folder, keys.saved
+    cluster_id = backup.read_cluster_id() or keys.cluster_id
+    if keys.cluster_id not in ("", cluster_id):
+        raise CommandError("the keys and the backup belong to different clusters: specify a matching pair")
+    if not saved and unauthenticated and backup.key("operator").exists():  # as until release 1.2
+        saved = _read(backup, backup.certs)
+        yield "The keys come from the backup. If others can read or change it, run `cluster certs rotate --ca`."
+    _write(staged, {name: saved[name] for name in saved if name.is_relative_to(RELATIVE.certs) and is_saved(name)})
+    if cluster_id:
+        atomic_write(staged.cluster_id, f"{cluster_id}\n".encode())
+    for name in filter(None, map(staged.relative, list_credential_files(config))):
+        provided = folder.root / name
+        if content := provided.read_bytes() if provided.is_file() else saved.get(name):
+            atomic_write(staged.root / name, content)
+        else:
+            yield f"{folder.config_name} refers to {name}, which is not among the saved keys: provide that file."
+    yield from install_hmac_keys(folder, staged, keys, unauthenticated=unauthenticated)
+    logs = [location.folder for location in config.commit_logs(folder)]
+    records = list(read_trust_records(logs, keys, unauthenticated=unauthenticated))
+    known_until = "the commit log was copied" if records else "the backup was taken"
+    yield f"If you revoked a certificate or replaced the CA after {known_until}, repeat that before `cluster up`."
+    records.append(TrustRecord([], known_revocations(folder)))
+    yield from update_certificates(config, backup, records, unauthenticated=unauthenticated)
+
+
+def _require_empty_servers(config: ClusterConfig, folder: ClusterFolder) -> None:
+    """Prevent a restore in a new directory from overwriting the databases of the original cluster."""
+    for node in (name for name, settings in config.stores.items() if settings.database not in ("", SUPERVISED)):
+        password = config.stores[node].password_file
+        is_provided = password and (folder.root / password).exists()
+        database = database_at(config.database(node, folder if is_provided else None))
+        database.check(node)
+        if database.exists():
+            raise CommandError(
+                f"{database} still contains the data of {node}, which may be newer than the backup: run `cluster"
+                f" recover` to keep that data, or copy the backup's {folder.config_name} into {folder.root} and"
+                " specify an empty database in the copy"
+            )
+
+
+def _install(files: Files, target: ClusterFolder) -> Iterator[str]:
+    """Write the files, and keep those that they replace. The CA's certificate marks completion, so it is last."""
+    target.certs.mkdir(mode=0o700, exist_ok=True)
+    target.certs.chmod(0o700)
+    for name in sorted(files, key=lambda name: name == RELATIVE.ca_certificate):
+        path = target.root / name
+        previous = path.read_bytes() if path.exists() else None
+        if previous == files[name]:
+            continue
+        if previous is not None:
+            kept = target.state / "replaced" / f"{name.name}.{sha256(previous).hexdigest()[:8]}"
+            atomic_write(kept, previous)
+            yield f"The previous {name} is kept as {kept}."
+        atomic_write(path, files[name])
+
+
+def _read(folder: ClusterFolder, directory: Path) -> Files:
+    return {path.relative_to(folder.root): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def _write(folder: ClusterFolder, files: Files) -> None:
+    folder.certs.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for name, content in files.items():
+        atomic_write(folder.root / name, content)

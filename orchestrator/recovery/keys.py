@@ -1,0 +1,157 @@
+"""Finds the keys for a restore or a recovery, and rebuilds certs/ on a new machine.
+
+Up to three sources of different ages describe the certificates: the key file (`orchestrator.pki.key_file`), the
+public files in the backup, and the record next to the commit log (`nodes.security.trust_record`). A certificate or
+a CA that any of them has withdrawn stays withdrawn, so it does not matter which source is the newest.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from cryptography import x509
+
+from nodes.security.hmac_keys import decode_hmac_key, fingerprint
+from nodes.security.revocation_list import merge
+from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord, decode_trust_record
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.errors import CommandError
+from orchestrator.pki.authority import install_new_authority, load_trusted
+from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, is_leaf_revoked, list_leaves
+from orchestrator.pki.hmac_keys import read_hmac_key, write_hmac_key
+from orchestrator.pki.issued_keys import copy_record
+from orchestrator.pki.key_file import RELATIVE, Files, read_key_file
+from orchestrator.pki.key_file import unsaved_keys_warning as unsaved_keys_warning  # noqa: PLC0414
+from orchestrator.pki.revocation import known_revocations, write_revocations
+from orchestrator.pki.x509 import load_certificate, valid_from
+from orchestrator.proxy.addresses import GATEWAY
+
+
+@dataclass(frozen=True, repr=False)
+class Keys:
+    """The keys that verify backups and the commit log. A key is None if it was lost or has never existed."""
+
+    backup: bytes | None
+    commit_log: bytes | None
+    cluster_id: str = ""
+    saved: Files = field(default_factory=dict)
+    """The contents of the key file, if one was given."""
+
+
+def find_keys(folder: ClusterFolder, keys_file: Path | None) -> Keys:
+    """Return the keys in ``keys_file``, or else those in ``folder``. Changes nothing.
+
+    Raises `CommandError` if the file is damaged or belongs to another cluster.
+    """
+    commit_log, own_id = read_hmac_key(folder, folder.commit_log_key), folder.read_cluster_id()
+    if keys_file is None:
+        return Keys(read_hmac_key(folder, folder.backup_key), commit_log, own_id)
+    saved = read_key_file(keys_file)
+    cluster_id = saved[RELATIVE.cluster_id].decode(errors="replace").strip()
+    if own_id not in ("", cluster_id):
+        raise CommandError(
+            f"{keys_file} belongs to another cluster than {folder.certs}: specify this cluster's key file, or run"
+            " the command in an empty directory"
+        )
+    # An old backup needs the key of its time, but the gateway rewrites the log whenever its key changes.
+    commit_log = commit_log or decode_hmac_key(saved[RELATIVE.commit_log_key])
+    return Keys(decode_hmac_key(saved[RELATIVE.backup_key]), commit_log, cluster_id, saved)
+
+
+def install_hmac_keys(
+    folder: ClusterFolder, target: ClusterFolder, keys: Keys, *, unauthenticated: bool
+) -> Iterator[str]:
+    """Give ``target`` the HMAC keys of ``folder``, taking lost ones from ``keys``. Yields notes for the operator.
+
+    A key that has been replaced since it was saved is never put back, because it may have been stolen.
+    """
+    for name, saved in ((RELATIVE.commit_log_key, keys.commit_log), (RELATIVE.backup_key, keys.backup)):
+        key, record = read_hmac_key(folder, folder.root / name), folder.fingerprint(name)
+        if key and target == folder:
+            continue
+        if not key and saved and (not record.exists() or fingerprint(saved).encode() in record.read_bytes()):
+            key = saved
+        if not key and record.exists() and not unauthenticated:
+            raise CommandError(
+                f"{folder.root / name} is missing or damaged: specify the newest key file with --keys, or pass"
+                " --unauthenticated to continue with a new key"
+            )
+        write_hmac_key(target, target.root / name, key)
+        if not key:
+            yield f"{name} is new: run `cluster keys save FILE`, and take a new backup."
+
+
+def read_trust_records(logs: Sequence[Path], keys: Keys, *, unauthenticated: bool) -> Iterator[TrustRecord]:
+    """Yield the records in these commit log directories. Raises `CommandError` if one cannot be verified."""
+    for path in filter(Path.exists, (log / TRUST_RECORD_NAME for log in logs)):
+        try:
+            # A record can only withdraw trust, so an unverified record is safer than none.
+            yield decode_trust_record(None if unauthenticated else keys.commit_log, path.read_bytes())
+        except ValueError as error:
+            raise CommandError(
+                f"{path} cannot be used, because {error}: check that the commit log and the keys belong together."
+                " If they do, move the file away, and afterwards repeat every certificate revocation since the"
+                " backup"
+            ) from error
+
+
+def update_certificates(
+    config: ClusterConfig, backup: ClusterFolder, records: Sequence[TrustRecord], *, unauthenticated: bool
+) -> Iterator[str]:
+    """Bring the saved certs/ in ``config.folder``, if any, up to date. Yields notes for the operator.
+
+    ``backup`` contains the public files of the backup. Raises `CommandError` if no current CA was saved, unless
+    ``unauthenticated`` allows a new CA.
+    """
+    folder, trusted = config.folder, load_trusted(config.folder)
+    records = [*records, *(TrustRecord(load_trusted(each), known_revocations(each)) for each in (folder, backup))]
+    write_revocations(folder, merge(record.revoked for record in records))
+    copy_record(backup, folder)
+    needs_authority = not trusted or any(_is_replaced(ca, record) for ca in trusted for record in records)
+    if needs_authority:
+        if not unauthenticated:
+            problem = "the CA was replaced after these keys were saved" if trusted else "backups contain no keys"
+            raise CommandError(
+                f"{problem}: specify the newest file from `cluster keys save` with --keys. If you have no such"
+                " file, pass --unauthenticated to create a new CA"
+            )
+        install_new_authority(config)
+        yield "The CA is new: export all remote nodes again, and give every client its new certificate."
+    # The CA certifies the key in a signing request, so a forged request would give its author an identity.
+    _adopt_later_leaves(config, backup, with_requests=not unauthenticated)
+    list(ensure_token_key(folder))
+    revoked = [leaf.certificate for leaf in list_leaves(config) if is_leaf_revoked(leaf)]
+    try:
+        for change in ensure_certificates(config):
+            if not needs_authority or change.path in revoked:
+                yield f"certificates: {change}"
+    except CommandError as error:  # The CA's key is offline. The databases can be recovered without it.
+        yield f"Before `cluster up`: {str(error).replace(f'{folder.root}/', '')}"
+
+
+def _is_replaced(ca: x509.Certificate, record: TrustRecord) -> bool:
+    return ca not in record.authorities and any(
+        valid_from(other) >= valid_from(ca) for other in record.authorities
+    )
+
+
+def _adopt_later_leaves(config: ClusterConfig, backup: ClusterFolder, *, with_requests: bool) -> None:
+    """Use the backup's certificate where the saved one is obsolete. A certificate without a key is then reissued.
+
+    The later certificate shows whether a revoked bank or client has been readmitted.
+    """
+    for leaf in list_leaves(config):
+        saved, later = load_certificate(leaf.certificate), load_certificate(backup.certificate(leaf.name))
+        request = backup.signing_request(leaf.name)
+        has_request = with_requests and request.exists()
+        is_newer = later and valid_from(later) >= max(leaf.revoked_before, valid_from(saved) + 1 if saved else 0)
+        if is_newer and (has_request or is_leaf_revoked(leaf)):
+            leaf.key.unlink(missing_ok=True)
+            leaf.request.unlink(missing_ok=True)
+            atomic_write(leaf.certificate, backup.certificate(leaf.name).read_bytes())
+            if has_request:
+                atomic_write(leaf.request, request.read_bytes())
+        if leaf.name in (GATEWAY, "operator") and is_leaf_revoked(leaf):  # These two are never locked out.
+            leaf.certificate.unlink()
