@@ -27,6 +27,7 @@ records its own inode number and change time, which a copy cannot keep.
 Source: PostgreSQL manual, Continuous Archiving and Point-in-Time Recovery (segments and timelines).
 """
 
+import errno
 import fcntl
 import hmac
 import os
@@ -95,6 +96,11 @@ class _Header(Struct):
 
 
 _encode, _decode_commit = msgpack.Encoder().encode, msgpack.Decoder(Commit).decode
+
+
+def encode_commit(commit: Commit) -> bytes:
+    """Return a commit as the log stores it."""
+    return _encode(commit)
 
 
 def advance(position: LogPosition, commit: Commit) -> LogPosition:
@@ -167,6 +173,11 @@ class HeadFile:
         self._descriptor: int | None = None
         self._boot_id = boot_id()
 
+    @property
+    def is_in_place(self) -> bool:
+        """Whether the file is open, and has not been moved or deleted."""
+        return self._descriptor is not None and _is_at(self._descriptor, self._path)
+
     def open(self) -> bool:
         """Open the file, unless it is already open and still at its path. Return whether it is new and empty.
 
@@ -188,6 +199,15 @@ class HeadFile:
                 f"another gateway is writing {self._path}: give each gateway its own directories for the commit"
                 " log and the audit log"
             ) from None
+        except OSError as error:
+            if error.errno not in (
+                errno.ENOLCK,
+                errno.ENOTSUP,
+                errno.ENOSYS,
+                errno.EINVAL,
+            ):  # a share without locks
+                self.close()
+                raise
         fsync_directory(self._path.parent)
         status = os.fstat(self._descriptor)
         self._inode = status.st_ino
@@ -559,6 +579,10 @@ class LogWriter:
 
     def append(self, commit: Commit) -> None:
         """Write a commit with one system call, so that it survives if the process is killed."""
+        self.append_encoded(encode_commit(commit), advance(self.end, commit))
+
+    def append_encoded(self, data: bytes, end: LogPosition) -> None:
+        """Like `append`, given the results of `encode_commit` and `advance`."""
         if self._size >= SEGMENT_BYTES:
             assert self._archiver is not None
             if not self.is_in_place:  # Only the current segment can still be repaired.
@@ -568,8 +592,8 @@ class LogWriter:
             self._archiver.rotate()
             self._size = 0
             self._open_segment()
-        self._write(_encode(commit))
-        self.end = advance(self.end, commit)
+        self._write(data)
+        self.end = end
 
     def sync(self) -> None:
         """Make everything that was appended survive a power failure."""

@@ -206,7 +206,7 @@ def test_the_log_catches_up_on_what_took_effect_while_its_disk_was_full(used, lo
 
 
 async def test_a_catch_up_gains_on_payments_however_rare_its_turns_are(tmp_path, monkeypatch):
-    for name, value in (("_START_CATCH_UP_S", 0), ("_PAGE_RECORDS", 2), ("_GAIN_MIN", 1), ("_LAG_WARNING_S", 0)):
+    for name, value in (("_SHORT_GAP", 0), ("_PAGE_RECORDS", 2), ("_GAIN_MIN", 1), ("_LAG_WARNING_S", 0)):
         monkeypatch.setattr(f"nodes.gateway.logs.commit_log.{name}", value)
     logged, turns, warnings = Logged(tmp_path), 0, set()
     with logged.running(with_log=False) as nodes:
@@ -251,7 +251,7 @@ async def test_payments_are_synced_at_the_start_periodically_before_a_rotation_a
         nodes.pay()
         with patch("nodes.gateway.logs.commit_log.asyncio.sleep", side_effect=EOFError), suppress(EOFError):
             await used.log.run(None)
-        assert written() in synced
+        wait_until(lambda: written() in synced and synced[-1][0] == "head", "the background sync")
         nodes.pay()
         synced.clear()
         full = written()
@@ -516,7 +516,7 @@ def test_a_gateway_refuses_a_database_that_lacks_a_logout_of_which_no_bank_knows
         used.location.delete_heads()
     else:
         shutil.rmtree(used.location.folder)
-    with pytest.raises(ConfigError, match="cluster recover gateway"), used.running():
+    with pytest.raises(ConfigError, match="cluster recover --reason"), used.running():
         pass
 
 

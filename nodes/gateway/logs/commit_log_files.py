@@ -1,0 +1,178 @@
+"""The gateway's operations on the directory of its commit log. Each of them can fail with OSError, or hang."""
+
+import os
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import msgpack
+
+from nodes.common.errors import ConfigError
+from nodes.common.hung_disk import HUNG_AFTER_S
+from nodes.common.location import LogLocation
+from nodes.common.platform import fsync
+from nodes.core.records import LogPosition
+from nodes.storage.commit_log import HeadFile, LogWriter, recorded_positions
+
+_LOCK_WAIT_S = 1.0
+"""How long after a start to wait for the lock, which the previous process may still hold while it exits."""
+_LOCK_INTERVAL_S = 0.02
+
+Batch = tuple[list[tuple[bytes, LogPosition]], LogPosition]
+"""Encoded commits, each with the log's end after it, and the database's position.
+
+A batch is passed as MessagePack, because pickling its records would add to the CPU time of every payment.
+"""
+_decode_batch = msgpack.Decoder(Batch).decode
+
+
+class LogFiles:
+    """The current segment and the head file beside it.
+
+    Nothing is written without the lock on the head file. An earlier process whose write hangs still holds that
+    lock, so its late write cannot land between newer ones.
+    """
+
+    def __init__(self, location: LogLocation, key: bytes) -> None:
+        self._location, self._key = location, key
+        self._head = HeadFile(location.head_files[0], key)
+        self._writer: LogWriter | None = None
+        self._recorded: tuple[dict[Path, LogPosition], bool] | None = None
+        self._lock_deadline_s = time.monotonic() + _LOCK_WAIT_S
+        self._background = ThreadPoolExecutor(1, "sync")
+        self._syncing: Future[None] | None = None
+        self._syncing_since_s = 0.0
+        self._is_synced = True
+
+    def read_positions(self, *, is_repeat: bool) -> tuple[dict[Path, LogPosition], bool]:
+        """Return `recorded_positions`. A repeat of a call that took too long returns the result of that call."""
+        if self._recorded is None or not is_repeat:
+            end = self._writer.end if self._writer else None
+            self._recorded = recorded_positions(self._location, self._key, end)
+        return self._recorded
+
+    def lock(self, position: LogPosition) -> None:
+        """Lock the head file, and record the database's ``position`` in it."""
+        self._recorded = None
+        while True:
+            try:
+                self._head.open()
+                break
+            except ConfigError as error:
+                self._close_writer()
+                if time.monotonic() >= self._lock_deadline_s:
+                    raise OSError(str(error)) from None
+                time.sleep(_LOCK_INTERVAL_S)
+        self.write_head(position, sync=False)
+
+    def open(self, position: LogPosition) -> LogPosition:
+        """Open the log of the database that is at ``position``, and return the log's end. Call `lock` first."""
+        if self._writer is None or self._writer.end.timeline != position.timeline or not self._writer.is_in_place:
+            self._close_writer()
+            writer = LogWriter(self._location.folder, position.timeline, self._key)
+            if writer.end.is_after(position):
+                raise OSError("the log contains commits that the database lacks")
+            try:
+                writer.open()
+            except OSError:
+                writer.close()
+                raise
+            self._writer = writer
+        return self._writer.end
+
+    def append(self, batch: bytes) -> None:
+        """Append the commits of an encoded `Batch`, and record the database's position."""
+        commits, position = _decode_batch(batch)
+        self._is_synced = False
+        try:
+            for data, end in commits:
+                self._require_writer().append_encoded(data, end)
+        except OSError:
+            self._close_writer()
+            raise
+        self.write_head(position, sync=False)
+
+    def write_head(self, position: LogPosition, *, sync: bool) -> None:
+        """Record the database's ``position``, if the head file is locked. This works even on a full disk."""
+        try:
+            self._head.write(position, sync=sync)
+        except OSError:
+            self._close_writer()
+            self._head.close()
+            raise
+
+    def sync(self) -> None:
+        """Make the appended commits survive a power failure."""
+        try:
+            self._require_in_place().sync()
+            self._finish_background_sync()  # The kernel reports a failed write to only one of the two calls.
+        except OSError:
+            self._close_writer()
+            raise
+
+    def check(self, position: LogPosition) -> bool:
+        """Start a sync in the background if one is due, and return whether everything has been synced."""
+        try:
+            writer = self._require_in_place()
+            if not self._head.is_in_place:
+                self.lock(position)
+            # Waiting for an overdue sync lets the caller's timeout reveal that the disk hangs.
+            if self._syncing and (self._syncing.done() or time.monotonic() > self._syncing_since_s + HUNG_AFTER_S):
+                self._finish_background_sync()
+            if not self._syncing and not self._is_synced:
+                self._is_synced, self._syncing_since_s = True, time.monotonic()
+                self._syncing = self._background.submit(_sync_and_close, writer.duplicate())
+                self._background.submit(self._sync_head)
+        except OSError:
+            self._close_writer()
+            raise
+        return self._syncing is None
+
+    def finish(self) -> None:
+        """Sync both files, as far as possible."""
+        with suppress(OSError):
+            self.sync()
+        self._sync_head()
+
+    def close(self) -> None:
+        """Close the files, which releases the lock."""
+        self._background.shutdown()
+        self._close_writer()
+        self._head.close()
+
+    def _require_writer(self) -> LogWriter:
+        if self._writer is None:
+            raise OSError("an earlier write has failed")
+        return self._writer
+
+    def _require_in_place(self) -> LogWriter:
+        """Notice a segment that was deleted or moved away. Writes to it would succeed, and be lost."""
+        if not (writer := self._require_writer()).is_in_place:
+            raise SegmentChanged("another process has moved or changed the current segment")
+        return writer
+
+    def _finish_background_sync(self) -> None:
+        syncing, self._syncing = self._syncing, None
+        if syncing is not None:
+            syncing.result()
+
+    def _sync_head(self) -> None:
+        with suppress(OSError):  # Either head file suffices.
+            _sync_and_close(os.open(self._location.head_files[0], os.O_WRONLY))
+
+    def _close_writer(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+        self._writer = None
+
+
+class SegmentChanged(OSError):
+    """The log must be opened again, although its disk is healthy."""
+
+
+def _sync_and_close(descriptor: int) -> None:
+    try:
+        fsync(descriptor)
+    finally:
+        os.close(descriptor)
