@@ -7,16 +7,20 @@ from nodes.common.failpoints import failpoint
 from nodes.common.platform import fsync, fsync_directory
 
 
-def replace_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
-    """Write a file durably, so that a crash leaves either the old content or the new."""
+def replace_file(path: Path, content: bytes, *, mode: int | None = 0o600) -> None:
+    """Write a file durably, so that a crash leaves either the old content or the new.
+
+    For a file without secrets that may be on a share that refuses chmod, pass None as the ``mode``.
+    """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     temporary = path.with_name(f".{path.name}.{os.getpid()}.part")
     # Never reuse an existing file: another user may own it, and could read a key that is written into it.
     temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if mode is None else mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            os.fchmod(descriptor, mode)
+            if mode is not None:
+                os.fchmod(descriptor, mode)
             file.write(content)
             file.flush()
             failpoint("up.file.before-fsync")

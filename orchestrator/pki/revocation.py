@@ -10,9 +10,12 @@ import json
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from interbank.names import Identity, PeerKind, match_name, parse_identity
 from interbank.tls import RevocationList, certificate_identity, load_revocations
+from nodes.common.files import replace_file
+from nodes.common.hung_disk import within_timeout
 from nodes.security.revocation_list import SignedList, covers, load_lists, merge, sign_list
 from nodes.security.trust_record import TRUST_RECORD_NAME, encode_trust_record
 from orchestrator.config.cluster_yaml import ClusterConfig
@@ -99,8 +102,10 @@ def record_trust(config: ClusterConfig) -> None:
         content = encode_trust_record(key, folder.ca_certificate.read_bytes(), known_revocations(folder))
         for log in config.commit_logs():
             with suppress(OSError):  # The gateway writes the file again when it starts.
-                if log.folder.is_dir():
-                    atomic_write(log.folder / TRUST_RECORD_NAME, content)
+                if within_timeout(log.folder, log.folder.is_dir):
+                    within_timeout(
+                        log.folder, partial(replace_file, log.folder / TRUST_RECORD_NAME, content, mode=None)
+                    )
 
 
 def sign_revocations(folder: ClusterFolder, received: Sequence[SignedList]) -> SignedList:

@@ -9,6 +9,7 @@ from pathlib import Path
 from msgspec import msgpack
 
 from nodes.common.errors import ConfigError
+from nodes.common.files import replace_file
 from nodes.common.hung_disk import HUNG_AFTER_S
 from nodes.common.location import LogLocation
 from nodes.common.platform import fsync
@@ -128,6 +129,12 @@ class LogFiles:
             self._close_writer()
             raise
         return self._syncing is None
+
+    def store(self, name: str, content: bytes) -> None:
+        """Replace a small file beside the log, unless it already has this content."""
+        path = self._location.folder / name
+        if not path.exists() or path.read_bytes() != content:
+            replace_file(path, content, mode=None)
 
     def finish(self) -> None:
         """Sync both files, as far as possible."""
