@@ -57,6 +57,7 @@ _GC_THRESHOLDS = 100_000, 20, 50
 _CALLS_PER_COLLECTION = 100
 _CALLS_PER_FULL_COLLECTION = 100_000
 _calls = itertools.count(1)
+_diagnosers: list[Callable[[Exception], RecoveryNeeded | None]] = []
 
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
@@ -357,12 +358,14 @@ def run_node(serve: Callable[[asyncio.Event], Awaitable[None]]) -> int:
     try:
         uvloop.run(_serve_until_signal(serve))
     except Exception as error:
+        if _report_damage(error):
+            return EXIT_RECOVER
         if isinstance(error, TransientError) or is_disk_failure(error):
             report_exit(f"error: {error}")
             return EXIT_TEMPFAIL
         if isinstance(error, ConfigError):
-            report_exit(f"error: {error}{error.hint}")
-            return EXIT_RECOVER if isinstance(error, RecoveryNeeded) else EXIT_CONFIG
+            report_exit(f"error: {error}")
+            return EXIT_CONFIG
         report_exit(f"fatal: {type(error).__name__}: {error}")
         raise
     return 0
@@ -408,8 +411,23 @@ def die(error: Exception) -> NoReturn:
     Use this when the process no longer knows which of its writes are durable. The next start recovers the state
     from disk.
     """
+    if _report_damage(error):
+        os._exit(EXIT_RECOVER)
     report_exit(f"fatal: {type(error).__name__}: {error}")
     os._exit(EXIT_TEMPFAIL if is_disk_failure(error) else EXIT_CRASHED)
+
+
+def diagnose_exits_with(diagnose: Callable[[Exception], RecoveryNeeded | None]) -> None:
+    """Let the process's database examine a fatal error. The driver's own errors do not name the damaged file."""
+    _diagnosers[:] = [diagnose]
+
+
+def _report_damage(error: Exception) -> bool:
+    for cause in (*(diagnose(error) for diagnose in _diagnosers), error):
+        if isinstance(cause, RecoveryNeeded):
+            report_exit(f"error: {cause}")
+            return True
+    return False
 
 
 def is_disk_failure(error: BaseException | None) -> bool:

@@ -21,7 +21,7 @@ from interbank.v1 import operator_pb2 as pb
 from nodes.common.clock import clock
 from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
-from nodes.common.process import NodeOptions, spawn_or_die
+from nodes.common.process import NodeOptions, diagnose_exits_with, spawn_or_die
 from nodes.common.tasks import cancel_all, first_to_end
 from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.lease import Lease, LeaseTimer, Offer
@@ -36,7 +36,7 @@ from nodes.rpc.clock_service import ClockService, GatewayClockClient
 from nodes.rpc.node_service import NodeService
 from nodes.rpc.server import AddToServer, NodeServer
 from nodes.storage import database_at
-from nodes.storage.errors import DatabaseError, LeaseLost
+from nodes.storage.errors import DamagedPage, DatabaseError, LeaseLost
 from nodes.storage.interface import Database, Follower, Store
 from nodes.telemetry.disk import DiskMonitor
 from nodes.telemetry.logs import EventLog
@@ -234,6 +234,7 @@ class Node(ABC, Generic[NodeStore]):
         """Lead until ``stop`` is set. Raises `LeaseLost`."""
         self._term = term = Term(self._log)
         store.guard(term.watch)
+        diagnose_exits_with(store.diagnose)
         try:
             if self._router is not None:
                 term.spawn(self._offer_lease(term, store))
@@ -307,7 +308,9 @@ class Node(ABC, Generic[NodeStore]):
                     return await self._compete(follower)
             except DatabaseError as error:
                 # Only at the start is a wrong setting likely to be this process's own.
-                if not self._has_connected and not isinstance(error, TransientError):
+                if isinstance(error, DamagedPage) or not (
+                    self._has_connected or isinstance(error, TransientError)
+                ):
                     raise
                 if str(error) != self._database_error:
                     self._log.warning("database_unavailable", details=str(error))

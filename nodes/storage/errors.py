@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from nodes.common.errors import ConfigError, RecoveryNeeded, TransientError
 from nodes.core.hash_chain import ChainHead
 
+DAMAGE_REMEDY = "run `cluster down`, and then `cluster recover --reason WHY`"
+
 
 class DatabaseError(ConfigError):
     """A database cannot be used. The message identifies the database, the cause and the remedy."""
@@ -22,9 +24,14 @@ class SchemaVersionError(DatabaseError):
 
 
 class CorruptDatabase(DatabaseError, RecoveryNeeded):
-    """The file exists, but its contents cannot be trusted."""
+    """The database exists, but its contents cannot be trusted."""
 
-    hint = ", or move it away and let `cluster recover` rebuild it from the other nodes' records"
+
+class DamagedPage(CorruptDatabase):
+    """The bytes on the disk are not those that were written."""
+
+    def __init__(self, database: object, damage: object) -> None:
+        super().__init__(f"{database} is corrupt: {damage}; {DAMAGE_REMEDY}")
 
 
 class TamperDetected(CorruptDatabase):
@@ -36,7 +43,7 @@ class TamperDetected(CorruptDatabase):
         )
         super().__init__(
             f"{database} was changed by something other than its node, so the node refuses to use it:"
-            f" {errors[0]}{more}; restore the newest intact copy"
+            f" {errors[0]}{more}; {DAMAGE_REMEDY}"
         )
 
 

@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import socket
-import sqlite3
 import ssl
 import subprocess
 import sys
@@ -20,6 +19,7 @@ from standardwebhooks import Webhook
 import interbank
 from orchestrator.config.paths import ClusterFolder
 from tests.support import webhooks
+from tests.support.databases import connect
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
@@ -243,7 +243,7 @@ def test_a_replay_sends_the_wanted_types_of_events_after_a_cursor_again(bob, pay
 def test_a_cursor_that_the_gateway_has_lost_restarts_from_the_beginning(cluster, bob, pay, receiver):
     earlier = pay()
     endpoint = bob.register(receiver.url)
-    with closing(sqlite3.connect(cluster.folder / "state/api.db", isolation_level=None)) as store:
+    with closing(connect(cluster.folder / "state/api.db")) as store:
         store.execute("UPDATE endpoint SET cursor = ?", ["A" * 32])  # as after a restore of the gateway alone
     bob.call("PATCH", endpoint["path"], enabled=True)
     await_payments(endpoint, receiver.file, [earlier, pay()])
@@ -302,7 +302,7 @@ def test_a_new_password_stops_a_queued_retry_until_the_user_confirms(cluster, re
         customer.log_in(password=old)
         endpoint = customer.register(receiver.url)
         if is_of_1_0_0:
-            with closing(sqlite3.connect(cluster.folder / "state/api.db", isolation_level=None)) as store:
+            with closing(connect(cluster.folder / "state/api.db")) as store:
                 store.execute('UPDATE endpoint SET "grant" = NULL WHERE id = ?', [endpoint["id"]])
         customer.call("POST", f"{endpoint['path']}/test")
         wait_until(receiver.requests, "the first attempt")

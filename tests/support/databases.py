@@ -1,5 +1,7 @@
 """The nodes' databases in tests: in-memory stores, query plans, and tampering that the triggers forbid."""
 
+import gzip
+import os
 import re
 from collections.abc import Callable, Coroutine
 from contextlib import closing
@@ -14,7 +16,7 @@ from msgspec.structs import astuple
 from nodes.core.hash_chain import EntryContent, HashChain, extend_chain, genesis_head
 from nodes.core.ledger import Hold, Ledger
 from nodes.core.records import GATEWAY
-from nodes.storage.sqlite import migrate, tables
+from nodes.storage.sqlite import SqliteDatabase, migrate, tables
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.database import open_database
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
@@ -111,12 +113,38 @@ def alter(path: Path, *statements: str) -> None:
             connection.execute("INSERT INTO hold_batch VALUES (NULL, ?, ?)", (encoded.decode(), crc32(encoded)))
 
 
+def connect(path: Path) -> apsw.Connection:
+    """Open a node's file. Unlike the sqlite3 module, this connection keeps the page checksums valid."""
+    connection = apsw.Connection(str(path))
+    connection.set_busy_timeout(5000)
+    return connection
+
+
+def released_database(folder: Path, node: str) -> SqliteDatabase:
+    """Unpack the file that release 1.2 wrote for ``node`` into ``folder``."""
+    recording = Path(__file__).parents[1] / f"compatibility/1.2/sqlite/{node}.db.gz"
+    (folder / f"{node}.db").write_bytes(gzip.decompress(recording.read_bytes()))
+    return SqliteDatabase(folder / f"{node}.db")
+
+
+def damage(path: Path, offset: int) -> None:
+    """Flip one bit of a file in place, as a failing disk would."""
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, offset)[0] ^ 8]), offset)
+
+
 def flip_bit(path: Path, index: str, key: bytes) -> None:
-    """Flip a bit in an index entry. No process may have the file open, and the index must fit into one page."""
+    """Flip a bit in an index entry, and give the page a valid checksum, as an attacker would.
+
+    No process may have the file open, and the index must fit into one page.
+    """
     start, end = _page_extent(path, index)
-    content = bytearray(path.read_bytes())
-    content[content.index(key, start, end)] ^= 1
-    path.write_bytes(content)
+    file = apsw.VFSFile("", str(path), [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE, 0])
+    file.xRead(100, 0)  # The header switches the checksums on.
+    page = bytearray(file.xRead(end - start, start))
+    page[page.index(key)] ^= 1
+    file.xWrite(page, start)
+    file.xClose()
 
 
 def overwrite_page(path: Path, table: str) -> None:

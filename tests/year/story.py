@@ -8,7 +8,6 @@ withdrawn, to the payments that a restore undoes or a full disk refuses, and to 
 import json
 import shutil
 import socket
-import sqlite3
 import subprocess
 import sys
 import threading
@@ -21,6 +20,7 @@ from pathlib import Path
 import click
 
 from nodes.common.warning_codes import WarningCode
+from tests.support.databases import connect
 from tests.support.load import Load
 from tests.support.namespaces import BRIDGE_IP, create_network
 from tests.support.timing import wait_until
@@ -205,7 +205,7 @@ class Year:
         for host in self.nodes.values():
             host.stop()
         self.collect_databases()
-        with closing(sqlite3.connect(self.own_folder / "state/HDFC.db")) as database, database:
+        with closing(connect(self.own_folder / "state/HDFC.db")) as database, database:
             database.execute("UPDATE account SET posted = posted + 500 WHERE name = 'carol'")
         assert "carol" in str(self.office.report("audit --files", check=False)["findings"])
         click.echo(

@@ -9,10 +9,10 @@ lease           implements the follower, which takes the lease
 gateway, bank   implement the stores; `store` contains the fence and the other code that they share
 read_pool       manages the gateway's connections for long reads
 executor        runs the SQL of the API's store, with or without the lease
+staging         verifies, copies and replaces a whole schema
 reader          reads the database of a stopped node
 """
 
-import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Self, cast
@@ -20,22 +20,17 @@ from typing import Self, cast
 from nodes.common.location import PostgresLocation
 from nodes.core.hash_chain import ChainHead
 from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
-from nodes.storage.errors import DatabaseError, DatabaseInUse
+from nodes.storage.errors import CorruptDatabase, DatabaseError, DatabaseInUse
 from nodes.storage.interface import BankStore, Database, GatewayStore, Store
 from nodes.storage.kind_conditions import IS_NOT_OPEN
-from nodes.storage.postgres import schema
+from nodes.storage.postgres import schema, staging
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.executor import PostgresExecutor
 from nodes.storage.postgres.gateway import unknown_banks
 from nodes.storage.postgres.lease import FOLLOWER_TIMEOUT_S, PostgresFollower, await_expiry, in_use
-from nodes.storage.postgres.reader import bank_records, block_on, gateway_records
+from nodes.storage.postgres.reader import bank_records, begin_snapshot, block_on, gateway_records
 
 _HAS_PAYMENTS = f"SELECT true FROM journal WHERE payment_id > '' AND outcome = 2 AND {IS_NOT_OPEN} LIMIT 1"
-_RETIRE = """
-UPDATE lease SET holder = '', renewals = renewals + 1 WHERE renewals = {renewals};
-IF NOT FOUND THEN RAISE 'a replica has taken the lease: stop all replicas first'; END IF;
-ALTER SCHEMA {schema} RENAME TO {kept};
-"""
 
 
 class PostgresDatabase(Database):
@@ -89,7 +84,8 @@ class PostgresDatabase(Database):
     def require_free_lease(self) -> None:
         with self._connect() as connection:
             if block_on(schema.exists(connection)):
-                block_on(await_expiry(connection))
+                with suppress(CorruptDatabase):  # No replica can renew a damaged lease.
+                    block_on(await_expiry(connection))
 
     def exists(self) -> bool:
         with self._connect() as connection:
@@ -99,6 +95,19 @@ class PostgresDatabase(Database):
         with self._connect() as connection:
             block_on(schema.check_server(connection))
             block_on(schema.read_owner(connection))
+
+    def check_pages(self) -> None:
+        with self._connect() as connection:
+            block_on(staging.scan_tables(connection))
+
+    def copy_from(self, source: Database) -> bool:
+        if not isinstance(source, PostgresDatabase) or source.location.url != self.location.url:
+            return False
+        with source._connect() as connection:
+            node = block_on(begin_snapshot(connection, None))
+        with self._connect() as connection:
+            block_on(staging.copy_schema(connection, node, source._schema, self._schema))
+        return True
 
     def has_payments(self) -> bool:
         with self._connect() as connection:
@@ -125,7 +134,9 @@ class PostgresDatabase(Database):
         name = f"{self._schema}_staging"
         drop = f"DROP SCHEMA IF EXISTS {name} CASCADE"
         with self._connect() as connection:
-            block_on(schema.read_owner(connection))
+            block_on(staging.require_replaceable(connection))
+        with self._connect() as connection:  # Damage ends the first connection.
+            connection.timeout_s = schema.LONG_TIMEOUT_S
             if not block_on(connection.value("SELECT pg_try_advisory_lock(hashtext($1), 0)", name)):
                 raise DatabaseInUse(f"another command is rebuilding {self}: wait until it has finished")
             block_on(connection.execute(drop, prepare=False))  # A command that was killed leaves it.
@@ -136,16 +147,11 @@ class PostgresDatabase(Database):
                     block_on(connection.execute(drop, prepare=False))
 
     def replace_with(self, staged: Self) -> str | None:
-        kept = f"{self._schema}_before_{time.time_ns() // 1_000_000}"
         with self._connect() as connection:
-            owner, _ = block_on(schema.read_owner(connection))
-            retire = f"DROP SCHEMA IF EXISTS {self._schema};"  # It fails unless the schema is empty.
-            if owner:
-                renewals = block_on(await_expiry(connection)).renewals
-                retire = _RETIRE.format(schema=self._schema, kept=kept, renewals=renewals)
-            swap = f"DO $$ BEGIN {retire} ALTER SCHEMA {staged._schema} RENAME TO {self._schema}; END $$"
-            block_on(connection.execute(swap, prepare=False))
-        return f"the schema {kept} of {self}" if owner else None
+            renewals = block_on(staging.read_renewals(connection))
+        with self._connect() as connection:
+            kept = block_on(staging.replace_schema(connection, self._schema, staged._schema, renewals))
+        return kept and f"the schema {kept} of {self}"
 
     @contextmanager
     def _connect(self) -> Iterator[Connection]:

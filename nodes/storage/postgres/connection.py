@@ -18,7 +18,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from nodes.common.location import PostgresLocation
 from nodes.storage.columns import Row
-from nodes.storage.errors import DatabaseError, DatabaseUnavailable
+from nodes.storage.errors import CorruptDatabase, DamagedPage, DatabaseError, DatabaseUnavailable
 
 _DEFAULTS: dict[str, Any] = {
     "sslmode": "verify-full",  # libpq ignores it for a Unix socket
@@ -32,7 +32,11 @@ _DEFAULTS: dict[str, Any] = {
 """Parameters of libpq that the URL can override. Without the timeouts, a lost host is noticed after minutes."""
 
 # A statement is planned once, perhaps while its table is empty, and must still use the index when it is large.
+# The server's timeouts, which managed services often set, would end a long copy, or the idle session that locks a
+# staging schema. Each statement has its own deadline instead. Before version 17, there is no transaction_timeout.
 _SESSION = """
+SET statement_timeout = 0; SET idle_session_timeout = 0;
+SELECT set_config('transaction_timeout', '0', false) WHERE current_setting('transaction_timeout', true) <> '0';
 SET search_path = {schema}; SET client_min_messages = warning;
 SET default_transaction_isolation = 'read committed';
 SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; SET jit = off
@@ -53,10 +57,17 @@ _REMEDIES = {
 
 An error that matches no pattern is treated as temporary.
 """
+_PRIVILEGE_REMEDY = (
+    "; make the user the owner of the database and of its schema, or a member of the role that owns them"
+    " (`GRANT owner TO user`)"
+)
 _PERMANENT_CLASSES = "22", "23", "3F", "42"
 """The SQLSTATE classes for bad data, a violated constraint, a missing schema, and a missing table or privilege."""
 _DISCONNECTION_CLASSES = "08", "57P"
 """The SQLSTATE classes for a failed connection, and for a server that shuts down or ends the session."""
+_DAMAGE = "XX001", "XX002"
+"""The SQLSTATEs for corrupt data and a corrupt index."""
+_MISSING_TABLE = "42P01"
 _BYTES_PER_S = 2_000_000
 """A statement's deadline grows with its parameters, so that a bulk load is not taken for a hung server."""
 
@@ -175,7 +186,7 @@ class Connection:
                 rows = await self._cursor.fetchall() if self._cursor.rownumber is not None else []
             except psycopg.Error as error:
                 # Only the first line: the details may quote a row, such as one with a password's hash.
-                self.sqlstate = error.sqlstate or ""
+                self.sqlstate = self.sqlstate or error.sqlstate or ""
                 self.end(error.diag.message_primary or str(error).partition("\n")[0])
             except BaseException:
                 self.end("a statement was interrupted")
@@ -201,8 +212,11 @@ class Connection:
 
     def error(self) -> DatabaseError:
         """Return the exception that reports why the connection has ended."""
+        if self.sqlstate in _DAMAGE:
+            return DamagedPage(self.location, f"{self.failure} (if that page is in an index, REINDEX repairs it)")
         kind = DatabaseError if self.sqlstate.startswith(_PERMANENT_CLASSES) else DatabaseUnavailable
-        remedy = "; make the user the owner of the database" if self.sqlstate == "42501" else ""
+        kind = CorruptDatabase if self.sqlstate == _MISSING_TABLE else kind
+        remedy = _PRIVILEGE_REMEDY if self.sqlstate == "42501" else ""
         error = (self.error_type or kind)(f"{self.location}: {self.failure}{remedy}")
         error.is_refusal = bool(self.sqlstate) and not self.sqlstate.startswith(_DISCONNECTION_CLASSES)
         return error
@@ -215,6 +229,8 @@ class Connection:
 
     def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
         if notice.severity_nonlocalized == "WARNING":
+            if notice.sqlstate in _DAMAGE:  # A wrong checksum causes a warning before the error.
+                self.sqlstate = notice.sqlstate
             self.end(f"the server warned: {notice.message_primary}")
 
 

@@ -13,7 +13,7 @@ import msgspec
 from nodes.core.lease import Lease, LeaseTimer, Offer
 from nodes.core.models import Decision
 from nodes.core.records import GATEWAY, LogPosition
-from nodes.storage.errors import DatabaseError, DatabaseInUse
+from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase, DatabaseError, DatabaseInUse
 from nodes.storage.interface import Follower
 from nodes.storage.postgres.bank import PostgresBankStore
 from nodes.storage.postgres.connection import Connection
@@ -59,7 +59,7 @@ class PostgresFollower(Follower):
         self._offer_channel = ""
 
     async def read_lease(self) -> Lease:
-        return await _read_lease(self._connection)
+        return await read_lease(self._connection)
 
     async def read_offer(self, seen: Lease) -> Offer | None:
         if (channel := offer_channel(seen.holder)) != self._offer_channel:
@@ -142,11 +142,11 @@ class PostgresFollower(Follower):
 
 async def await_expiry(connection: Connection) -> Lease:
     """Wait until the lease is free or has expired, and return it. Raises `DatabaseInUse` if it is renewed."""
-    timer, first = LeaseTimer(_EXPIRY_MS), await _read_lease(connection)
+    timer, first = LeaseTimer(_EXPIRY_MS), await read_lease(connection)
     lease = first
     while not timer.may_take(lease, time.monotonic_ns() // 1_000_000):
         await asyncio.sleep(0.05)
-        lease = await _read_lease(connection)
+        lease = await read_lease(connection)
         if lease.holder and lease != first:
             raise in_use(connection)
     return lease
@@ -157,7 +157,8 @@ def in_use(connection: Connection) -> DatabaseInUse:
     return DatabaseInUse(f"{connection.location} is in use by its running node: stop all of its replicas first")
 
 
-async def _read_lease(connection: Connection) -> Lease:
+async def read_lease(connection: Connection) -> Lease:
+    """Return the lease. Raises `CorruptDatabase` if its row is missing."""
     if rows := await connection.execute("SELECT holder, address, renewals FROM lease"):
         return Lease(*rows[0])
-    raise DatabaseError(f"the lease of {connection.location} was deleted: restore the newest intact copy")
+    raise CorruptDatabase(f"the lease of {connection.location} was deleted: {DAMAGE_REMEDY}")

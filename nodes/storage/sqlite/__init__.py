@@ -1,6 +1,8 @@
 """The SQLite stores, which use one file for each node. Their methods block until done, and never suspend.
 
 database, schema   open a file for durable commits, and migrate it
+checksums          detects damaged pages
+files              verifies and copies whole files
 tables             inserts and selects records
 gateway, bank      implement the stores; `store` contains the code that they share
 executor           runs the SQL of the API's store
@@ -17,8 +19,9 @@ from typing import Self
 from nodes.core.hash_chain import ChainHead
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage.interface import Database
-from nodes.storage.sqlite import reader
+from nodes.storage.sqlite import files, reader
 from nodes.storage.sqlite.bank import SqliteBankStore, has_payments
+from nodes.storage.sqlite.checksums import lacks_checksums
 from nodes.storage.sqlite.executor import SqliteExecutor
 from nodes.storage.sqlite.gateway import SqliteGatewayStore, unknown_banks
 from nodes.storage.sqlite.schema import migrate
@@ -42,6 +45,19 @@ class SqliteDatabase(Database):
     def check_schema(self) -> None:
         reader.peek(self.path, None, lambda _: None)
 
+    def check_pages(self) -> None:
+        reader.peek(self.path, None, partial(files.check_file, path=self.path))
+
+    def upgrade(self) -> None:
+        if lacks_checksums(self.path):
+            reader.peek(self.path, None, partial(files.add_checksums, path=self.path))
+
+    def copy_from(self, source: Database) -> bool:
+        if not isinstance(source, SqliteDatabase):
+            return False
+        reader.peek(source.path, None, partial(files.copy_file, path=source.path, target=self.path))
+        return True
+
     def has_payments(self) -> bool:
         return reader.peek(self.path, "bank", has_payments)
 
@@ -49,9 +65,11 @@ class SqliteDatabase(Database):
         return reader.peek(self.path, "gateway", lambda connection: unknown_banks(connection, known, paid=True))
 
     async def open_gateway(self) -> SqliteGatewayStore:
+        self.upgrade()
         return await SqliteGatewayStore.open(self.path)
 
     async def open_bank(self, bank: str) -> SqliteBankStore:
+        self.upgrade()
         return await SqliteBankStore.open(self.path, bank)
 
     def open_api(self) -> SqliteExecutor:
@@ -65,6 +83,7 @@ class SqliteDatabase(Database):
 
     @contextmanager
     def staging(self) -> Iterator[Self]:
+        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with staging_path(self.path) as path:
             yield type(self)(path)
 

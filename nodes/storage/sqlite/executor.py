@@ -12,7 +12,8 @@ import apsw
 from nodes.storage.columns import Row
 from nodes.storage.errors import DatabaseError, DatabaseUnavailable
 from nodes.storage.interface import Executor, Statement
-from nodes.storage.sqlite.database import create_private, wal_path
+from nodes.storage.sqlite.checksums import as_damage, committed_frames, require_complete_wal
+from nodes.storage.sqlite.database import close_database, closing_if_unusable, configure, create_private, wal_path
 from nodes.storage.sqlite.schema import check_version, migrate
 
 _BUSY_TIMEOUT_MS = 2000
@@ -41,8 +42,8 @@ class SqliteExecutor(Executor):
                     rows = connection.execute(sql.replace("$", "?"), parameters).fetchall()
         except BaseException as error:
             self._close()
-            if isinstance(error, apsw.NotADBError | apsw.CorruptError):
-                raise DatabaseError(f"{self._path} is corrupt: restore the newest intact copy") from error
+            if damage := as_damage(self._path, error):
+                raise damage from error
             if isinstance(error, apsw.Error | OSError):
                 kind = DatabaseError if isinstance(error, apsw.ConstraintError) else DatabaseUnavailable
                 raise kind(f"cannot use {self._path}: {error}") from error
@@ -53,18 +54,29 @@ class SqliteExecutor(Executor):
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         create_private(self._path)
         has_wal = wal_path(self._path).exists()
-        connection = self._connection = apsw.Connection(str(self._path))
-        connection.set_busy_timeout(_BUSY_TIMEOUT_MS)
-        # Closing a rejected database must not checkpoint its WAL.
-        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)
-        check_version(connection, self._path, "api")
-        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
-        connection.pragma("journal_mode", "WAL")
-        connection.execute("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA foreign_keys = ON")
-        migrate(connection, "api")
+        connection = apsw.Connection(str(self._path))
+        with closing_if_unusable(connection, self._path):
+            connection.set_busy_timeout(_BUSY_TIMEOUT_MS)
+            # Closing a rejected database must not checkpoint its WAL.
+            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)
+            if has_wal:
+                _check_wal(connection)
+            check_version(connection, self._path, "api")
+            configure(connection)
+            migrate(connection, "api")
+        self._connection = connection
         return connection
 
     def _close(self) -> None:
         connection, self._connection = self._connection, None
         if connection:
-            connection.close(force=True)
+            close_database(connection)
+
+
+def _check_wal(connection: apsw.Connection) -> None:
+    version = connection.pragma("data_version")
+    try:
+        require_complete_wal(connection, committed_frames(connection))
+    except apsw.CorruptError:
+        if connection.pragma("data_version") == version:  # Otherwise the running API has just added the commits.
+            raise

@@ -1,7 +1,7 @@
 """Adds failpoints inside SQLite's commits and checkpoints, between its writes and its fsyncs.
 
 SQLite performs all file I/O through a replaceable layer, the virtual file system (VFS). This module's VFS wraps
-the default VFS, and is installed only in a process that has failpoints enabled.
+the checksum VFS, and is installed only in a process that has failpoints enabled.
 
 Sources: sqlite.org/vfs.html, sqlite.org/wal.html (Checkpointing).
 """
@@ -14,6 +14,7 @@ from typing import Any
 import apsw
 
 from nodes.common.failpoints import enable_failpoints, failpoint
+from nodes.storage.sqlite.checksums import CHECKSUM_VFS
 
 
 def enable_storage_failpoints(path: Path | None) -> None:
@@ -35,10 +36,10 @@ class _FailpointVfs(apsw.VFS):
 
     def xOpen(self, name: Any, flags: list[int]) -> apsw.VFSFile:  # noqa: N802 - SQLite's name
         if flags[0] & apsw.SQLITE_OPEN_WAL:
-            return _WalFile("unix", name, flags)
+            return _WalFile(CHECKSUM_VFS, name, flags)
         if flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
-            return _DatabaseFile("unix", name, flags)
-        return apsw.VFSFile("unix", name, flags)
+            return _DatabaseFile(CHECKSUM_VFS, name, flags)
+        return apsw.VFSFile(CHECKSUM_VFS, name, flags)
 
 
 class _WalFile(apsw.VFSFile):

@@ -1,24 +1,29 @@
 """Detects corruption in a database's schema, indexes, constraints and counters.
 
 The hash chain protects the records themselves. However, records are looked up through indexes and guarded by
-triggers, and one flipped bit in an index could let a payment be executed twice. At start-up, a node runs the
-checks that fit into a quarter of a second. An audit of the files runs all checks. Every function returns a list of
-error messages.
+triggers. Page checksums reveal accidental damage to those, and these checks reveal deliberate changes. At
+start-up, a node runs the checks that fit into a quarter of a second. An audit of the files runs all checks.
 """
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import apsw
 
+from nodes.common.progress import Progress
 from nodes.storage.gateway_rows import COUNT_WRONG_DUE_ROWS, WRONG_DUE_ROWS
 from nodes.storage.kind_conditions import IS_SHOWN
 from nodes.storage.search.writer import check_index
+from nodes.storage.sqlite.checksums import committed_frames, verify_pages, verify_wal
 from nodes.storage.sqlite.schema import Schema, check_schema
 from nodes.storage.sqlite.tables import read_search_tables
 from nodes.storage.turnover import COUNT_WRONG_TURNOVER, WRONG_TURNOVER
 
 _FULL_CHECK_PAGES_MAX = 3_000
 """A database of up to this many pages (12 MB, about 90,000 payments) is checked completely at start-up."""
-_SAMPLED_RECORDS = 20_000
-"""In a larger one, this many of the newest records are looked up through the index."""
+_STEPS_PER_PROGRESS = 200_000
+_PAGES_PER_PROGRESS = 10_000
 _ERRORS_MAX = 10
 _EPOCH_MAX = 3 * 2**61
 """Far above the highest epoch that a recovery accepts, and far below an overflow."""
@@ -46,23 +51,41 @@ FROM listed, progress
 """(missing items, items of a user who is not a party to the payment)."""
 
 
-def quick_check(connection: apsw.Connection, schema: Schema, table: str, index: str, scope: str) -> list[str]:
-    """Run the start-up checks.
-
-    In a large database, the newest records of ``table`` are looked up through ``index``, by payment ID and by the
-    column ``scope``. A small database is checked completely.
-    """
-    if errors := check_schema(connection, schema):
+def quick_check(connection: apsw.Connection, schema: Schema) -> list[str]:
+    """Run the start-up checks: of the schema, and in a small database also of all pages and indexes."""
+    if (errors := check_schema(connection, schema)) or connection.pragma("page_count") > _FULL_CHECK_PAGES_MAX:
         return errors
-    if connection.pragma("page_count") <= _FULL_CHECK_PAGES_MAX:
-        return check_integrity(connection)
-    missing = connection.execute(
-        f"SELECT count(*) FROM {table} AS record"  # noqa: S608 - the names are constants
-        f" WHERE sequence > (SELECT max(sequence) - {_SAMPLED_RECORDS} FROM {table}) AND NOT EXISTS"
-        f" (SELECT 1 FROM {table} AS found INDEXED BY {index} WHERE found.payment_id IS record.payment_id"
-        f"  AND found.{scope} = record.{scope} AND found.sequence = record.sequence)"
-    ).get
-    return [f"{missing} of its newest records are missing from index {index}"] if missing else []
+    verify_file(connection)
+    return check_integrity(connection)
+
+
+def verify_file(connection: apsw.Connection) -> None:
+    """Verify the checksums of all pages. Raises `apsw.Error`."""
+    in_wal, has_blank = verify_wal(connection, committed_frames(connection)), False
+    numbers = range(1, connection.pragma("page_count") + 1)
+    with Progress(f"verifying {Path(connection.filename).name}", len(numbers)) as progress:
+        for start in range(0, len(numbers), _PAGES_PER_PROGRESS):
+            has_blank |= verify_pages(connection, numbers[start : start + _PAGES_PER_PROGRESS], in_wal)
+            progress.advance(_PAGES_PER_PROGRESS)
+    # A free page may never have been written. Only the structure shows whether a blank page is in use.
+    if has_blank and (result := connection.execute("PRAGMA quick_check(1)").get) != "ok":
+        raise apsw.CorruptError(result.splitlines()[-1])
+
+
+@contextmanager
+def showing_progress(connection: apsw.Connection, label: str) -> Iterator[None]:
+    """Show the elapsed time while the block runs long statements."""
+    with Progress(label) as progress:
+
+        def show_progress() -> bool:
+            progress.advance()
+            return False  # True would abort the statement.
+
+        connection.set_progress_handler(show_progress, _STEPS_PER_PROGRESS)
+        try:
+            yield
+        finally:
+            connection.set_progress_handler(None)
 
 
 def check_integrity(connection: apsw.Connection) -> list[str]:

@@ -1,6 +1,6 @@
 """The code that the gateway's SQLite store and the banks' SQLite stores share."""
 
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -9,10 +9,14 @@ import apsw
 from nodes.common.file_watch import FileWatch
 from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
 from nodes.storage.columns import CheckpointRow
+from nodes.storage.errors import CorruptDatabase, DamagedPage
 from nodes.storage.interface import Store
-from nodes.storage.sqlite.database import copy_database, without_wal
+from nodes.storage.sqlite.checksums import as_damage, committed_frames, damage_marker, verify_pages, verify_wal
+from nodes.storage.sqlite.database import close_database, copy_database, without_wal
 from nodes.storage.sqlite.swap import guard_database
 from nodes.storage.sqlite.tables import CHAIN_ENTRY, PEER_CHECKPOINT
+
+_PAGES_PER_CHECK = 2000
 
 
 class SqliteStore(Store):
@@ -61,12 +65,40 @@ class SqliteStore(Store):
     def bulk_load(self) -> AbstractContextManager[None]:
         return without_wal(self._connection)
 
+    def diagnose(self, error: Exception) -> CorruptDatabase | None:
+        if self._path is None or not (damage := as_damage(self._path, error)):
+            return None
+        with suppress(OSError):
+            damage_marker(self._path).touch(0o600)
+        return damage
+
+    def check_pages(self, first: int) -> int:
+        if self._path is None:
+            return 0
+        connection = self._connection
+        remaining = range(first, connection.pragma("page_count") + 1)
+        try:
+            verify_pages(
+                connection, remaining[:_PAGES_PER_CHECK], verify_wal(connection, committed_frames(connection))
+            )
+        except apsw.Error as error:
+            if damage := self.diagnose(error):
+                raise damage from error
+            raise
+        return next(iter(remaining[_PAGES_PER_CHECK:]), 0)
+
     def discard_cache(self) -> None:
         self._connection.release_memory()
 
     def guard(self, watch: FileWatch) -> None:
         if self._path is not None:
             guard_database(watch, self._path, partial(copy_database, self._connection))
+            watch.add(partial(_require_unmarked, self._path), damage_marker(self._path))
 
     async def close(self) -> None:
-        self._connection.close()
+        close_database(self._connection)
+
+
+def _require_unmarked(path: Path) -> None:
+    if damage_marker(path).exists():
+        raise DamagedPage(path, "an audit has found a page that does not match its checksum")

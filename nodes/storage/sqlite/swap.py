@@ -13,7 +13,8 @@ import apsw
 
 from nodes.common.errors import ConfigError
 from nodes.common.file_watch import FileWatch, file_versions
-from nodes.common.platform import fsync_directory
+from nodes.common.platform import clone_file, fsync, fsync_directory
+from nodes.storage.sqlite.checksums import damage_marker
 from nodes.storage.sqlite.database import wal_path
 
 
@@ -43,14 +44,19 @@ def staging_path(database: Path) -> Iterator[Path]:
 def swap_in(staging: Path, database: Path) -> Path | None:
     """Atomically replace ``database`` with ``staging``. Return the new path of the old file, if there was one."""
     previous = database.with_name(f"{database.name}.before-recovery-{time.time_ns()}")
+    if existed := database.exists():  # This comes first, so that a kept WAL is never without its database.
+        try:
+            os.link(database, previous)
+        except OSError:  # Some network file systems have no hard links.
+            clone_file(database, previous)
+            with previous.open("rb") as file:
+                fsync(file.fileno())
     if wal_path(database).exists():
         # SQLite would apply it to the new database.
         wal_path(database).rename(wal_path(previous))
         fsync_directory(database.parent)
-    existed = database.exists()
-    if existed:
-        os.link(database, previous)
     staging.replace(database)
+    damage_marker(database).unlink(missing_ok=True)
     fsync_directory(database.parent)
     return previous if existed else None
 

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 
 import apsw
 
+from nodes.storage.sqlite.checksums import CHECKSUM_VFS, install_checksums
+
 SECTOR_BYTES = 512
 _NAME = "recorded"
 
@@ -37,11 +39,15 @@ class FileSystem:
     @contextmanager
     def mounted(self) -> Iterator[None]:
         """Put every database that is opened in this context here."""
+        apsw.unregister_vfs(CHECKSUM_VFS)  # It wraps the VFS that is the default when it is installed.
         vfs = _Vfs(self)
+        install_checksums()
         try:
             yield
         finally:
+            apsw.unregister_vfs(CHECKSUM_VFS)
             vfs.unregister()
+            install_checksums()
 
     @contextmanager
     def undone(self) -> Iterator[None]:

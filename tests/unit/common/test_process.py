@@ -24,7 +24,7 @@ from nodes.common.process import (
     parse_duration,
     run_node,
 )
-from nodes.storage.sqlite.database import CorruptDatabase, DatabaseError, DatabaseInUse
+from nodes.storage.errors import DamagedPage, DatabaseError, DatabaseInUse
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("500ms", 0.5), ("2s", 2.0), ("1.5s", 1.5), ("1m", 60.0)])
@@ -66,10 +66,10 @@ def test_an_error_that_an_operator_can_fix_is_one_line_and_an_exit_code(error, c
 
 def test_a_corrupt_database_is_reported_with_the_command_that_rebuilds_it(capfd):
     async def serve(stop):
-        raise CorruptDatabase("SBI.db is damaged; restore the newest intact copy")
+        raise DamagedPage("SBI.db", "a wrong checksum") from OSError(errno.EIO, "not a temporary failure")
 
     assert run_node(serve) == EXIT_RECOVER
-    assert "intact copy, or move it away and let `cluster recover` rebuild it" in capfd.readouterr().err
+    assert "cluster recover" in capfd.readouterr().err
 
 
 def from_cause(error, cause):

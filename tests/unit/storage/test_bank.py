@@ -50,7 +50,7 @@ def test_the_database_itself_refuses_to_change_the_journal_and_the_chain(table, 
 
 def test_a_file_that_is_not_a_database_is_named(tmp_path):
     (tmp_path / "ICICI.db").write_text("not a database, but long enough to be looked at as one " * 20)
-    with pytest.raises(DatabaseError, match=r"ICICI\.db is corrupt or is not a database"):
+    with pytest.raises(DatabaseError, match=r"ICICI\.db is corrupt: file is not a database"):
         reopen(tmp_path / "ICICI.db")
 
 
@@ -116,11 +116,8 @@ def test_a_tampered_file_is_not_opened(filled_path, monkeypatch, case, is_long):
     assert found in str(raised.value)
 
 
-@pytest.mark.parametrize("is_large", [False, True], ids=["small file", "large file"])
-def test_a_file_with_a_damaged_index_is_not_opened(filled_path, monkeypatch, is_large):
+def test_a_small_file_with_a_forged_index_is_not_opened(filled_path):
     """Otherwise the payment would be posted again when it is requested again."""
-    if is_large:
-        monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
     reopen(filled_path)
     flip_bit(filled_path, "journal_by_transaction", ID)
     with pytest.raises(TamperDetected, match="journal_by_transaction"):
@@ -130,12 +127,12 @@ def test_a_file_with_a_damaged_index_is_not_opened(filled_path, monkeypatch, is_
 def test_an_unreadable_file_is_refused_with_what_to_do(filled_path, monkeypatch):
     monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
     overwrite_page(filled_path, "account")
-    with pytest.raises(DatabaseError, match=r"is corrupt: .*; restore the newest intact copy"):
+    with pytest.raises(DatabaseError, match=r"is corrupt: .*cluster recover"):
         reopen(filled_path)
 
 
 @pytest.mark.parametrize("erased", ["user_version", "user_version = 0; PRAGMA application_id"])
 def test_a_ledger_whose_schema_version_was_erased_is_refused_with_what_to_do(filled_path, erased):
     alter(filled_path, f"PRAGMA {erased} = 0")
-    with pytest.raises(DatabaseError, match="restore the newest intact copy"):
+    with pytest.raises(DatabaseError, match="cluster recover"):
         reopen(filled_path)

@@ -13,6 +13,7 @@ from nodes.common.process import is_disk_failure
 from nodes.storage.errors import DatabaseError, DatabaseInUse
 from nodes.storage.sqlite import database
 from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.checksums import CHECKSUM_VFS
 from nodes.storage.sqlite.database import copy_database
 from tests.support.databases import open_with_items
 from tests.support.processes import DROP_CAPABILITIES
@@ -32,7 +33,7 @@ class SyncCounter(apsw.VFS):
 
 class _CountedFile(apsw.VFSFile):
     def __init__(self, counter: SyncCounter, name, flags) -> None:
-        super().__init__("unix", name, flags)
+        super().__init__(CHECKSUM_VFS, name, flags)
         self._counter = counter
         self._is_wal = bool(flags[0] & apsw.SQLITE_OPEN_WAL)
         self._is_database = bool(flags[0] & apsw.SQLITE_OPEN_MAIN_DB)
@@ -190,7 +191,7 @@ class FailingFile(apsw.VFS):
 
 class _FailingFile(apsw.VFSFile):
     def __init__(self, owner: FailingFile, name, flags) -> None:
-        super().__init__("unix", name, flags)
+        super().__init__(CHECKSUM_VFS, name, flags)
         self._owner = owner
         self._is_wal = bool(flags[0] & apsw.SQLITE_OPEN_WAL)
 

@@ -157,14 +157,11 @@ async def test_a_tampered_file_is_not_opened(store, tmp_path, statement, found):
     assert found in str(raised.value)
 
 
-@pytest.mark.parametrize("is_large", [False, True], ids=["small file", "large file"])
-async def test_a_file_with_a_damaged_index_is_not_opened(store, tmp_path, monkeypatch, is_large):
+async def test_a_small_file_with_a_forged_index_is_not_opened(store, tmp_path):
     """Otherwise a payment would be executed again when its client retries."""
     await commit_gateway(store, [decision(1), decision(2)])
     await store.close()
-    if is_large:
-        monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
     reopen(tmp_path / "gateway.db")
     flip_bit(tmp_path / "gateway.db", "decision_by_payment", decision(2).transaction.payment_id)
-    with pytest.raises(TamperDetected, match=r"decision_by_payment.*; restore the newest intact copy"):
+    with pytest.raises(TamperDetected, match=r"decision_by_payment.*cluster recover"):
         reopen(tmp_path / "gateway.db")

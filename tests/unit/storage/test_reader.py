@@ -77,7 +77,7 @@ def test_a_database_with_a_corrupt_page_is_named(cluster, node, table):
     cluster.pay()
     cluster.stop()
     overwrite_page(cluster.paths[node], table)
-    with pytest.raises(DatabaseError, match=rf"{node}\.db cannot be read as a node's database"):
+    with pytest.raises(DatabaseError, match=rf"{node}\.db is corrupt"):
         cluster.audit()
 
 

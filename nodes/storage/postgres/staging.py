@@ -1,0 +1,85 @@
+"""Verifies, copies and replaces a node's whole schema. All of the work runs on the server.
+
+The user needs only to own the node's schema, and to have the CREATE privilege on the database.
+"""
+
+import time
+from contextlib import suppress
+
+from nodes.storage.errors import CorruptDatabase, DatabaseError
+from nodes.storage.postgres import schema
+from nodes.storage.postgres.connection import Connection
+from nodes.storage.postgres.lease import await_expiry, read_lease
+
+_TIMEOUT_S = 24 * 3600
+"""These statements take time in proportion to the history. TCP keepalives still detect a lost server."""
+_FOREIGN_OWNER = """
+SELECT format('GRANT %s TO %I', nspowner::regrole, current_user) FROM pg_namespace
+WHERE nspname = current_setting('search_path') AND NOT pg_has_role(nspowner, 'USAGE')
+"""
+_HAS_TABLES = "SELECT true FROM pg_tables WHERE schemaname = current_setting('search_path') LIMIT 1"
+# The migrations put a first row into some tables. The triggers of others forbid even a DELETE of no rows.
+_COPY_TABLE = """
+IF EXISTS (SELECT FROM {table}) THEN DELETE FROM {table}; END IF;
+INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT * FROM {source}.{table};
+"""
+_COPY_SEQUENCES = """
+PERFORM setval(quote_ident(sequencename), last_value) FROM pg_sequences WHERE schemaname = '{source}';
+"""
+_REVOKE_LEASE = """
+UPDATE lease SET holder = '', renewals = renewals + 1 WHERE renewals = {renewals};
+IF NOT FOUND THEN RAISE 'a replica has taken the lease: stop all replicas first'; END IF;
+"""
+
+
+async def require_replaceable(connection: Connection) -> None:
+    """Raise `DatabaseError` before any work is done if `replace_schema` would be refused."""
+    await schema.require_create_privilege(connection)
+    if grant := await connection.value(_FOREIGN_OWNER):
+        raise DatabaseError(
+            f"the user of {connection.location} cannot replace the node's schema, which belongs to another role:"
+            f" ask the administrator to run `{grant}`"
+        )
+    with suppress(CorruptDatabase):
+        await schema.read_owner(connection)
+
+
+async def scan_tables(connection: Connection) -> None:
+    """Read every row, so that the server verifies the pages of all tables. Raises `CorruptDatabase`."""
+    owner, version = await schema.read_owner(connection)
+    await read_lease(connection)
+    connection.timeout_s = _TIMEOUT_S
+    await connection.execute("SET enable_seqscan = on; SET enable_indexonlyscan = off", prepare=False)
+    for table in schema.table_names(owner, version):
+        await connection.execute(f"SELECT sum(pg_column_size(stored.*)) FROM {table} AS stored")
+
+
+async def copy_schema(connection: Connection, node: str, source: str, target: str) -> None:
+    """Create the connection's schema ``target``, and copy one snapshot of the schema ``source`` into it."""
+    await schema.prepare(connection, target, node)
+    tables = [name for name in schema.table_names(node) if name not in ("node", "lease")]
+    copies = "".join(_COPY_TABLE.format(table=table, source=source) for table in tables)
+    connection.timeout_s = _TIMEOUT_S
+    await connection.execute(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL enable_seqscan = on;"
+        f" DO $$ BEGIN {copies} {_COPY_SEQUENCES.format(source=source)} END $$; COMMIT",
+        prepare=False,
+    )
+
+
+async def read_renewals(connection: Connection) -> int | None:
+    """Wait for the lease to expire, and return its count of renewals, or None if no replica could take it."""
+    with suppress(CorruptDatabase):
+        if (await schema.read_owner(connection))[0]:
+            return (await await_expiry(connection)).renewals
+    return None
+
+
+async def replace_schema(connection: Connection, name: str, staged: str, renewals: int | None) -> str | None:
+    """Atomically rename ``staged`` to ``name``. Return the new name of the old schema, unless that was empty."""
+    kept = f"{name}_before_{time.time_ns() // 1_000_000}" if await connection.value(_HAS_TABLES) else None
+    revoke = "" if renewals is None else _REVOKE_LEASE.format(renewals=renewals)
+    retire = f"ALTER SCHEMA {name} RENAME TO {kept}" if kept else f"DROP SCHEMA IF EXISTS {name}"
+    swap = f"DO $$ BEGIN {revoke} {retire}; ALTER SCHEMA {staged} RENAME TO {name}; END $$"
+    await connection.execute(swap, prepare=False)
+    return kept
