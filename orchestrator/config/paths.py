@@ -258,10 +258,6 @@ class ClusterFolder:
         """Return the path of a node's SQLite database."""
         return self.state / f"{node}.db"
 
-    def increment(self, node: str) -> Path:
-        """Return the path of the file that an incremental backup contains instead of a node's `database`."""
-        return self.state / f"{node}.jsonl.zst"
-
     def certificate_store(self, member: str) -> Path:
         """Return the directory in which a process stores the certificates and revocations that it receives."""
         return self.state / f"{member}.certs"

@@ -51,7 +51,7 @@ _OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Out
 
 
 class Contents(Struct, frozen=True):
-    """The totals from the audit of a backup. They include the earlier backups in its chain."""
+    """The totals from the audit of a backup."""
 
     money: Mapping[str, MoneyTotals]
     decisions: int
@@ -211,11 +211,6 @@ def audit_stopped(
 ) -> AuditReport:
     """Audit a stopped cluster, and prevent it from starting meanwhile. See `bank_databases` for ``bank_files``."""
     folder = config.folder
-    if folder.increment(GATEWAY).exists():
-        raise CommandError(
-            f"{folder.root} is an incremental backup, which contains no databases: restore it into a new"
-            " directory, and run the audit there"
-        )
     if (folder.root / MANIFEST).exists() and folder.database(GATEWAY).exists():
         # A backup has a file for every node, although its cluster.yaml may name the live cluster's servers.
         require_known_banks(config, bank_files)

@@ -1,4 +1,4 @@
-"""Reads and writes JSON documents that contain their own checksum: audit checkpoints and backup manifests.
+"""Reads and writes JSON documents that contain their own checksum, such as audit checkpoints.
 
 The checksum detects a file that is damaged or was edited by mistake. It is not a signature: anyone who can write
 the file can also recompute the checksum.
@@ -41,7 +41,7 @@ def read_checked(path: Path, schema: type[Content], kind: str, advice: str) -> t
     """
     try:
         envelope = json.decode(path.read_bytes(), type=_Envelope)
-        if envelope.format != _FORMAT:
+        if envelope.kind == kind and envelope.format != _FORMAT:
             raise CommandError(f"{path} was written by a newer release: use that release")
         if envelope.kind != kind:
             raise CommandError(

@@ -1,4 +1,4 @@
-"""The codes of the supervisor's events and reasons. docs/reference/status-codes.md explains each code.
+"""The codes of the supervisor's events and reasons, and of backup warnings. See docs/reference/status-codes.md.
 
 Programs decide by these codes, and never by the accompanying text. The values are public, so never change one.
 """
@@ -59,3 +59,15 @@ class EventCode(StrEnum):
     APPLIED = "applied"
     NOT_APPLIED = "not-applied"
     CERTIFICATE_RENEWAL = "certificate-renewal"
+
+
+class BackupWarning(StrEnum):
+    """A problem that did not prevent a backup."""
+
+    PREVIOUS_BACKUP_UNUSABLE = auto()
+    HISTORY_REPLACED = auto()
+    HISTORY_REWRITTEN = auto()
+    BACKUP_NOT_PRIVATE = auto()
+    BACKUP_NOT_SYNCED = auto()
+    BACKUP_BUILT_LOCALLY = auto()
+    KEYS_NOT_SAVED = auto()

@@ -22,7 +22,7 @@ from nodes.common.progress import Progress
 from nodes.core import mandates
 from nodes.core.api_keys import KeyStatus
 from nodes.core.hash_chain import HashChain
-from nodes.core.kinds import FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
+from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Outcome, Reason, Transaction
 from nodes.core.payment_requests import cancellation_of
@@ -42,6 +42,7 @@ from nodes.core.registry import (
     secure,
     stamp,
 )
+from nodes.core.roles import Role
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.interface import GatewayStore
@@ -76,6 +77,14 @@ async def _read_users(store: GatewayStore) -> AsyncIterator[list[User]]:
         after = users[-1].name
 
 
+async def list_operators(store: GatewayStore, declared: Iterable[DeclaredUser]) -> list[str]:
+    """Return the names of the enabled operators in ``store``, and of the operators that users.json declares."""
+    names = {user.name for user in declared if user.role is Role.OPERATOR}
+    async for users in _read_users(store):
+        names.update(user.name for user in users if user.role is Role.OPERATOR and user.is_enabled)
+    return sorted(names)
+
+
 # -- the changes after a backup -------------------------------------------------
 
 
@@ -86,7 +95,9 @@ class LaterChanges:
     expiries are written to ``store`` as they are read. `carry_over` writes the changes to users.
     """
 
-    def __init__(self, store: GatewayStore) -> None:
+    def __init__(self, store: GatewayStore, backup_sequence: int = 0) -> None:
+        self.payments = 0
+        """The number of committed transfers between customers after ``backup_sequence`` in the last source."""
         self.endings = 0
         """The number of revocations, cancellations and expiries that were reapplied."""
         self.statuses: dict[str, Kind] = {}
@@ -103,7 +114,7 @@ class LaterChanges:
         """
         self.settings: RegistryChange | None = None
         """The most recent registry change that was made by applying cluster.yaml."""
-        self._store = store
+        self._store, self._backup_sequence = store, backup_sequence
         self._owned_since_us: dict[tuple[str, str], int] = {}
 
     async def read_database(self, records: GatewayRecords) -> bool:
@@ -175,8 +186,16 @@ class LaterChanges:
         self.passwords |= {(user, digest_password(stored.password_hash)): stored for user, stored in passwords}
 
     async def _add_decisions(self, decisions: Iterable[Decision]) -> None:
-        kinds = _ENDINGS | STATUS_CHANGES
-        for page in pages(found for found in decisions if found.transaction.kind in kinds and found.is_committed):
+        kinds, self.payments = _ENDINGS | STATUS_CHANGES, 0
+
+        def select() -> Iterator[Decision]:
+            for decision in decisions:
+                if decision.is_committed and decision.transaction.kind in kinds:
+                    yield decision
+                elif decision.is_committed and decision.transaction.kind in CUSTOMER_TRANSFERS:
+                    self.payments += decision.sequence > self._backup_sequence
+
+        for page in pages(select()):
             transactions = [decision.transaction for decision in page]
             keys = [key for order in transactions for key in (order.key, order.mandate or order.reference) if key]
             known = await self._store.load_decisions(keys)

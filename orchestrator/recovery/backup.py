@@ -1,45 +1,37 @@
-"""Takes a backup: a cluster directory with a consistent copy of the databases, configuration and keys.
+"""Takes a backup: a directory with a consistent copy of the databases and the configuration, but no private keys.
 
 A backup reads the records in the same way as an audit, either from a snapshot of the running nodes or from the
-databases of stopped nodes. A full backup writes the records into new SQLite files, even if the nodes use
-PostgreSQL. An incremental backup writes only the records added since the previous backup (see
-`nodes.storage.increment`), and never modifies the previous backup.
+databases of stopped nodes. It writes them into SQLite files, even if the nodes use PostgreSQL.
 
-Every backup is written under a temporary name. It is renamed only after it has passed an audit and its manifest
-(see `orchestrator.recovery.manifest`) has been written.
+Only the first backup reads the whole history. A later one is a *synthetic full backup*: it copies the previous
+backup's files, appends the newer records, and audits the result from the previous backup's checkpoint. Either way,
+the backup stands alone, and it appears under its name only after its own files have passed the audit.
 """
 
 import asyncio
-import os
 import shutil
-from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import nullcontext, suppress
-from hashlib import sha256
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
 import msgspec
-from msgspec.structs import replace
 
 from interbank import ClientError, Unavailable
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.common.location import Location
-from nodes.common.platform import fsync, fsync_directory
-from nodes.common.progress import Progress
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
-from nodes.storage.errors import DatabaseError, SchemaVersionError
-from nodes.storage.increment import read_bank_increments, read_gateway_increments, write_increment
+from nodes.storage.errors import DatabaseError, NotInChain, SchemaVersionError
 from nodes.storage.interface import Database
 from nodes.storage.webhooks import DumpPage, copy_webhooks, load_webhooks
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_read_lock
-from orchestrator.config.paths import API, README, ClusterFolder
+from orchestrator.config.paths import API, ClusterFolder
 from orchestrator.ops.admin_client import connect_gateway, load_operator_tls
 from orchestrator.ops.api_client import request_api
 from orchestrator.ops.audit import (
@@ -51,59 +43,79 @@ from orchestrator.ops.audit import (
     read_running,
     read_stopped,
 )
-from orchestrator.ops.doctor import DISK_FULL
-from orchestrator.output.errors import CommandError, errors_with_path, sigterm_as_ctrl_c
+from orchestrator.output.codes import BackupWarning
+from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.recovery.manifest import Backup, write_manifest
+from orchestrator.recovery.configuration import copy_configuration
+from orchestrator.recovery.destination import Destination
+from orchestrator.recovery.manifest import Backup, BackupError, Problem, find_backups, write_manifest
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.control import is_responding
+
+BEFORE_RESTORE = "before-restore-"
+"""The prefix of the directory in state/ that keeps what a restore replaced. The Unix time in ns follows it."""
 
 _INCONSISTENT = "no backup was made, because the databases are inconsistent"
 _ATTEMPTS = 3
 _PAGE_TIMEOUT_S = 30.0
-_CHUNK_BYTES = 1024 * 1024
-_RECORD_BYTES = 200
-"""A generous estimate of a compressed decision or journal entry, with its share of the hash chain."""
 
 
-def take_backup(config: ClusterConfig, target: Path, previous: Backup | None = None) -> AuditReport:
-    """Create a backup in the directory ``target`` atomically, and return the audit report of its contents.
+class BadRecords(CommandError):
+    """The records have failed an audit, or cannot be stored."""
 
-    If ``previous`` is given, the new backup is an incremental backup based on it. Raises `CommandError`,
-    `nodes.storage.errors.DatabaseError`, or `interbank.ClientError` if a node is unavailable.
+
+class BackupResult(NamedTuple):
+    """The audit of a new backup, the backup that it was built on, if any, and the text of each warning."""
+
+    report: AuditReport
+    previous: Path | None
+    warnings: Mapping[BackupWarning, str]
+
+
+def take_backup(
+    config: ClusterConfig, target: Path, previous: Path | None = None, *, from_scratch: bool = False
+) -> BackupResult:
+    """Create a backup in the directory ``target`` atomically.
+
+    ``previous`` is the backup to build on, or a directory of backups, and defaults to the parent of ``target``. If
+    it is unusable, or if ``from_scratch`` is set, all records are read. Raises `CommandError`, `DatabaseError`, or
+    `interbank.ClientError` if a node is unavailable.
     """
-    _require_unused(target)
-    since = previous.read_checkpoint() if previous else None
-    with suppress(OSError):
-        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not (target.parent.is_dir() and os.access(target.parent, os.W_OK)):
+    folder = config.folder
+    try:
+        with sigterm_as_ctrl_c(), ExitStack() as stack:
+            destination = Destination(target, folder.state, stack)
+            staging, warnings = ClusterFolder(destination.staging, folder.config_name), destination.warnings
+            key, cluster_id = require_backup_key(folder), folder.read_cluster_id()
+            backups, errors = find_backups(previous or target.parent, key, cluster_id)
+            newest, built = next(iter(backups), None), None
+            # Old backups of release 1.2, or of other clusters, need not be mentioned every night.
+            causes = [error.cause for error in errors if not newest or error.problem is Problem.DAMAGED]
+            if previous and not (backups or errors):
+                causes.append(f"{previous} contains no backup")
+            destination.require_space(_measure_databases(ClusterFolder(newest.path) if newest else folder))
+            if newest and not from_scratch:
+                try:
+                    built = _build(config, staging, newest)
+                except BackupError as error:
+                    causes.append(error.cause)
+                except (CheckpointMismatch, BadRecords):  # If the records are at fault, a full audit names them.
+                    causes.append(f"the cluster's banks or records do not continue those of {newest.path}")
+            report, timeline = built or _build(config, staging, None)
+            if causes:
+                effect = "an earlier backup cannot be restored" if built else "all records were read"
+                warnings[BackupWarning.PREVIOUS_BACKUP_UNUSABLE] = f"{effect}: {causes[-1]}"
+            if newest and not built:
+                warnings.update(_compare_histories(newest, staging, report, folder))
+            copy_configuration(config, staging)
+            destination.publish(write_manifest(staging.root, report, key, cluster_id, timeline))
+    except OSError as error:
         raise CommandError(
-            f"cannot write a backup into {target.parent}: choose a directory that this user can write to"
-        )
-    # The name is random, so that neither a concurrent backup nor another user's symlink can interfere.
-    with (
-        sigterm_as_ctrl_c(),
-        TemporaryDirectory(suffix=".part", prefix=f".{target.name}.", dir=target.parent) as temporary,
-    ):
-        staging = ClusterFolder(Path(temporary, target.name), config.folder.config_name)
-        # A bank that reconnects during the snapshot of a running cluster can cause a spurious finding.
-        for _ in range(_ATTEMPTS):
-            shutil.rmtree(staging.root, ignore_errors=True)
-            try:
-                report = _copy_cluster(config, staging, since, target.parent) or audit_copy(staging, config)
-            except CheckpointMismatch as error:
-                raise CommandError(
-                    "no backup was made, because the history of this cluster does not match the previous backup"
-                    f" {previous and previous.path}: {error}. To continue, take a full backup by omitting --since"
-                ) from error
-            if not (report.findings and _is_running(config)):
-                break
-        require_clean(report, _INCONSISTENT)
-        write_manifest(staging, report, previous, target)
-        _fsync_tree(staging.root)
-        staging.root.replace(target)
-        fsync_directory(target.parent)
-    return report
+            f"the backup failed, because {error.filename or target.parent} cannot be accessed"
+            f" ({error.strerror or error}): check that disk, or choose another directory"
+        ) from error
+    return BackupResult(report, newest.path if newest and built else None, warnings)
 
 
 def announce_backup(config: ClusterConfig) -> None:
@@ -125,46 +137,82 @@ def require_supported_schemas(locations: Iterable[Location]) -> None:
             pass  # A missing or damaged database is what a restore replaces, and fails the audit of a backup.
 
 
+def audit_copy(copy: ClusterFolder, nodes: Iterable[str], since: AuditCheckpoint | None = None) -> AuditReport:
+    """Audit the databases of the gateway and the other ``nodes`` in ``copy``, and its outbox if it has one."""
+    banks = {name: copy.database(name) for name in nodes if name != GATEWAY}
+    return audit_files(copy.database(GATEWAY), banks, read_receipts(copy.outbox), since)
+
+
+def require_clean(report: AuditReport, message: str) -> None:
+    """Raise `BadRecords` with ``message`` and the first findings, if the report has any."""
+    if report.findings:
+        raise BadRecords(f"{message}: {summarize_findings(report.findings)}")
+
+
 def _is_running(config: ClusterConfig) -> bool:
     return bool(config.deployment) or is_responding(config.folder.control_socket)
-
-
-def _require_unused(target: Path) -> None:
-    if target.exists() and (not target.is_dir() or any(target.iterdir())):
-        raise CommandError(f"{target} already exists and is not empty: choose another directory")
-    if target.is_mount():  # A rename cannot replace a mount point.
-        raise CommandError(
-            f"a backup cannot replace the mount point {target}: choose a new directory inside it, such as"
-            f" {target / 'backup'}"
-        )
 
 
 def _measure_databases(folder: ClusterFolder) -> int:
     size_bytes = 0
     for path in (*folder.state.glob("*.db"), *folder.state.glob("*.db-wal")):
-        with suppress(FileNotFoundError):  # The outbox has a WAL only while a shell writes to it.
+        with suppress(OSError):  # The outbox has a WAL only while a shell writes to it.
             size_bytes += path.stat().st_size
     return size_bytes
 
 
-def _require_disk_space(parent: Path, size_bytes: int) -> None:
-    """Refuse to fill a disk, because the nodes may be writing to the same one."""
-    free = shutil.disk_usage(parent).free
-    if free < DISK_FULL + size_bytes:
-        raise CommandError(
-            f"there is not enough space for a backup in {parent}, which has {free / 1024**2:,.0f} MiB free:"
-            " delete old backups, or choose a directory on another disk"
-        )
+def _build(config: ClusterConfig, staging: ClusterFolder, previous: Backup | None) -> tuple[AuditReport, int]:
+    """Fill ``staging`` with databases that pass an audit. Return the report and the gateway's timeline."""
+    since = previous.read_checkpoint() if previous else None
+    # A bank that reconnects during the snapshot of a running cluster can cause a spurious finding.
+    for _ in range(_ATTEMPTS):
+        shutil.rmtree(staging.root, ignore_errors=True)
+        staging.root.mkdir(mode=0o700)
+        staging.state.mkdir(mode=0o700)
+        if previous:
+            previous.copy_databases(previous.nodes, staging, sync=False)
+        timeline = _copy_cluster(config, staging, since)
+        report = audit_copy(staging, config.banks, since)
+        if not (report.findings and _is_running(config)):
+            break
+    require_clean(report, _INCONSISTENT)
+    return report, timeline
 
 
-def _copy_cluster(
-    config: ClusterConfig, staging: ClusterFolder, since: AuditCheckpoint | None, parent: Path
-) -> AuditReport | None:
-    """Fill ``staging``. Also audit an incremental backup, because that needs the cluster's older records."""
-    folder, report = config.folder, None
-    _require_disk_space(parent, 0 if since else _measure_databases(folder))
-    staging.root.mkdir(mode=0o700)
-    staging.state.mkdir(mode=0o700)
+def _compare_histories(
+    previous: Backup, staging: ClusterFolder, report: AuditReport, folder: ClusterFolder
+) -> Iterator[tuple[BackupWarning, str]]:
+    """Warn if the new backup lacks part of the previous backup's history.
+
+    A history that was rewritten on all nodes passes a full audit, so the previous backup is the only evidence.
+    """
+    changed = set()
+    for node, head in previous.manifest.heads.items():
+        database = database_at(staging.database(node))
+        try:
+            if database.exists():  # The gateway's history covers the removal of a bank.
+                with database.read_gateway(head) if node == GATEWAY else database.read_bank(node, head):
+                    pass
+        except NotInChain:
+            changed.add(node)
+    if not changed:
+        return
+    taken_at_us = previous.manifest.created_at_us
+    recovered = {recovery.node for recovery in report.recoveries if recovery.at_us > taken_at_us}
+    restores = (path.name for path in folder.state.glob(f"{BEFORE_RESTORE}*"))
+    is_restored = max(restores, default="") > f"{BEFORE_RESTORE}{taken_at_us * 1000}"
+    text = f"the history of {', '.join(sorted(changed))} no longer contains everything in {previous.path}"
+    if is_restored or changed <= recovered:
+        cause = "restore" if is_restored else "recovery"
+        yield BackupWarning.HISTORY_REPLACED, f"{text}, because of a {cause}: investigate if you know of none"
+    else:
+        advice = "unless you know of one, somebody has rewritten the history, so keep that backup as evidence"
+        yield BackupWarning.HISTORY_REWRITTEN, f"{text}, and no restore or recovery is on record: {advice}"
+
+
+def _copy_cluster(config: ClusterConfig, staging: ClusterFolder, since: AuditCheckpoint | None) -> int:
+    """Write the records that follow ``since`` into ``staging``, and return the gateway's timeline."""
+    folder = config.folder
     with cluster_read_lock(folder.state), nullcontext() if config.deployment else postgres.running(config):
         if not _is_running(config):  # Opening the outbox would migrate it, even if the backup is then refused.
             require_supported_schemas([config.database(GATEWAY)])
@@ -189,16 +237,29 @@ def _copy_cluster(
                     f"cluster.yaml lists the banks {', '.join(sorted(config.banks))}, but the running banks are"
                     f" {', '.join(running)}: run `cluster up` first"
                 )
-            if since:
-                _require_disk_space(parent, (gateway.count + sum(bank.count for bank in banks)) * _RECORD_BYTES)
             _copy_records(gateway, banks, staging, ZoneInfo(config.time_zone), since)
-            if since:
-                report = _audit_increments(staging, gateway, since)
-        if config.deployment and config.deployment.is_operator_copy:
-            atomic_write(staging.config, folder.config.read_bytes())
-        else:
-            copy_configuration(config, staging)
-    return report
+            return gateway.position.timeline
+
+
+def _copy_records(
+    gateway: GatewayRecords,
+    banks: Sequence[BankRecords],
+    staging: ClusterFolder,
+    time_zone: ZoneInfo,
+    since: AuditCheckpoint | None,
+) -> None:
+    nodes: dict[str, GatewayRecords | BankRecords] = {GATEWAY: gateway, **{bank.name: bank for bank in banks}}
+    # A copy of a damaged file would look intact, but it might be missing records.
+    if any(records.file_errors for records in nodes.values()):
+        require_clean(audit(gateway, banks, since=since), _INCONSISTENT)
+    for node, records in nodes.items():
+        try:
+            asyncio.run(copy_node(records, database_at(staging.database(node)), time_zone))
+        except Exception as error:
+            # A store rejects some tampered records, such as a second decision on a payment. An audit names them.
+            require_clean(audit(gateway, banks, since=since), _INCONSISTENT)
+            message = f"no backup was made, because the records of {node} cannot be written: {error}"
+            raise BadRecords(message) from error
 
 
 def _copy_webhooks(config: ClusterConfig, target: Database) -> None:
@@ -231,108 +292,3 @@ async def _fetch_webhooks(config: ClusterConfig) -> AsyncIterator[DumpPage]:
                     raise Unavailable(page)
                 yield page
     raise Unavailable("the API's response is incomplete")
-
-
-def _copy_records(
-    gateway: GatewayRecords,
-    banks: Sequence[BankRecords],
-    staging: ClusterFolder,
-    time_zone: ZoneInfo,
-    since: AuditCheckpoint | None,
-) -> None:
-    nodes: dict[str, GatewayRecords | BankRecords] = {GATEWAY: gateway, **{bank.name: bank for bank in banks}}
-    # A copy of a damaged file would look intact, but it might be missing records.
-    if any(records.file_errors for records in nodes.values()):
-        require_clean(audit(gateway, banks, since=since), _INCONSISTENT)
-    for node, records in nodes.items():
-        try:
-            if since:
-                write_increment(records, staging.increment(node))
-            else:
-                asyncio.run(copy_node(records, database_at(staging.database(node)), time_zone))
-        except Exception as error:
-            # A store rejects some tampered records, such as a second decision on a payment. An audit names them.
-            require_clean(audit(gateway, banks, since=since), _INCONSISTENT)
-            message = f"no backup was made, because the records of {node} cannot be written: {error}"
-            raise CommandError(message) from error
-
-
-def _audit_increments(staging: ClusterFolder, source: GatewayRecords, since: AuditCheckpoint) -> AuditReport:
-    """Audit what was written. The originals of its follow-ups are looked up at the gateway."""
-    gateway = read_gateway_increments([staging.increment(GATEWAY)], since.heads[GATEWAY])
-    banks = [read_bank_increments([staging.increment(name)], since.heads[name]) for name in sorted(since.ledgers)]
-    return audit(replace(gateway, find_earlier=source.find_earlier), banks, read_receipts(staging.outbox), since)
-
-
-# -- shared with restore --------------------------------------------------------
-
-
-def audit_copy(copy: ClusterFolder, config: ClusterConfig) -> AuditReport:
-    """Audit the databases in ``copy``, and its outbox if it has one."""
-    banks = {name: copy.database(name) for name in config.banks}
-    return audit_files(copy.database(GATEWAY), banks, read_receipts(copy.outbox))
-
-
-def require_clean(report: AuditReport, message: str) -> None:
-    """Raise `CommandError` with ``message`` and the first findings, if the report has any."""
-    if report.findings:
-        raise CommandError(f"{message}: {summarize_findings(report.findings)}")
-
-
-def copy_configuration(config: ClusterConfig, target: ClusterFolder) -> None:
-    """Copy cluster.yaml, the users file and, last, the certificates and keys. ``target`` must have no keys yet."""
-    source = config.folder
-    atomic_write(target.config, source.config.read_bytes())
-    if users := relative_users_path(config):
-        atomic_write(target.root / users, config.users.read_bytes())
-    if source.has_certificates:
-        _copy_certificates(source.certs, target.certs.resolve())
-
-
-def _copy_certificates(source: Path, target: Path) -> None:
-    """Fill ``target`` atomically. It may exist with a README, as in a checkout, and keeps that."""
-    partial = target.with_name(".certs.part")
-    shutil.rmtree(partial, ignore_errors=True)
-    shutil.copytree(
-        source,
-        partial,
-        ignore=shutil.ignore_patterns(README),
-        copy_function=lambda file, copy: copy_file(Path(file), Path(copy)),
-    )
-    _fsync_tree(partial)
-    with suppress(FileNotFoundError):
-        (target / README).rename(partial / README)
-    partial.replace(target)
-
-
-def relative_users_path(config: ClusterConfig) -> Path | None:
-    """Return the path of the users file relative to the cluster's directory.
-
-    Returns None if the file is outside that directory, in which case backups do not include it.
-    """
-    users = Path(os.path.normpath(config.users))
-    return users.relative_to(config.folder.root) if users.is_relative_to(config.folder.root) else None
-
-
-def copy_file(source: Path, target: Path, progress: Progress | None = None) -> str:
-    """Copy a file durably to ``target``, which must not exist, and return the SHA-256 of the copied data.
-
-    The copy is readable only by its owner. ``progress`` is advanced by the number of bytes copied.
-    """
-    digest = sha256()
-    descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with errors_with_path(target), os.fdopen(descriptor, "wb") as copy, source.open("rb") as file:
-        while chunk := file.read(_CHUNK_BYTES):
-            digest.update(chunk)
-            copy.write(chunk)
-            if progress:
-                progress.advance(len(chunk))
-        copy.flush()
-        fsync(copy.fileno())
-    return digest.hexdigest()
-
-
-def _fsync_tree(root: Path) -> None:
-    for path in (root, *root.rglob("*")):
-        if path.is_dir():
-            fsync_directory(path)

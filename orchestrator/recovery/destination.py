@@ -97,12 +97,11 @@ def _require_usable(target: Path) -> None:
 
 def _is_supported(call: Callable[..., object], *arguments: object) -> bool:
     try:
-        call(*arguments)
+        return call(*arguments) is not False
     except OSError as error:
         if error.errno in _DISK_FAILURES:
             raise
         return False
-    return True
 
 
 def _probe(directory: Path) -> Iterator[tuple[BackupWarning, str]]:

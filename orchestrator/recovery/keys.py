@@ -23,7 +23,6 @@ from orchestrator.pki.certificates import ensure_certificates, ensure_token_key,
 from orchestrator.pki.hmac_keys import read_hmac_key, write_hmac_key
 from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.key_file import RELATIVE, Files, read_key_file
-from orchestrator.pki.key_file import unsaved_keys_warning as unsaved_keys_warning  # noqa: PLC0414
 from orchestrator.pki.revocation import known_revocations, write_revocations
 from orchestrator.pki.x509 import load_certificate, valid_from
 from orchestrator.proxy.addresses import GATEWAY

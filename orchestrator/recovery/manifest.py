@@ -229,7 +229,7 @@ def open_backup(path: Path, key: bytes | None, cluster_id: str = "", *, unauthen
             problem, cause = Problem.UNAUTHENTICATED, "its manifest has no HMAC"
             advice = f"if you took this backup with release 1.2, {_IF_TRUSTED}"
         elif key and hmac.compare_digest(envelope.hmac.encode(), _sign(key, bytes(envelope.content)).encode()):
-            return Backup(path, manifest, is_authenticated=True)
+            return _verify_small_files(Backup(path, manifest, is_authenticated=True))
         elif key and manifest.key_fingerprint == fingerprint(key):
             raise BackupError(Problem.DAMAGED, f"{path / MANIFEST} was changed after the backup was taken")
         elif cluster_id and manifest.cluster_id and manifest.cluster_id != cluster_id:
@@ -245,6 +245,14 @@ def open_backup(path: Path, key: bytes | None, cluster_id: str = "", *, unauthen
     if not unauthenticated:
         raise BackupError(problem, f"{path} cannot be authenticated, because {cause}", advice)
     return Backup(path, manifest, is_authenticated=False)
+
+
+def _verify_small_files(backup: Backup) -> Backup:
+    """Refuse an edited configuration even if the caller does not need it, because the edit is a sign of attack."""
+    for name in backup.manifest.files:
+        if not name.startswith("state/"):
+            backup.read(name)
+    return backup
 
 
 def _sign(key: bytes, content: bytes) -> str:
@@ -280,7 +288,8 @@ def _upgrade(old: _ManifestOf12, path: Path) -> Manifest:
         )
     files = {f"state/{name}": digest for name, digest in old.files.items()}
     files |= {f"certs/{name}": digest for name, digest in old.keys.items()}
-    return Manifest(old.created_at_us, old.contents, old.heads, _list_files(path, "*") | files)
+    files |= {name: "" for name in _list_files(path, "**/*") if not name.startswith(("state/", "certs/"))}
+    return Manifest(old.created_at_us, old.contents, old.heads, files)
 
 
 def _list_directory(path: Path) -> Manifest:

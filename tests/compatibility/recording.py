@@ -22,7 +22,6 @@ from interbank.v1 import passkey_pb2, passkey_pb2_grpc, payment_pb2, payment_pb2
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.recovery.manifest import find_newest
 from orchestrator.supervisor.postmaster import find_programs
 from tests.compatibility.openapi import current_document
 from tests.e2e.test_webhooks import ENDPOINTS, Customer
@@ -114,7 +113,6 @@ def _make_history(cluster: RunningCluster) -> dict:
         _add_passkey(cluster, "charlie")
         paths = "/v1/payments?limit=100", "/v1/balances", "/v1/events?limit=100", ENDPOINTS
         responses = {path: bob.call("GET", path) for path in paths}
-    cluster.run("backup", "backups/incremental", "--since", "backups/full")
     cluster.run("down")
     return responses | {"open_authorization": str(UUID(bytes=still_open.payment_id)), "checkout": checkout}
 
@@ -183,12 +181,12 @@ def restore(recording: Path, cluster: RunningCluster, postgres: Postgres | None)
 
 
 def unpack_recovery_files(recording: Path, cluster: RunningCluster) -> Path:
-    """Add the recorded commit log and backups to a cluster from `restore`. Return the newest backup."""
+    """Add the recorded commit log and backups to a cluster from `restore`. Return the full backup."""
     for path in recording.glob("recovery/**/*.gz"):
         target = cluster.folder / path.relative_to(recording / "recovery").with_suffix("")
         target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         target.write_bytes(read(path))
-    return find_newest(cluster.folder / "backups").path
+    return cluster.folder / "backups/full"
 
 
 def read(path: Path) -> bytes:

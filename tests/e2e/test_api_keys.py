@@ -266,7 +266,7 @@ def test_a_restore_keeps_keys_with_their_limits_and_brings_back_no_revoked_one(c
     cluster.run("backup")
     cluster.run("user", "revoke-key", "alice", revoked.key.id, "--reason", "published")
     cluster.run("down")
-    cluster.run("restore", *map(str, cluster.folder.glob("backups/*")))
+    cluster.run("restore", "--yes", *map(str, cluster.folder.glob("backups/*")))
     cluster.run("up")
     assert "was revoked" in http(revoked.secret).get("/v1/balances").text
     assert pay(http(kept.secret)).json()["payment"]["reason"] == OVER

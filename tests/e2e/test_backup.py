@@ -20,16 +20,21 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
         client.login("dave", "dave123")
         client.change_password("dave123", NEW_PASSWORD)
     with Customers(cluster.folder) as customers:
+        cluster.run("backup")
+        customers.pay_more(20)
         saved = json.loads(cluster.run("backup", "-o", "json").stdout)
         customers.pay_more(20)
     assert not customers.failures
+    assert saved["is_incremental"]
+    cluster.run("keys", "save", keys := str(tmp_path / "keys"))
     backup = Path(saved["backup"])
     assert {path.stat().st_mode & 0o777 for path in (backup, *backup.rglob("*"))} == {0o700, 0o600}
     cluster.run("down")  # The restored cluster.yaml has the same ports.
 
-    with RunningCluster(tmp_path) as restored:
-        output = restored.run("restore", str(backup), "--uncertain-access", "keep").stderr
-        assert output.startswith("Restored the databases, configuration and certificates from")
+    with RunningCluster(tmp_path / "new") as restored:
+        (restored.folder / "cluster.yaml").unlink()
+        output = restored.run("restore", "--yes", str(backup), "--keys", keys, "--uncertain-access", "keep").stderr
+        assert "Restored the databases, configuration and certificates from" in output
         assert f"{saved['decisions']:,} transactions, money OK 38,000.00 INR" in output
         assert "repeat `cluster certs revoke`" in output
         restored.run("up")

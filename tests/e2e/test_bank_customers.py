@@ -188,7 +188,7 @@ def test_a_restore_keeps_later_enrolments_and_removals_and_no_log_has_the_secret
     as_hdfc(cluster, "remove", "leaver")
     as_hdfc(cluster, "enrol", "joiner", "--subject", "c-1005")
     cluster.run("down")
-    cluster.run("restore", *map(str, cluster.folder.glob("backups/*")))
+    cluster.run("restore", "--yes", *map(str, cluster.folder.glob("backups/*")))
     cluster.run("up")
     assert {"leaver": "removed", "joiner": "enrolled"}.items() <= as_hdfc(cluster, "ls").items()
     page = open_page(cluster, "", "/account")

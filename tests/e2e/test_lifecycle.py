@@ -143,12 +143,13 @@ def test_a_renamed_bank_is_not_added(cluster, edit):
 def test_a_wipe_returns_to_a_fresh_checkout_from_which_a_backup_runs_in_the_foreground(cluster, tmp_path):
     ca = (cluster.folder / "certs/ca/ca.crt").read_bytes()
     cluster.run("backup", str(tmp_path / "backup"))
+    cluster.run("keys", "save", keys := str(tmp_path / "keys"))
     running = pids(cluster).values()
     cluster.run("down", "--wipe", "--yes")
     assert not any(map(is_alive, running))
     assert sorted(str(path.relative_to(cluster.folder)) for path in cluster.folder.rglob("*")) == CHECKOUT
 
-    cluster.run("restore", str(tmp_path / "backup"), "--uncertain-access", "keep")
+    cluster.run("restore", "--yes", str(tmp_path / "backup"), "--keys", keys, "--uncertain-access", "keep")
     assert (cluster.folder / "certs/ca/ca.crt").read_bytes() == ca
     assert (cluster.folder / "certs/README.md").read_bytes() == (ROOT / "certs/README.md").read_bytes()
     with cluster.begin("up", "--foreground", "-o", "json", stdout=subprocess.PIPE) as foreground:

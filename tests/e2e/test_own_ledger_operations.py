@@ -142,7 +142,7 @@ def test_a_restored_cluster_does_not_vote_until_the_later_payments_are_undone_in
     with ThreadPoolExecutor(1) as threads, begin_hold(cluster, threads):
         os.kill(cluster.nodes()["ICICI"].pid, signal.SIGKILL)
         cluster.run("down")
-    assert "`cluster reconcile HDFC --correct" in cluster.run("restore", "backup").stderr
+    assert "`cluster reconcile HDFC --correct" in cluster.run("restore", "--yes", "backup").stderr
     assert "hint: cluster reconcile HDFC" in cluster.run("up", expect=16).stdout
     assert_stopped(cluster)
     assert correct(cluster)["newly_unapplied_minor"] == {"bob": -5_000}

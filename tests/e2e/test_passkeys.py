@@ -321,7 +321,7 @@ def test_a_removed_passkey_stays_removed_after_a_restore_and_a_recovery(cluster,
         expect(owner.locator("#receipt")).to_contain_text("Paid ₹1.00")
 
     cluster.run("down")
-    cluster.run("restore", str(tmp_path / "backup"))
+    cluster.run("restore", "--yes", str(tmp_path / "backup"))
     assert_removed("restored")
     cluster.run("down")
     for path in (cluster.folder / "state").glob("gateway.db*"):

@@ -71,11 +71,13 @@ def test_every_command_works_with_replicas(tmp_path):
         cluster.run("certs", "rotate", "SBI")
         cluster.run("up")
         backup = json.loads(cluster.run("backup", "-o", "json").stdout)["backup"]
+        cluster.run("keys", "save", keys := str(tmp_path / "keys"))
         cluster.run("down")
         assert audited_payments(cluster, "--files") == 1
 
     with RunningCluster(tmp_path / "new") as restored:
-        restored.run("restore", backup, "--uncertain-access", "keep")
+        (restored.folder / "cluster.yaml").unlink()
+        restored.run("restore", "--yes", backup, "--keys", keys, "--uncertain-access", "keep")
         assert not list(restored.folder.glob("state/*.db"))
         restored.run("up")
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")

@@ -95,7 +95,7 @@ def test_a_secured_account_stays_so_after_a_restore_and_a_recovery(cluster, open
 
     assert_secured()
     cluster.run("down")
-    cluster.run("restore", str(tmp_path / "backup"))
+    cluster.run("restore", "--yes", str(tmp_path / "backup"))
     cluster.run("up")
     assert_secured()
     cluster.run("down")

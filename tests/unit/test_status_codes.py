@@ -21,13 +21,15 @@ from nodes.gateway.registry.opening import AccountOpener
 from nodes.http_api.election import Election
 from nodes.replica.node import Node
 from nodes.telemetry.disk import DiskMonitor
-from orchestrator.output.codes import EventCode, ReasonCode
+from orchestrator.output.codes import BackupWarning, EventCode, ReasonCode
 from tests.support.statuses import codes_from
 
 
 def test_the_reference_lists_exactly_the_codes_that_exist():
     page = (Path(__file__).parents[2] / "docs/reference/status-codes.md").read_text()
-    assert re.findall(r"(?m)^\| `(.+?)` \|", page) == [*filter(None, (*WarningCode, *ReasonCode, *EventCode))]
+    assert re.findall(r"(?m)^\| `(.+?)` \|", page) == [
+        *filter(None, (*WarningCode, *ReasonCode, *EventCode, *BackupWarning))
+    ]
 
 
 def test_a_client_of_release_1_2_still_receives_the_text_of_a_warning():

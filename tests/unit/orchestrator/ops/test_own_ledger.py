@@ -83,7 +83,8 @@ def test_a_restored_bank_is_stopped_and_the_command_says_so(folder, run, tmp_pat
     backup = tmp_path_factory.mktemp("backups") / "backup"
     assert shutil.copytree(folder.root, backup) if is_folder_copy else run("backup", str(backup)).code == 0
     assert not is_stopped(folder)
-    assert "`cluster reconcile SBI --correct" in run("restore", str(backup), KEEP).stderr
+    options = ["--unauthenticated"] if is_folder_copy else []
+    assert "`cluster reconcile SBI --correct" in run("restore", "--yes", str(backup), KEEP, *options).stderr
     assert is_stopped(folder)
     assert_intact(run)
 
@@ -91,7 +92,9 @@ def test_a_restored_bank_is_stopped_and_the_command_says_so(folder, run, tmp_pat
 def test_a_restore_says_which_database_must_move_to_another_host(folder, run):
     assert run("backup", "saved").code == 0
     folder.config.write_text(folder.config.read_text().replace("SBI: {", "SBI: {runs: elsewhere, "))
-    (note,) = (line for line in run("restore", "saved", KEEP).stderr.splitlines() if "another host" in line)
+    (note,) = (
+        line for line in run("restore", "--yes", "saved", KEEP).stderr.splitlines() if "another host" in line
+    )
     assert f"move {folder.database('SBI')} to state/ there" in note
 
 

@@ -22,7 +22,7 @@ from orchestrator.pki.revocation import resolve_identity, revoke_all
 from orchestrator.pki.rotation import select_leaves
 from orchestrator.pki.signing_requests import create_request, sign_request
 from orchestrator.pki.x509 import get_extension, load_certificate
-from orchestrator.recovery.backup import copy_configuration
+from orchestrator.recovery.configuration import copy_configuration
 from tests.support.tools import require_programs
 
 P256 = "-newkey ec -pkeyopt ec_paramgen_curve:P-256"

@@ -3,14 +3,12 @@
 import os
 import shutil
 import signal
-import sys
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
-import psutil
 import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
@@ -30,13 +28,14 @@ from orchestrator.config.lock import file_lock
 from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.ops.audit import Contents, read_stopped
 from orchestrator.output.errors import CommandError
+from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.pki.key_file import save_keys
 from orchestrator.recovery import backup as backup_module
 from orchestrator.recovery import restore as restore_module
 from orchestrator.recovery.access import AccessChoice
-from orchestrator.recovery.backup import relative_users_path, take_backup
-from orchestrator.recovery.restore import recover_node
+from orchestrator.recovery.backup import take_backup
+from orchestrator.recovery.manifest import Backup
 from orchestrator.supervisor.preflight import require_databases
-from orchestrator.supervisor.process import module_command
 from tests.support.checkout import (
     assert_checkout_behaves_like,
     charge,
@@ -46,10 +45,7 @@ from tests.support.checkout import (
 )
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, write_history
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
-from tests.support.processes import command_line, is_alive
-from tests.support.recovery import declare_in_file
-from tests.support.timing import wait_until
+from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 
 CONFIG = "banks:\n" + "".join(
     f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
@@ -66,8 +62,7 @@ def folder(tmp_path):
     folder.state.mkdir(parents=True)
     folder.config.write_text(CONFIG)
     (folder.root / "users.json").write_text('{"users": []}')
-    folder.ca_key.parent.mkdir(parents=True)
-    folder.ca_key.write_text("the key of then")
+    list(ensure_certificates(load_config(folder.config)))
     pay(folder)
     return folder
 
@@ -89,7 +84,12 @@ def at_gateway(folder, call):
 
 def save(folder):
     into = folder.root / "saved"
-    return into, take_backup(load_config(folder.config), into)
+    return into, take_backup(load_config(folder.config), into).report
+
+
+def saved_keys(folder):
+    save_keys(load_config(folder.config), path := folder.root.with_name("keys"))
+    return path
 
 
 def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
@@ -100,7 +100,11 @@ def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
     left.write_text("of a node that was killed")
     newest = folder.database("gateway").read_bytes()
     restored = restore_backup(folder, backup)
-    assert (restored.contents.decisions, report.decisions, restored.includes_configuration) == (1, 1, False)
+    assert (restored.contents.decisions, report.decisions, restored.configuration.is_users_file_old) == (
+        1,
+        1,
+        False,
+    )
     assert folder.ca_key.read_text() == "the key of now"
     assert not left.exists()
     assert (restored.previous_files / left.name).read_text() == "of a node that was killed"
@@ -166,7 +170,7 @@ def test_a_restore_revives_no_session_and_no_password_that_was_replaced_under_re
     choose(alice=now)
     if not is_here:
         folder.database("gateway").unlink()
-    restore_backup(folder, backup)
+    restore_backup(folder, backup, unauthenticated=not is_backup)
     assert at_gateway(folder, lambda store: store.sessions()) == []
     overrides = at_gateway(folder, lambda store: store.registry.read_passwords(0, 9))
     assert overrides == {"alice": now if is_here else then, "bob": then}
@@ -224,17 +228,19 @@ def test_restoring_a_folder_of_killed_nodes_includes_their_wal_files(folder):
     copied = Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
     running.stop()
     assert list(copied.glob("state/*.db-wal")), "as a power cut leaves them"
-    assert restore_backup(folder, copied).contents.decisions == 2
+    assert restore_backup(folder, copied, unauthenticated=True).contents.decisions == 2
     assert not list(folder.state.glob("*.db-wal"))
-    assert take_backup(load_config(folder.config), folder.root / "saved").decisions == 2, "of what lies there now"
+    assert take_backup(load_config(folder.config), folder.root / "saved").report.decisions == 2, (
+        "of what lies there now"
+    )
 
 
-@pytest.mark.parametrize("name", ["saved", ".saved.part"])
+@pytest.mark.parametrize("name", ["saved", ".cluster-backup-planted.part"])
 def test_a_backup_does_not_follow_a_planted_symlink(folder, tmp_path, name):
     theirs = tmp_path / "theirs"
     theirs.mkdir()
     (folder.root / name).symlink_to(theirs)
-    with suppress(OSError):
+    with suppress(CommandError):
         save(folder)
     assert list(theirs.iterdir()) == []
 
@@ -251,7 +257,7 @@ def test_a_terminated_backup_leaves_no_partial_copy(folder, monkeypatch):
     monkeypatch.setattr(backup_module, "audit_copy", lambda *_: signal.raise_signal(signal.SIGTERM))
     with pytest.raises(KeyboardInterrupt):
         save(folder)
-    assert not list(folder.root.glob(".saved*"))
+    assert not list(folder.root.glob(".*.part"))
 
 
 def test_a_restore_that_crashes_halfway_loses_no_file_and_can_be_repeated(folder, monkeypatch):
@@ -279,7 +285,7 @@ def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_r
     break_restore(folder, backup, monkeypatch, Path, "replace")
     with pytest.raises(CommandError, match="run `cluster restore` again"):
         require_databases(load_config(folder.config))
-    break_restore(folder, backup, monkeypatch, restore_module, "verify_file", is_killed=False)
+    break_restore(folder, backup, monkeypatch, Backup, "copy_databases", is_killed=False)
     with pytest.raises(CommandError, match="run `cluster restore` again"):
         require_databases(load_config(folder.config))
     restore_backup(folder, backup)
@@ -288,7 +294,7 @@ def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_r
 
 def test_a_cluster_starts_after_a_restore_that_was_killed_before_it_replaced_anything(folder, monkeypatch):
     backup, _ = save(folder)
-    break_restore(folder, backup, monkeypatch, restore_module, "verify_file")
+    break_restore(folder, backup, monkeypatch, Backup, "copy_databases")
     require_databases(load_config(folder.config))
 
 
@@ -306,34 +312,24 @@ def fail(*_):
     raise OSError("the disk fails")
 
 
-def test_a_restore_into_a_new_folder_includes_configuration_and_keys(folder):
-    backup, _ = save(folder)
-    shutil.rmtree(folder.certs)
-    folder.config.write_text("banks: {}")
-    restored = restore_backup(folder, backup)
-    assert restored.includes_configuration
-    assert (folder.config.read_text(), folder.ca_key.read_text()) == (CONFIG, "the key of then")
-    assert (restored.previous_files / "cluster.yaml").read_text() == "banks: {}"
-
-
 def test_the_configuration_of_a_backup_turns_no_second_approver_off(folder):
     folder.config.write_text(f"{CONFIG}\nsecond_approver: false\n")
     backup, _ = save(folder)
+    keys = saved_keys(folder)
     shutil.rmtree(folder.certs)
-    restore_backup(folder, backup)
+    folder.config.unlink()
+    restore_backup(folder, backup, keys_file=keys)
     assert folder.config.read_text() == f"{CONFIG}\n# second_approver: false\n"
 
 
-def test_a_new_folder_may_have_its_state_on_another_disk(folder):
+def test_a_new_folder_receives_the_configuration_and_keys_even_if_its_state_is_on_another_disk(folder):
     backup, _ = save(folder)
     new = ClusterFolder(folder.root.with_name("new"))
     new.root.mkdir()
-    new.config.write_text("banks: {}")
     with TemporaryDirectory(dir="/dev/shm") as disk:
         new.state.symlink_to(disk)
-        restored = restore_backup(new, backup)
-        assert (new.config.read_text(), new.ca_key.read_text()) == (CONFIG, "the key of then")
-        assert (restored.previous_files / "cluster.yaml").read_text() == "banks: {}"
+        assert restore_backup(new, backup, keys_file=saved_keys(folder)).configuration.is_users_file_old
+        assert (new.config.read_text(), new.ca_key.read_text()) == (CONFIG, folder.ca_key.read_text())
 
 
 def test_a_restore_in_a_subfolder_does_not_touch_the_cluster_above(folder, monkeypatch):
@@ -345,7 +341,7 @@ def test_a_restore_in_a_subfolder_does_not_touch_the_cluster_above(folder, monke
     assert (done.exit_code, list(folder.state.glob("before-restore-*"))) == (1, [])
     assert "there is no cluster.yaml here: `cluster init` creates one" in str(done.exception)
     monkeypatch.chdir(folder.root)
-    assert CliRunner().invoke(restore, [str(backup), "--uncertain-access=keep"]).exit_code == 0
+    assert CliRunner().invoke(restore, [str(backup), "--yes", "--uncertain-access=keep"]).exit_code == 0
 
 
 def test_a_backup_with_an_unknown_bank_is_not_restored(folder):
@@ -365,7 +361,7 @@ def test_inconsistent_databases_are_neither_backed_up_nor_restored(folder):
         restore_backup(folder, old)
     (old / MANIFEST).unlink()  # As in a copy of a stopped cluster.
     with pytest.raises(CommandError, match="was not restored"):
-        restore_backup(folder, old)
+        restore_backup(folder, old, unauthenticated=True)
     assert gateway.read_bytes() == newest
     shutil.copy(old / "state" / "HDFC.db", folder.state)
     with pytest.raises(CommandError, match="no backup was made"):
@@ -477,21 +473,24 @@ def test_only_its_owner_can_change_the_folder_of_all_backups(folder):
 
 
 def test_a_users_file_outside_the_folder_is_not_saved(folder):
-    assert relative_users_path(load_config(folder.config)) == Path("users.json")
+    (folder.root / "users.json").rename(folder.root.with_name("users.json"))
     folder.config.write_text(f"users: ../users.json\n{CONFIG}")
-    assert relative_users_path(load_config(folder.config)) is None
+    save(folder)
+    assert not list(folder.root.rglob("users.json"))
 
 
 @pytest.mark.parametrize("users", ["cluster", "nodes/bank/__main__.py", "sitecustomize.py"])
 def test_a_backup_cannot_install_a_program_as_its_users_file(folder, users):
     backup, _ = save(folder)
     shutil.rmtree(folder.certs)
+    folder.config.unlink()
+    (backup / MANIFEST).unlink()
     (backup / "cluster.yaml").write_text(f"users: {users}\n{CONFIG}")
     (backup / users).parent.mkdir(parents=True, exist_ok=True)
     (backup / users).write_text("import theirs")
     newest = folder.database("gateway").read_bytes()
     with pytest.raises(ConfigError, match="not valid JSON"):
-        restore_backup(folder, backup)
+        restore_backup(folder, backup, unauthenticated=True)
     assert not (folder.root / users).exists()
     assert folder.database("gateway").read_bytes() == newest
 
@@ -501,54 +500,14 @@ def test_an_older_database_is_neither_backed_up_nor_restored_nor_replaced(folder
     def databases(cluster):
         return {path.name: path.read_bytes() for path in cluster.state.glob("*.db*")}
 
-    backup, _ = save(folder)
-    for older in (folder, ClusterFolder(backup)):
-        alter(older.database(node), "PRAGMA application_id = 0")
-        before = databases(older)
-        with pytest.raises(SchemaVersionError, match=f"{older.database(node)} was written by an older version"):
-            restore_backup(folder, backup)
-        with pytest.raises(SchemaVersionError, match=f"{older.database(node)} was written by an older version"):
-            take_backup(load_config(older.config), folder.root / "another")
-        assert databases(older) == before
-
-
-def test_no_database_is_recovered_while_the_cluster_is_up(folder):
-    with file_lock(folder.supervisor_lock), pytest.raises(CommandError, match="the cluster is up"):
-        recover_node(load_config(folder.config), "gateway", {}, actor="eve", reason="lost", dry_run=False)
-
-
-def test_the_progress_of_a_recovery_reaches_the_stderr_of_the_command(folder, monkeypatch, capfd):
-    script = "import os, sys; os.write(int(sys.argv[-1].removeprefix('--progress-fd=')), b'50 %'); print('{}')"
-    monkeypatch.setattr(restore_module, "module_command", lambda _: (sys.executable, "-c", script))
-    assert recover_node(load_config(folder.config), "HDFC", {}, actor="eve", reason="lost", dry_run=False) == {}
-    assert capfd.readouterr().err == "50 %"
-
-
-def test_a_terminated_recovery_stops_its_process(folder, monkeypatch):
-    """Otherwise the gateway of the next `cluster up` would find its database locked."""
-    pid_file = folder.root / "pid"
-    # The output exceeds the pipe, so the signal comes only once the command is waiting for the process.
-    script = f"echo $$ > {pid_file}; head -c 1M /dev/zero; kill -TERM $PPID; exec sleep 60"
-    monkeypatch.setattr(restore_module, "module_command", lambda _: ("sh", "-c", script))
-    with pytest.raises(KeyboardInterrupt):
-        recover_node(load_config(folder.config), "gateway", {}, actor="eve", reason="lost", dry_run=False)
-    assert not psutil.pid_exists(int(pid_file.read_text()))
-
-
-def test_a_killed_recovery_replaces_no_database_afterwards(folder):
-    """Its lock is gone, so the cluster or another recovery may have started."""
-    declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
-    folder.database("HDFC").unlink()
-    command = [*module_command("orchestrator"), "recover", "HDFC", "--reason=lost", f"--file={folder.config}"]
-    with psutil.Popen(command) as parent:
-        wait_until(
-            lambda: any("orchestrator.recovery" in command_line(child) for child in parent.children()),
-            "its worker",
-        )
-        [worker] = parent.children()
-        worker.suspend()
-        parent.kill()
-    with suppress(psutil.NoSuchProcess):
-        worker.resume()
-    wait_until(lambda: not is_alive(worker), "the end of the worker")
-    assert not folder.database("HDFC").exists()
+    older = ClusterFolder(shutil.copytree(folder.root, folder.root.with_name("older")))
+    alter(older.database(node), "PRAGMA application_id = 0")
+    before = databases(older), databases(folder)
+    for action in (
+        lambda: restore_backup(older, save(folder)[0]),
+        lambda: restore_backup(folder, older.root, unauthenticated=True),
+        lambda: save(older),
+    ):
+        with pytest.raises(SchemaVersionError, match=f"{node}.db was written by an older version"):
+            action()
+    assert (databases(older), databases(folder)) == before

@@ -55,11 +55,11 @@ def test_a_restore_brings_back_the_webhooks_of_the_backup_or_none(folder, conten
     assert saved.stat().st_mode & 0o777 == 0o600
     at_store(folder, lambda store: store.delete_endpoint(SHOP.id))
     at_store(folder, lambda store: store.add_endpoint(OTHER))
-    assert "since then must do so again" in run("restore", "saved", "--uncertain-access=keep").stderr
+    assert "since then must do so again" in run("restore", "--yes", "saved", "--uncertain-access=keep").stderr
     assert at_store(folder, read) == contents
     saved.unlink()
     (folder.root / "saved" / MANIFEST).unlink()
-    assert run("restore", "saved", "--uncertain-access=keep").code == 0
+    assert run("restore", "--yes", "saved", "--unauthenticated", "--uncertain-access=keep").code == 0
     assert at_store(folder, read) == ([], [], [])
 
 
@@ -70,7 +70,10 @@ def test_no_cursor_in_a_backup_is_ahead_of_the_gateways_snapshot(folder, run, mo
         return read(*arguments)
 
     monkeypatch.setattr(backup_module, "read_stopped", advance_and_read)
-    assert (run("backup", "saved").code, run("restore", "saved", "--uncertain-access=keep").code) == (0, 0)
+    assert (run("backup", "saved").code, run("restore", "--yes", "saved", "--uncertain-access=keep").code) == (
+        0,
+        0,
+    )
     assert at_store(folder, lambda store: store.endpoint(SHOP.id)).cursor == "c1"
 
 
@@ -78,9 +81,14 @@ def test_a_backup_with_a_damaged_store_is_not_restored(folder, contents, run):
     run("backup", "saved")
     saved = folder.root / "saved/state/api.db"
     saved.write_bytes(saved.read_bytes()[:8192].ljust(saved.stat().st_size, b"x"))
-    assert "api.db was changed after the backup" in run("restore", "saved", "--uncertain-access=keep").stderr
+    assert (
+        "api.db was changed after the backup" in run("restore", "--yes", "saved", "--uncertain-access=keep").stderr
+    )
     (folder.root / "saved" / MANIFEST).unlink()  # As in a copy of a stopped cluster.
-    assert "api.db is corrupt" in run("restore", "saved", "--uncertain-access=keep").stderr
+    assert (
+        "api.db is corrupt"
+        in run("restore", "--yes", "saved", "--unauthenticated", "--uncertain-access=keep").stderr
+    )
     assert at_store(folder, read) == contents
 
 

@@ -157,5 +157,17 @@ def test_a_restore_in_a_new_folder_leaves_the_original_database_alone(folder, mi
     migrate("HDFC")
     assert run("backup", "saved").code == 0
     run("init", "rehearsal")
-    assert "still contains the data of HDFC" in run("restore", "../saved", folder=folder.root / "rehearsal").stderr
+    run("keys", "save", keys := str(folder.root / "keys"))
+    assert (
+        "still contains the data of HDFC"
+        in run(
+            "restore",
+            "--yes",
+            "../saved",
+            "--keys",
+            keys,
+            "--uncertain-access=keep",
+            folder=folder.root / "rehearsal",
+        ).stderr
+    )
     assert not (folder.root / "rehearsal/certs").exists()

@@ -25,7 +25,7 @@ from tests.support.recovery import log_location, logging_commits, rebuild_gatewa
 from tests.support.registry import banks_request
 from tests.support.timing import wait_until
 from tests.unit.gateway.administered import Administered, entry, hash_cheaply
-from tests.unit.orchestrator.recovery.test_backup import BANKS, folder, pay, save  # noqa: F401 - a fixture
+from tests.unit.orchestrator.recovery.test_backup import BANKS, folder, pay, save, saved_keys  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - the imported fixture
 
@@ -286,6 +286,7 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder
             )
 
     asyncio.run(edit_file())
+    keys = saved_keys(folder)
     shutil.rmtree(folder.certs)
     folder.database("gateway").unlink()
     if is_interrupted:  # just after the certificates were copied, so that the folder no longer looks new
@@ -293,13 +294,13 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder
             patch("orchestrator.recovery.restore._replace_databases", side_effect=KeyboardInterrupt),
             pytest.raises(KeyboardInterrupt),
         ):
-            restore_backup(folder, backup, "priya")
-    result = restore_backup(folder, backup, "priya")
+            restore_backup(folder, backup, "priya", keys_file=keys)
+    result = restore_backup(folder, backup, "priya", keys_file=keys)
     assert asyncio.run(who_can_log_in(folder)) == {
         ("alice", NEW): Role.CUSTOMER,
         ("dave", "dave123"): Role.OPERATOR,
     }
-    assert (result.access.uncertain, result.includes_configuration) == (None, True)
+    assert (result.access.uncertain, result.configuration.is_users_file_old) == (None, True)
 
 
 def test_a_file_that_the_operator_has_reverted_to_that_of_the_backup_still_withdraws_a_role(folder, backup):

@@ -50,14 +50,14 @@ def test_one_old_database_prevents_a_start_and_a_restore_in_either_direction(fol
     current = ClusterFolder(shutil.copytree(folder.root, tmp_path / "current"))
     mark_as_old(folder, node)
     assert_refused(tmp_path, lambda: prepare(load_config(folder.config)))
-    assert_refused(tmp_path, lambda: restore_backup(current, folder.root, "dave"))
-    assert_refused(tmp_path, lambda: restore_backup(folder, current.root, "dave"))
+    assert_refused(tmp_path, lambda: restore_backup(current, folder.root, "dave", unauthenticated=True))
+    assert_refused(tmp_path, lambda: restore_backup(folder, current.root, "dave", unauthenticated=True))
 
 
 def test_a_refused_backup_or_audit_does_not_migrate_the_outbox(folder):
     mark_as_old(folder, "gateway")
     assert_refused(folder.root, lambda: take_backup(load_config(folder.config), folder.root / "saved"))
-    assert_refused(folder.root, lambda: audit_copy(folder, load_config(folder.config)))
+    assert_refused(folder.root, lambda: audit_copy(folder, load_config(folder.config).banks))
 
 
 def test_the_http_api_does_not_checkpoint_a_database_that_it_refuses(folder):
