@@ -169,8 +169,9 @@ def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: Clu
     """Generate a directory from which you can operate the cluster on another host.
 
     DIR is the output directory, and defaults to ./operator. It receives cluster.yaml and the operator's
-    certificate and private key. No other private key is included unless you pass `--with-ca-key`. If you want to
-    change users by running `cluster apply` in that directory, copy users.json into it as well.
+    certificate and private key, and the key that authenticates backups. No other key is included unless you pass
+    `--with-ca-key`. Copy users.json into the directory as well if you want to run `cluster apply` there, or if the
+    backups that you take there should contain that file.
 
     \b
     Examples:

@@ -48,7 +48,7 @@ class Deployment(NamedTuple):
 
     target: str
     is_operator_copy: bool = False
-    """Whether `cluster export operator` wrote the directory, which then contains only the operator's key."""
+    """Whether `cluster export operator` wrote the directory, which then contains only the operator's keys."""
 
 
 @dataclass(frozen=True, slots=True)

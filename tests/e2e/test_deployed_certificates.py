@@ -184,7 +184,7 @@ def test_an_operators_folder_lists_certificates_and_with_the_authoritys_key_repl
     done = call(elsewhere, "certs", "rotate", "gateway", "ICICI", "api", "--revoke")
     assert "confirmed by gateway, HDFC, ICICI, api, console" in done.stderr
     assert [name for name, serial in cluster.serials().items() if serial == before[name]] == ["HDFC", "console"]
-    assert {path.name for path in elsewhere.rglob("*.key")} == {"ca.key", "operator.key"}
+    assert {path.name for path in elsewhere.rglob("*.key")} == {"ca.key", "operator.key", "backup.key"}
     cluster.run("certs", "rotate")
     assert "gateway" in cluster.config.folder.revoked.read_text()
     cluster.assert_pays()

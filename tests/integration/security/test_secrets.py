@@ -153,9 +153,10 @@ def use_checkout(scenario: Scenario, channel: grpc.Channel) -> None:
 def collect_keys(scenario: Scenario) -> None:
     folder = scenario.cluster.folder
     for path in folder.rglob("*.key"):
-        lines = path.read_text().splitlines()[1:-1]
+        lines = [line for line in path.read_text().splitlines() if not line.startswith("-----")]
+        raw = bytes.fromhex(lines[0]) if len(lines) == 1 else base64.b64decode("".join(lines))[36:68]
         scenario.secrets[f"the key {path.name}"] = lines[0].encode()
-        scenario.secrets[f"the key {path.name}, raw"] = base64.b64decode("".join(lines))[36:68]
+        scenario.secrets[f"the key {path.name}, raw"] = raw
     for user in json.loads((folder / "users.json").read_text())["users"]:
         scenario.secrets[f"the hash of {user['name']}"] = user["password_hash"].rpartition("$")[2].encode()
         scenario.secrets[f"the password of {user['name']}"] = f"{user['name']}123".encode()
