@@ -16,6 +16,7 @@ Every decision is based on the files alone, so `ensure_certificates` repairs wha
 import os
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -38,7 +39,9 @@ from interbank.tls import (
     load_revocations,
     reissued_name,
 )
+from nodes.common.hung_disk import within_timeout
 from nodes.security.private_keys import generate_key, key_pem
+from nodes.security.trust_record import TRUST_RECORD_NAME
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
 from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
@@ -202,6 +205,7 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
     """
     folder = config.folder
     authority.require_not_postdated(folder)
+    _require_keys_not_lost(config)
     folder.certs.mkdir(mode=0o700, parents=True, exist_ok=True)
     yield from _restrict_permissions(folder)
     has_key = authority.load_authority(folder) is not None
@@ -229,6 +233,18 @@ def ensure_certificates(config: ClusterConfig) -> Iterator[CertificateChange]:
     yield from ensure_token_key(folder)
     yield from review_hmac_keys(folder)
     require_hmac_key(folder, folder.commit_log_key)
+
+
+def _require_keys_not_lost(config: ClusterConfig) -> None:
+    """Refuse to treat a cluster that has lost all of certs/ as new, which would orphan its backups and its log."""
+    for log in () if config.folder.has_certificates else config.commit_logs():
+        with suppress(OSError):
+            if within_timeout(log.folder, (log.folder / TRUST_RECORD_NAME).exists):
+                raise CommandError(
+                    f"{config.folder.certs} is empty, but {log.folder} contains the commit log of an existing"
+                    " cluster: run `cluster recover --reason WHY --keys FILE`, or pass --unauthenticated instead"
+                    " of --keys if the saved keys are lost. To start a new cluster, move that log elsewhere"
+                )
 
 
 def require_local_keys(config: ClusterConfig) -> None:

@@ -122,7 +122,9 @@ def list_credential_files(config: ClusterConfig) -> list[Path]:
 def _digest(config: ClusterConfig) -> bytes:
     """Hash the files that cannot be recreated. Leaf certificates are reissued, so their renewal does not count."""
     folder = config.folder
-    paths = folder.ca_certificate, *folder.hmac_keys, *filter(folder.relative, list_credential_files(config))
+    # The secret key keeps the hash from confirming guesses at a password.
+    keys = folder.ca_certificate, folder.commit_log_key, folder.fingerprint(folder.backup_key)
+    paths = *keys, *filter(folder.relative, list_credential_files(config))
     digests = b"".join(sha256(path.read_bytes()).digest() for path in paths if path.is_file())
     return f"{sha256(digests).hexdigest()}\n".encode()
 

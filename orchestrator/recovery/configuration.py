@@ -18,7 +18,13 @@ from orchestrator.pki.certificates import list_leaves
 from orchestrator.pki.key_file import RELATIVE, Files, is_saved, list_credential_files
 from orchestrator.pki.revocation import encode_revocations, known_revocations
 from orchestrator.pki.x509 import certificate_pem, load_certificates
-from orchestrator.recovery.keys import Keys, install_hmac_keys, read_trust_records, update_certificates
+from orchestrator.recovery.keys import (
+    Keys,
+    install_hmac_keys,
+    learn_logged_revocations,
+    read_trust_records,
+    update_certificates,
+)
 from orchestrator.recovery.manifest import Backup
 
 _WITH_CONFIGURATION = b"with the configuration\n"
@@ -67,9 +73,9 @@ def fill_directory(
 ) -> Filled:
     """Give ``folder`` the configuration and the keys that it lacks. The caller holds the cluster's lock.
 
-    A directory that has its CA receives only lost HMAC keys. Any other receives certs/ and, unless it contains
-    databases, the backup's users file and cluster.yaml. A cluster.yaml that the operator has provided is kept. The
-    marker ``folder.restoring`` then blocks `cluster up` until the caller deletes it.
+    A directory that has its CA receives only lost HMAC keys and later revocations. Any other receives certs/ and,
+    unless it contains databases, the backup's users file and cluster.yaml. A cluster.yaml that the operator has
+    provided is kept. The marker ``folder.restoring`` then blocks `cluster up` until the caller deletes it.
 
     - ``unauthenticated`` allows new keys in place of lost ones, and the keys in a backup of release 1.2.
     - ``into`` receives the files instead of ``folder``, which then does not change.
@@ -82,6 +88,8 @@ def fill_directory(
     if folder.ca_certificate.exists():
         config = load_config(folder.config)
         notes = list(install_hmac_keys(folder, target, keys, unauthenticated=unauthenticated))
+        if into is None:
+            learn_logged_revocations(config, keys)
         is_repeated = folder.restoring.exists() and folder.restoring.read_bytes() == _WITH_CONFIGURATION
         return Filled(config, notes, is_repeated)
     is_new = not (folder.config.exists() and [*folder.state.glob("*.db"), *folder.state.glob("*.url")])
@@ -172,7 +180,9 @@ def _stage_keys(
             atomic_write(staged.root / name, content)
         else:
             yield f"{folder.config_name} refers to {name}, which is not among the saved keys: provide that file."
-    yield from install_hmac_keys(folder, staged, keys, unauthenticated=unauthenticated)
+    # If the saved keys cannot verify the files, they may have been replaced after a theft.
+    hmac_keys = Keys(None, None) if unauthenticated else keys
+    yield from install_hmac_keys(folder, staged, hmac_keys, unauthenticated=unauthenticated)
     logs = [location.folder for location in config.commit_logs(folder)]
     records = list(read_trust_records(logs, keys, unauthenticated=unauthenticated))
     known_until = "the commit log was copied" if records else "the backup was taken"

@@ -6,13 +6,15 @@ a CA that any of them has withdrawn stays withdrawn, so it does not matter which
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from cryptography import x509
 
+from nodes.common.hung_disk import within_timeout
 from nodes.security.hmac_keys import decode_hmac_key, fingerprint
-from nodes.security.revocation_list import merge
+from nodes.security.revocation_list import covers, merge
 from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord, decode_trust_record
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
@@ -84,16 +86,28 @@ def install_hmac_keys(
 
 def read_trust_records(logs: Sequence[Path], keys: Keys, *, unauthenticated: bool) -> Iterator[TrustRecord]:
     """Yield the records in these commit log directories. Raises `CommandError` if one cannot be verified."""
-    for path in filter(Path.exists, (log / TRUST_RECORD_NAME for log in logs)):
+    for path in (log / TRUST_RECORD_NAME for log in logs):
         try:
+            content = within_timeout(path, path.read_bytes)
             # A record can only withdraw trust, so an unverified record is safer than none.
-            yield decode_trust_record(None if unauthenticated else keys.commit_log, path.read_bytes())
+            yield decode_trust_record(None if unauthenticated else keys.commit_log, content)
+        except FileNotFoundError:
+            continue
         except ValueError as error:
             raise CommandError(
                 f"{path} cannot be used, because {error}: check that the commit log and the keys belong together."
                 " If they do, move the file away, and afterwards repeat every certificate revocation since the"
                 " backup"
             ) from error
+
+
+def learn_logged_revocations(config: ClusterConfig, keys: Keys) -> None:
+    """Add the commit logs' revocations to a surviving certs/, which may be an old copy."""
+    for log in config.commit_logs() if keys.commit_log else ():
+        with suppress(CommandError, OSError):  # A recovery must remain possible without the log's disk.
+            for record in read_trust_records([log.folder], keys, unauthenticated=False):
+                if not covers(known := known_revocations(config.folder), record.revoked):
+                    write_revocations(config.folder, merge([known, record.revoked]))
 
 
 def update_certificates(

@@ -20,6 +20,7 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.ops import doctor as checks
 from orchestrator.ops.doctor import run_checks
 from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.pki.key_file import save_keys
 from tests.unit.orchestrator.described import node
 
 HASH = hash_password("a long one")
@@ -41,6 +42,7 @@ def folder(tmp_path):
     folder = ClusterFolder(tmp_path)
     folder.state.mkdir(mode=0o700)
     list(ensure_certificates(load_config(folder.config)))
+    save_keys(load_config(folder.config), tmp_path / "keys.tar.gz")
     return folder
 
 
@@ -97,6 +99,8 @@ def write_newer_database(folder):
         (lambda f: write_user(f.root, hash_password("alice123")), "passwords", "warn", "alice"),
         (lambda f: f.key("HDFC").unlink(), "certificates", "warn", "HDFC: "),
         (lambda f: f.token_key.chmod(0o644), "keys", "fail", "token.key"),
+        (lambda f: f.backup_key.unlink(), "keys", "fail", "backup.key"),
+        (lambda f: f.saved_keys_digest.unlink(), "key file", "warn", "saved"),
         (write_newer_database, "databases", "fail", "was written by a newer version of this program"),
         (lambda f: f.database("gateway").write_text("garbage"), "databases", "fail", "gateway.db cannot be read"),
     ],
@@ -106,6 +110,8 @@ def write_newer_database(folder):
         "demo passwords",
         "certificate",
         "open key",
+        "lost key",
+        "unsaved keys",
         "newer database",
         "damaged database",
     ],

@@ -38,7 +38,7 @@ def hdfc(folder):
 
 
 def test_certificates_are_created_once(folder):
-    assert len(ensure(folder)) == 7
+    assert len(ensure(folder)) == 9
     assert ensure(folder) == []
     assert hdfc(folder).identity.uri == "spiffe://payments.test/bank/HDFC"
     assert [row.problem for row in list_certificates(load_config(folder.config))] == [""] * 6

@@ -162,6 +162,26 @@ def test_revocations_after_the_keys_were_saved_stay_in_force(machines, source):
     assert machines.new.key("operator").read_bytes() != stolen
 
 
+def test_an_old_copy_of_the_directory_learns_the_revocations_in_the_log(machines):
+    outdated = machines.old.revoked.read_bytes()
+    machines.run("certs", "revoke", "HDFC")
+    machines.old.revoked.write_bytes(outdated)
+    machines.new = machines.old
+    assert problems(machines.fill()) == {"HDFC": REVOKED}
+
+
+def test_a_cluster_that_lost_only_its_certificates_gets_no_new_keys_and_keeps_its_users(machines):
+    machines.run("certs", "revoke", "HDFC")
+    old = machines.new = machines.old
+    old.database("gateway").touch()
+    machines.config.users.write_text(users := machines.config.users.read_text().replace("alice", "alicia"))
+    shutil.rmtree(old.certs)
+    with pytest.raises(CommandError, match="--keys"):
+        list(ensure_certificates(machines.config))
+    assert problems(machines.fill()) == {"HDFC": REVOKED}
+    assert machines.config.users.read_text() == users
+
+
 def test_an_edited_record_of_revocations_is_refused(machines):
     machines.run("certs", "revoke", "HDFC")
     record = machines.config.commit_log("gateway") / "revocations"
@@ -193,6 +213,7 @@ def test_a_replaced_ca_is_never_trusted_again(machines, source):
     assert not machines.new.config.exists()
     assert problems(machines.fill(unauthenticated=True)) == {}
     assert replaced not in authority.load_trusted(machines.new)
+    assert not machines.is_same("certs/ca/backup.key")
 
 
 def test_keys_that_are_newer_than_the_backup_bring_the_new_ca(machines):
