@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from orchestrator.recovery.manifest import BackupError, Problem, open_backup
 from tests.compatibility import FROM_1_0, RECORDINGS
 from tests.compatibility.recording import pay, read, restore, unpack_recovery_files
 from tests.compatibility.test_databases import assert_has_chosen_password, only_fields_of
@@ -13,13 +14,18 @@ from tests.support.running_cluster import RunningCluster
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
-def assert_has_recorded_history(cluster, recording):
+def assert_has_recorded_history(cluster, recording, *, is_whole=True):
+    """``is_whole`` is False for a backup that was taken before the last recorded payments."""
     cluster.run("up", "--wait", "60s")
     responses = json.loads(read(recording / "responses.json.gz"))
     with Customer(cluster, "alice") as alice, Customer(cluster, "bob") as bob:
         assert alice.log_in()
         assert bob.log_in()
-        for path in "/v1/payments?limit=100", "/v1/balances":
+        payments = "/v1/payments?limit=100"
+        if not is_whole:
+            count = len(bob.call("GET", payments)["data"])
+            responses[payments]["data"] = responses[payments]["data"][-count:]
+        for path in (payments, "/v1/balances") if is_whole else (payments,):
             assert only_fields_of(responses[path], bob.call("GET", path)) == responses[path], path
         assert pay(alice, "rent").headers["Idempotent-Replayed"] == "true"
     if recording == FROM_1_0:
@@ -37,8 +43,24 @@ def test_a_backup_restores_the_history_after_all_databases_were_lost(recording, 
         backup = unpack_recovery_files(recording, cluster)
         for database in tmp_path.glob("state/*.db"):
             database.unlink()
-        cluster.run("restore", str(backup))
-        assert_has_recorded_history(cluster, recording)
+        command = "restore", str(backup), "--yes", "--uncertain-access=keep"
+        assert "--unauthenticated" in cluster.run(*command, expect=1).stderr
+        restored = cluster.report(*command, "--unauthenticated")
+        saved = json.loads((backup / "backup.json").read_text())["content"]["contents"]
+        assert (restored["decisions"], restored["entries"]) == (saved["decisions"], saved["entries"])
+        assert_has_recorded_history(cluster, recording, is_whole=recording == FROM_1_0)
+        assert "previous_backup_unusable" in [
+            warning["code"] for warning in cluster.report("backup")["coded_warnings"]
+        ]
+        assert cluster.report("backup", "backups/next")["is_incremental"]
+
+
+def test_an_incremental_backup_of_release_1_2_is_refused(tmp_path):
+    manifest = read(FROM_1_0.with_name("1.2") / "recovery/backups/incremental/backup.json.gz")
+    (tmp_path / "backup.json").write_bytes(manifest)
+    with pytest.raises(BackupError) as raised:
+        open_backup(tmp_path, None, unauthenticated=True)
+    assert raised.value.problem is Problem.INCREMENTAL
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)

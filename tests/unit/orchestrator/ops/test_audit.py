@@ -12,6 +12,7 @@ from nodes.audit.reconcile import Finding
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import is_held
 from orchestrator.ops import audit
+from orchestrator.pki.certificates import ensure_certificates
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.processes import DROP_CAPABILITIES
 
@@ -69,6 +70,7 @@ def test_a_forged_currency_cannot_control_the_terminal():
 @pytest.mark.slow
 def test_a_read_only_folder_of_killed_nodes_can_be_audited_and_backed_up(config, tmp_path):
     """The only payment is in the WAL files, and another one waits in the outbox."""
+    list(ensure_certificates(config))
     live, state = tmp_path / "live", config.folder.state
     cluster = InProcessCluster(live)
     cluster.pay()

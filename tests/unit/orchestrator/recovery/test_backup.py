@@ -29,12 +29,13 @@ from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.ops.audit import Contents, read_stopped
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
 from orchestrator.recovery import backup as backup_module
 from orchestrator.recovery import restore as restore_module
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.backup import take_backup
-from orchestrator.recovery.manifest import Backup
+from orchestrator.recovery.manifest import Backup, write_manifest
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.checkout import (
     assert_checkout_behaves_like,
@@ -43,6 +44,7 @@ from tests.support.checkout import (
     reason_of,
     write_checkout_history,
 )
+from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, write_history
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
@@ -63,6 +65,7 @@ def folder(tmp_path):
     folder.config.write_text(CONFIG)
     (folder.root / "users.json").write_text('{"users": []}')
     list(ensure_certificates(load_config(folder.config)))
+    write_hmac_key(folder, folder.commit_log_key, COMMIT_LOG_KEY)
     pay(folder)
     return folder
 
@@ -268,13 +271,15 @@ def test_a_restore_that_crashes_halfway_loses_no_file_and_can_be_repeated(folder
     def die(path, target):
         if len(done) == 2:
             raise OSError("the disk is gone")
-        done.append(target)
+        if target.suffix == ".db":
+            done.append(target)
         return replace(path, target)
 
     monkeypatch.setattr(Path, "replace", die)
     with pytest.raises(OSError, match="the disk is gone"):
         restore_backup(folder, backup)
     assert {path.stem for path in folder.state.glob("*.db")} == {"gateway", *BANKS}
+    assert folder.restoring.exists()
     monkeypatch.setattr(Path, "replace", replace)
     assert restore_backup(folder, backup).contents.decisions == 1
 
@@ -282,7 +287,7 @@ def test_a_restore_that_crashes_halfway_loses_no_file_and_can_be_repeated(folder
 def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_repeated(folder, monkeypatch):
     """It would take payments that the repeated restore loses."""
     backup, _ = save(folder)
-    break_restore(folder, backup, monkeypatch, Path, "replace")
+    break_restore(folder, backup, monkeypatch, restore_module, "_abandon_timeline")
     with pytest.raises(CommandError, match="run `cluster restore` again"):
         require_databases(load_config(folder.config))
     break_restore(folder, backup, monkeypatch, Backup, "copy_databases", is_killed=False)
@@ -481,13 +486,14 @@ def test_a_users_file_outside_the_folder_is_not_saved(folder):
 
 @pytest.mark.parametrize("users", ["cluster", "nodes/bank/__main__.py", "sitecustomize.py"])
 def test_a_backup_cannot_install_a_program_as_its_users_file(folder, users):
-    backup, _ = save(folder)
+    backup, report = save(folder)
     shutil.rmtree(folder.certs)
     folder.config.unlink()
     (backup / MANIFEST).unlink()
     (backup / "cluster.yaml").write_text(f"users: {users}\n{CONFIG}")
     (backup / users).parent.mkdir(parents=True, exist_ok=True)
     (backup / users).write_text("import theirs")
+    write_manifest(backup, report, b"the forger's key", "", 0)
     newest = folder.database("gateway").read_bytes()
     with pytest.raises(ConfigError, match="not valid JSON"):
         restore_backup(folder, backup, unauthenticated=True)

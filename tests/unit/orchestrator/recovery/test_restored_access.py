@@ -16,6 +16,7 @@ from nodes.rpc.errors import FailedPrecondition, Unauthenticated
 from nodes.storage import database_at
 from nodes.telemetry.archives import list_archives
 from orchestrator.output.errors import CommandError
+from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.recovery.access import AccessChoice, ChoiceNeeded
 from orchestrator.recovery.restore import restore_backup
 from tests.support.checkout import charge, grant, reason_of
@@ -155,7 +156,7 @@ def test_a_restore_reads_no_segment_of_the_log_that_its_backup_covers(folder, mo
     assert len(covered) > 3
     damage_segments(covered)
     if is_abandoned:
-        current.with_name(f"{int(current.stem) + 1}.log").touch()
+        restore_backup(folder, backup, "priya")
     access = bring_back(folder, backup, "restore", "lost", AccessChoice.KEEP)
     assert (access.changed, access.without_password, bool(access.uncertain)) == (4, [], is_abandoned)
     assert asyncio.run(who_can_log_in(folder)) == AFTERWARDS
@@ -288,7 +289,7 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(folder
     asyncio.run(edit_file())
     keys = saved_keys(folder)
     shutil.rmtree(folder.certs)
-    folder.database("gateway").unlink()
+    shutil.rmtree(folder.state)
     if is_interrupted:  # just after the certificates were copied, so that the folder no longer looks new
         with (
             patch("orchestrator.recovery.restore._replace_databases", side_effect=KeyboardInterrupt),
@@ -327,3 +328,20 @@ def test_a_gateway_that_has_lost_its_database_refuses_to_create_the_users_again(
                 await gateway.close()
 
     asyncio.run(apply_to_nothing())
+
+
+def test_an_unauthenticated_restore_shows_the_operators_before_it_changes_anything(folder, backup):
+    def refuse(plan):
+        raise CommandError(*plan.operators)
+
+    (backup / "backup.json").unlink()
+    with pytest.raises(CommandError, match=r"^dave$"):
+        restore_backup(folder, backup, "priya", unauthenticated=True, confirm=refuse)
+    assert not list(folder.state.glob("before-restore-*"))
+
+
+def test_a_restore_applies_no_record_that_was_written_without_the_clusters_key(folder, backup):
+    asyncio.run(withdraw_access(folder))
+    write_hmac_key(folder, folder.commit_log_key)
+    access = bring_back(folder, backup, "restore", "lost", AccessChoice.KEEP)
+    assert (access.changed, "erin" in access.uncertain.users) == (0, False)
