@@ -9,7 +9,6 @@ plain copy of a stopped cluster's directory. A forger can imitate each of these 
 only at the operator's explicit request.
 """
 
-import fcntl
 import hmac
 import os
 import stat
@@ -25,7 +24,7 @@ from msgspec import DecodeError, Raw, Struct, json
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport
 from nodes.common.clock import clock
-from nodes.common.platform import IS_LINUX, fsync
+from nodes.common.platform import fsync, reflink
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead
 from nodes.core.records import GATEWAY
@@ -43,8 +42,6 @@ _KIND = "backup manifest"
 _CHECKPOINT = "backup-checkpoint.json"
 _MANIFEST_BYTES_MAX = 16 * 1024 * 1024
 _CHUNK_BYTES = 1024 * 1024
-_FICLONE = 0x40049409
-"""The ioctl that creates a reflink on Linux. Python defines it only from version 3.12."""
 _USE_ANOTHER = "use another copy of this backup, or an earlier backup"
 _IF_TRUSTED = (
     "and nobody else could write to it, repeat the command with --unauthenticated, which audits all records, and"
@@ -147,7 +144,10 @@ class Backup(NamedTuple):
         """
         with _open_regular(self.path / name) as file, errors_with_path(target), create_private(target) as copy:
             try:
-                self._verify(name, _hash_file(target) if _reflink(file, copy) else _copy_and_hash(file, copy))
+                self._verify(
+                    name,
+                    _hash_file(target) if reflink(file.fileno(), copy.fileno()) else _copy_and_hash(file, copy),
+                )
                 if sync:
                     fsync(copy.fileno())
             except BaseException:
@@ -329,14 +329,6 @@ def _open_regular(path: Path) -> BinaryIO:
 
 def _unreadable(path: Path | str, error: OSError) -> BackupError:
     return BackupError(Problem.DAMAGED, f"{path} is missing or unreadable ({error.strerror})")
-
-
-def _reflink(source: BinaryIO, target: BinaryIO) -> bool:
-    """Make ``target`` share the blocks of ``source``, and return whether the file system can do that."""
-    try:
-        return IS_LINUX and not fcntl.ioctl(target, _FICLONE, source.fileno())
-    except OSError:
-        return False
 
 
 def _copy_and_hash(source: BinaryIO, target: BinaryIO) -> str:
