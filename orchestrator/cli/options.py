@@ -128,7 +128,7 @@ def require_folder(file: Path) -> ClusterFolder:
     return folder
 
 
-def _open_folder(ctx: click.Context, _: click.Parameter, file: Path) -> ClusterFolder:
+def open_folder(ctx: click.Context, _: click.Parameter | None, file: Path) -> ClusterFolder:
     """Return the cluster directory, unless the command needs a local cluster and this one was exported."""
     folder, command = require_folder(file), ctx.find_root().invoked_subcommand
     if (deployment := folder.read_deployment()) is None:
@@ -231,10 +231,10 @@ FILE: dict[str, Any] = {
 }
 """The settings shared by every option that takes the path of cluster.yaml."""
 
-folder_option = click.option("-f", "--file", "folder", callback=_open_folder, **FILE)
+folder_option = click.option("-f", "--file", "folder", callback=open_folder, **FILE)
 """The option ``--file FILE``. The command receives the `ClusterFolder` as ``folder``."""
 
-long_folder_option = click.option("--file", "folder", callback=_open_folder, **FILE)
+long_folder_option = click.option("--file", "folder", callback=open_folder, **FILE)
 """Like `folder_option`, but without the short form, for commands in which ``-f`` means ``--follow``."""
 
 bank_files_option = click.option(

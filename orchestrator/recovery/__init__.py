@@ -1,13 +1,28 @@
-"""Rebuilds a database that was lost, or that was replaced by an old copy.
+"""Backs up, recovers, restores and migrates the cluster's databases.
 
-All nodes must be stopped during a recovery. The package contains these modules:
+Each command builds its result in a staging area and audits it before it replaces anything, and keeps what it
+replaces. These modules are the commands:
 
-gateway         replays the gateway's commit log, and infers any missing final decisions from the banks' ledgers
-bank            rebuilds a bank's ledger from the gateway's decisions
-replay          reads the commit logs, and determines how much of each log can be trusted
-access          prevents revoked access from becoming valid again after a recovery or a restore
+backup          copies the previous backup, and adds the newer records
+recover         rolls copies of the lost databases forward from the commit log, or rehearses that
+restore         returns all databases to a backup
+migrate         moves a database from SQLite to PostgreSQL
+
+A recovery consists of these parts. Start reading at `roll_forward`:
+
+roll_forward    runs the stages: survey, roll forward, audit, record and swap
+survey          finds out which databases are missing, stale or damaged
+copies          stages a backup's copy of a database, or the node's own
+gateway         replays the commit log, and infers any missing decisions from the surviving ledgers
+bank            applies the gateway's decisions, which `bank_history` selects, to a copy of a ledger
 rules           derives one node's records from the other nodes' records, without any I/O
+clients         takes the HTTP API's database and the shell's outbox from a backup
 
-Both kinds of recovery build the new database in a staging area and audit it before they swap it in. Each recovery
-is recorded in the gateway's hash chain, and every later audit reports it.
+The commands share these modules:
+
+manifest        authenticates a backup, and verifies its files
+replay          reads the commit logs, and determines how much of each log can be trusted
+access          prevents revoked access from becoming valid again
+keys            finds and installs the saved keys
+configuration   fills a new machine's directory from a backup and the saved keys
 """

@@ -277,6 +277,22 @@ async def carry_over(
     return changed
 
 
+async def outdate_users_file(store: GatewayStore, old_file: Sequence[DeclaredUser], actor: str) -> None:
+    """Record an older users.json as already applied, so that applying it undoes none of the later changes."""
+    declarations = {entry.name: declaration_of(entry) for entry in old_file}
+    hash_chain = HashChain(await store.chain_head())
+    async for users in _read_users(store):
+        changed = [
+            declare_as(user, declarations.get(user.name))
+            for user in users
+            if user.declared != declarations.get(user.name) and (user.name in declarations or not user.is_removed)
+        ]
+        if changed:
+            await store_registry_change(
+                store, hash_chain, RegistryChange(0, actor, "recovered", _now_us()), changed
+            )
+
+
 async def _forget_displaced(store: GatewayStore, pairs: Iterable[tuple[User, User]]) -> None:
     """Remove the index entries of each user whose name has been returned to its first owner."""
     for old, new in pairs:

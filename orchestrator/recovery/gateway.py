@@ -1,21 +1,20 @@
-"""Rebuilds the gateway's database from its commit log and, if the log ends early, from the banks' ledgers.
+"""Rolls a copy of the gateway's database forward from its commit log and, if the log ends early, from the ledgers.
 
-The new database starts from whichever source reaches furthest: a commit log, an old copy of the database, or an
-old copy followed by the log that continues it. The recovery is *exact* if neither the head files nor the banks
+`choose_start` picks the copy that reaches furthest together with a log, `replay_history` replays that log, and
+`complete_history` records the recovery. It is *exact* if the head files confirm the log's end, and the banks do not
 show any later history. If it is not exact, three more things happen:
 
     - The missing payments and settlements are inferred from the banks' ledgers (`orchestrator.recovery.rules`).
     - The operator decides what to do about access that may have been revoked (`orchestrator.recovery.access`).
     - All sessions are deleted, and a new timeline begins.
 
-A commit log never overrules a bank's ledger. Nothing is changed until the new database is complete and has passed
-an audit. An old copy of the database is kept under another name, and no commit log is modified.
+A commit log never overrules a bank's ledger.
 """
 
 import pickle
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from datetime import UTC, tzinfo
 from itertools import chain
 from typing import Any
@@ -23,7 +22,8 @@ from typing import Any
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from nodes.audit.checks import audit, check_journal
+from nodes.audit.checkpoint import AuditCheckpoint
+from nodes.audit.checks import check_journal
 from nodes.audit.reconcile import summarize_findings
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
@@ -33,7 +33,6 @@ from nodes.core.records import (
     GATEWAY,
     RECORDS_LOST,
     BankRecords,
-    GatewayRecords,
     LogPosition,
     Recovery,
     encode_checkpoints,
@@ -44,22 +43,27 @@ from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
 from nodes.storage import Grouping
-from nodes.storage.copy import copy_gateway, pages
+from nodes.storage.commit_log import Fault
+from nodes.storage.copy import pages
+from nodes.storage.errors import NotInChain
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Database, GatewayStore
+from nodes.storage.registry_tables import USERS_NOTE, RegistryWrites
 from nodes.wire.validation import validate_ledger_records
 from orchestrator.recovery.access import (
     AccessChoice,
     UncertainAccess,
+    outdate_users_file,
     prepare_new_timeline,
     review_uncertain_access,
 )
+from orchestrator.recovery.copies import AlteredDatabase, Copy
+from orchestrator.recovery.manifest import Backup
 from orchestrator.recovery.replay import (
     Heads,
     TrustedLog,
     describe_position,
-    examine_logs,
     next_timeline,
     raise_epoch,
     replay_log,
@@ -72,6 +76,7 @@ from orchestrator.recovery.rules import (
     settle_again,
     trace_journals,
 )
+from orchestrator.recovery.survey import Ledger, abandoned, examine_authentic_logs
 
 
 class GatewayRecovery(Struct, frozen=True, kw_only=True):
@@ -83,6 +88,10 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     choice: AccessChoice | None = None
     declared: Sequence[DeclaredUser] = ()
     """The users that are declared in users.json."""
+    is_users_file_old: bool = False
+    """Whether users.json comes from a backup, so that applying it must not undo later changes."""
+    remote_banks: Sequence[str] = ()
+    """The banks whose databases are files on other hosts, and cannot be read."""
     time_zone: tzinfo = UTC
     dry_run: bool = False
     """Whether to report the result without changing anything. A dry run does not require ``choice``."""
@@ -101,94 +110,149 @@ class GatewayRecoveryResult(Struct, kw_only=True):
     unknown: list[str] = []
     """One line of text for each hold whose outcome is unknown, and so requires a heuristic decision."""
     epoch: int = 0
-    previous_file: str | None = None
     windows: dict[int, bool] = {}
     """Maps the number of each settlement window that replaces lost windows to whether it is settled."""
     uncertain: UncertainAccess | None = None
     without_password: list[str] = []
 
 
-class _Start(Struct):
-    """The history from which the new database starts, and the results of examining the commit logs."""
+class Start(Struct):
+    """A copy of the database, the log that continues it, and the ``position`` that they reach together."""
 
+    copy: Copy
+    copied: LogPosition
     position: LogPosition
-    known: set[ChainHead]
-    """The chain entries that are recorded in the head files and are also part of this history."""
-    copy: GatewayRecords | None
     log: TrustedLog | None
     logs: Sequence[TrustedLog]
 
-    def explain(self, heads: Heads, doubt: str) -> str:
-        """Describe how far the known history reaches, and why the real history may have continued."""
+    def explain_doubt(self, heads: Heads) -> str:
+        """Return why the history may have continued after ``position``, or an empty string."""
+        if self.log:
+            return self.log.explain_doubt(heads)
+        return heads.explain_doubt(self.position, heads.entries) or "no commit log continues this history"
+
+    def describe(self, heads: Heads) -> str:
+        """Describe how far the known history reaches."""
         lines = [log.describe() for log in self.logs] or [heads.describe_missing_logs()]
-        if self.copy and self.copy.position.head.number:
-            lines.append(f"The existing database ends at {describe_position(self.copy.position.head)}.")
-        return "\n".join([*lines, f"There may be later changes that are not known, because {doubt}."])
+        if self.copy:
+            name = f"backup {self.copy.path}" if isinstance(self.copy, Backup) else "existing database"
+            lines.append(f"The {name} ends at {describe_position(self.copied.head)}.")
+        return "\n".join(lines)
 
 
-async def recover_gateway(
-    database: Database, banks: Mapping[str, Database], order: GatewayRecovery
-) -> GatewayRecoveryResult:
-    """Replace ``database`` with a database rebuilt from the commit logs and the databases of all ``banks``.
+async def choose_start(own: Database | None, backup: Backup | None, heads: Heads) -> Start:
+    """Return the copy that reaches furthest. The node's ``own`` copy is not authenticated, so it loses a tie.
 
-    Raises `RecoveryError` if the database cannot be rebuilt, `nodes.storage.errors.DatabaseError` if a database
-    cannot be used, and OSError if a file cannot be accessed.
+    Raises `UnusableBackup`, and `RecoveryError` if the commit log cannot be authenticated.
     """
-    with database.staging() as staged, ExitStack() as reading:
-        ledgers = [reading.enter_context(banks[name].read_bank(name)) for name in sorted(banks)]
-        _validate_ledgers(ledgers)
-        async with await staged.open_gateway() as store:
-            if database.exists():
-                await _copy_addresses(database, store)
-            with store.bulk_load(), closing(Grouping()) as tail:
-                with database.read_gateway() if database.exists() else nullcontext(None) as old:
-                    start = _choose_start(old, order.heads)
-                    if start.copy:
-                        await copy_gateway(start.copy, store, order.time_zone)
-                if start.log:
-                    await replay_log(start.log, store, order.time_zone)
-                rebuilt = await _infer_tail(store, ledgers, tail)
-                result = await _finish(store, start, rebuilt, ledgers, order)
-        _audit_result(staged, ledgers, start)
-        result.previous_file = None if order.dry_run else database.replace_with(staged)
-    return result
+    starts = []
+    if backup:
+        saved = LogPosition(backup.manifest.timeline, 0, backup.manifest.heads[GATEWAY])
+        starts.append(_examine(backup, saved, heads))
+        if _is_abandoned(starts[0], backup.manifest.created_at_us, heads):
+            raise abandoned(backup)
+    else:
+        starts.append(_examine(None, LogPosition(), heads))
+    if own and starts[0].explain_doubt(heads):
+        async with await own.open_gateway() as store:
+            start = _examine(own, await store.tables.position(), heads)
+        if not _is_abandoned(start, start.copied.timeline, heads):
+            starts.append(start)
+    return max(starts, key=lambda start: (start.position.head.number, start.position.serial))
 
 
-def _choose_start(old: GatewayRecords | None, heads: Heads) -> _Start:
-    if old and old.file_errors:
-        raise RecoveryError(f"the gateway's database is damaged: {old.file_errors[0]}; move it away and retry")
-    position = old.position if old and old.position.head.number else LogPosition()
-    for copy in dict.fromkeys([position, LogPosition()]):
-        logs = examine_logs(heads, copy)
-        for log in logs:
-            if log.length and log.end.is_after(position) and log.end.head.number >= position.head.number:
-                return _Start(log.end, log.known, old if copy.head.number else None, log, logs)
-    known = heads.entries.intersection(old.chain.entries()) if old else set()
-    return _Start(position, known, old, None, logs)
+def _examine(copy: Copy, copied: LogPosition, heads: Heads) -> Start:
+    logs = examine_authentic_logs(heads, copied)
+    log = logs[0] if logs and logs[0].continues and not copied.is_after(logs[0].end) else None
+    return Start(copy, copied, log.end if log else copied, log, logs)
 
 
-async def _infer_tail(store: GatewayStore, ledgers: Sequence[BankRecords], tail: Grouping) -> RebuiltRecords:
-    """Infer the decisions that the banks imply and ``store`` lacks, and sort them in ``tail``."""
+def _is_abandoned(start: Start, made_at_us: int, heads: Heads) -> bool:
+    """Return whether the gateway's history has left a copy behind. A timeline's number is the time of its start."""
+    timeline = max([heads.timeline, *(log.end.timeline for log in start.logs)])
+    has_diverged = any(log.fault is Fault.DIVERGED and log.end.timeline == timeline for log in start.logs)
+    is_ahead = bool(heads.entries) and all(entry.number < start.copied.head.number for entry in heads.entries)
+    return not start.log and timeline > made_at_us and (has_diverged or is_ahead)
+
+
+async def replay_history(store: GatewayStore, start: Start, own: Database | None, order: GatewayRecovery) -> None:
+    """Replay the log into ``store``, which contains the copy. ``own`` is the readable database to be replaced."""
+    if start.log:
+        await replay_log(start.log, store, order.time_zone)
+    await raise_epoch(store, order.heads.epoch)
+    if own:
+        async with await own.open_gateway() as old:
+            for bank, address in (await old.banks()).items():
+                await store.save_bank(bank, address)
+
+
+async def complete_history(
+    store: GatewayStore,
+    start: Start,
+    current: Mapping[str, Ledger],
+    lost: Sequence[str],
+    audited: AuditCheckpoint | None,
+    order: GatewayRecovery,
+) -> GatewayRecoveryResult:
+    """Record the recovery in ``store``, and add what only the ``current`` ledgers know.
+
+    ``lost`` lists the banks whose ledgers will be rolled forward, and ``audited`` is the checkpoint of a backup
+    that ``store`` contains. Raises `RecoveryError`, which includes `ChoiceNeeded` and `AlteredDatabase`.
+    """
+    absent = [*lost, *order.remote_banks]
+    with ExitStack() as stack:
+        ledgers = [_read_verified(bank, ledger.database, audited, stack) for bank, ledger in current.items()]
+        unknown = [await _without_known(store, ledger, stack) for ledger in ledgers]
+        rebuilt = await _infer_tail(store, unknown, absent, stack.enter_context(closing(Grouping())))
+        seen = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
+        later_at_banks = await _find_later_at_banks(store, seen, rebuilt, (await store.tables.position()).epoch)
+
+        # An honest bank whose checkpoint is not at hand has seen the known history at most.
+        head, now_us = start.position.head, time.time_ns() // 1000
+        others = {*current, *absent} - {checkpoint.node for checkpoint in seen} if head.number else ()
+        superseded = encode_checkpoints(
+            [*seen, *(PeerCheckpoint(bank, head.number, head.hash) for bank in others)]
+        )
+        entry = 1 + max([head.number, *(checkpoint.number for checkpoint in seen)])
+        recovery = Recovery(entry, head.number, order.actor, order.reason, now_us, superseded)
+        bank_heads = {bank: ledger.head for bank, ledger in current.items() if ledger.head.number}
+        await record_recovery(store, recovery, bank_heads)
+        return await _finish(store, start, rebuilt, start.explain_doubt(order.heads) or later_at_banks, order)
+
+
+async def _without_known(store: GatewayStore, ledger: BankRecords, stack: ExitStack) -> BankRecords:
+    """Return a ledger with only those entries and holds on which ``store`` has no decision."""
+    kept, count = stack.enter_context(closing(Grouping())), 0
+    with Progress(f"comparing with the ledger of {ledger.name}", ledger.count) as progress:
+        for page in progress.track(ledger.entries()):
+            entries = [entry for entry in page if entry.payment_id]
+            _validate_records(ledger.name, entries)
+            known = await store.load_decisions({entry.key for entry in entries})
+            rows = [(b"", entry.sequence, pickle.dumps(entry)) for entry in entries if entry.key not in known]
+            kept.add(rows)
+            count += len(rows)
+    _validate_records(ledger.name, ledger.holds)
+    known = await store.load_decisions({hold.key for hold in ledger.holds})
+    holds = [hold for hold in ledger.holds if hold.key not in known]
+    return replace(ledger, entries=lambda: pages(_unpickle(kept)), holds=holds, count=count + len(holds))
+
+
+async def _infer_tail(
+    store: GatewayStore, ledgers: Sequence[BankRecords], absent: Sequence[str], tail: Grouping
+) -> RebuiltRecords:
+    """Infer the decisions that the results of `_without_known` imply, and sort them in ``tail``."""
 
     def sort(decisions: Iterable[Decision]) -> Iterable[Decision]:
         for page in pages(decisions):
             tail.add([(b"", decision.sequence, pickle.dumps(decision)) for decision in page])
         return _unpickle(tail)
 
-    with closing(Grouping()) as missing:
-        count = 0
-        with Progress("comparing with the banks' ledgers", sum(ledger.count for ledger in ledgers)) as progress:
-            for traces in progress.track(pages(trace_journals(ledgers))):
-                known = await store.load_decisions({trace.key for trace in traces})
-                unknown = [trace for trace in traces if trace.key not in known]
-                missing.add(
-                    [(msgpack.encode(trace.key), trace.position, pickle.dumps(trace)) for trace in unknown]
-                )
-                count += len(unknown)
-        last_sequence = (await store.chain_head()).last_sequence
-        with Progress("inferring the missing transactions", count) as progress:
-            by_key = chain.from_iterable(progress.track(pages(_unpickle(missing))))
-            return rebuild_decisions(by_key, last_sequence, ledgers, sort)
+    count, last_sequence = sum(ledger.count for ledger in ledgers), (await store.chain_head()).last_sequence
+    with closing(Grouping()) as missing, Progress("inferring the missing transactions", 2 * count) as progress:
+        for traces in progress.track(pages(trace_journals(ledgers, absent))):
+            missing.add([(msgpack.encode(trace.key), trace.position, pickle.dumps(trace)) for trace in traces])
+        by_key = chain.from_iterable(progress.track(pages(_unpickle(missing))))
+        return rebuild_decisions(by_key, last_sequence, ledgers, sort)
 
 
 def _unpickle(grouping: Grouping) -> Iterator[Any]:
@@ -197,43 +261,30 @@ def _unpickle(grouping: Grouping) -> Iterator[Any]:
 
 
 async def _finish(
-    store: GatewayStore,
-    start: _Start,
-    rebuilt: RebuiltRecords,
-    ledgers: Sequence[BankRecords],
-    order: GatewayRecovery,
+    store: GatewayStore, start: Start, rebuilt: RebuiltRecords, doubt: str, order: GatewayRecovery
 ) -> GatewayRecoveryResult:
-    """Record the recovery in ``store``, which has the known history, and add what only the banks know."""
+    """Deal with the missing history if there is any ``doubt``, and set the position of the new database."""
     heads, position, now_us = order.heads, start.position, time.time_ns() // 1000
-    checkpoints = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
-    copied_epoch = start.copy.epoch if start.copy else 0
-    known_epoch = max(copied_epoch, heads.epoch if start.log else 0)
-    later_at_banks = await _find_later_at_banks(store, checkpoints, rebuilt, known_epoch)
-    if copied_epoch and not (start.log or later_at_banks or heads.find_later(position, start.known)):
-        raise RecoveryError("the gateway's database is up to date with the banks: there is nothing to recover")
-    doubt = heads.explain_doubt(position, start.known) or later_at_banks
-    if not (doubt or start.log):
-        doubt = "no history was found in a database or in a commit log"
-
+    if order.remote_banks and (doubt or not heads.are_from_this_boot):
+        raise RecoveryError(
+            f"the commit log may lack decisions, because {doubt or 'the machine has restarted'}. The recovery"
+            f" therefore needs the ledgers of {', '.join(order.remote_banks)}: stop each of these banks, copy its"
+            " state/NAME.db (and the -wal file, if it exists) to this host, and pass --bank NAME FILE"
+        )
     result = GatewayRecoveryResult(
         commit_log=str(start.log.folder) if start.log else None,
         replayed=position.head.last_sequence,
-        epoch=await raise_epoch(store, max(known_epoch, rebuilt.epoch)),
+        epoch=await raise_epoch(store, rebuilt.epoch),
     )
-    entry = 1 + max([position.head.number, *(checkpoint.number for checkpoint in checkpoints)])
-    recovery = Recovery(
-        entry, position.head.number, order.actor, order.reason, now_us, encode_checkpoints(checkpoints)
-    )
-    bank_heads = {ledger.name: newest for ledger in ledgers if (newest := ledger.chain.newest())}
-    hash_chain = await record_recovery(store, recovery, bank_heads)
+    if order.is_users_file_old:
+        await outdate_users_file(store, order.declared, order.actor)
     if doubt:
-        await _add_tail(store, hash_chain, rebuilt, copied_epoch, order.time_zone)
+        await _add_tail(store, HashChain(await store.chain_head()), rebuilt, start.copied.epoch, order.time_zone)
         result.committed, result.declined = rebuilt.ended[Outcome.COMMITTED], rebuilt.ended[Outcome.DECLINED]
         result.windows = await _add_windows(store, rebuilt, order.actor, now_us)
         choice = order.choice or (AccessChoice.KEEP if order.dry_run else None)
-        result.uncertain = await review_uncertain_access(
-            store, start.explain(heads, doubt), choice, order.actor, order.declared
-        )
+        cause = f"{start.describe(heads)}\nThere may be later changes that are not known, because {doubt}."
+        result.uncertain = await review_uncertain_access(store, cause, choice, order.actor, order.declared)
         result.without_password = await prepare_new_timeline(store)
 
     # The gateway logs a decision before it tells anybody. So if even its unsynced commits have survived, an
@@ -243,7 +294,11 @@ async def _finish(
         f"payment {format_payment_id(hold.payment_id)} of {hold.initiator}: {hold.received}" for hold in unknown
     ]
     timeline, serial = position.timeline, position.serial + 1
-    if doubt or any(log.problem and not log.is_torn for log in start.logs):
+    if start.copy:
+        # A copy lacks the older sessions and notes. The skipped serial makes the log take a new snapshot of them.
+        await store.commit(GatewayChanges(registry=RegistryWrites(notes={USERS_NOTE: ""})))
+        serial += 1
+    if doubt or any(log.fault is Fault.DAMAGED for log in start.logs):
         timeline, serial = next_timeline(heads, position), 0
     await store.commit(with_serial(GatewayChanges(contradictions=unknown), timeline, serial))
     return result
@@ -316,21 +371,21 @@ async def record_recovery(store: GatewayStore, recovery: Recovery, heads: Mappin
     return hash_chain
 
 
-def _validate_ledgers(ledgers: Sequence[BankRecords]) -> None:
-    """Verify and validate every bank's records before they are turned into decisions.
-
-    A valid hash chain is not enough, because a compromised bank can compute the hash of any record.
-    """
-    if findings := [finding for ledger in ledgers for finding in check_journal(ledger)]:
-        raise RecoveryError(f"the banks' ledgers are damaged: {summarize_findings(findings)}")
-    with Progress("validating the banks' records", sum(ledger.count for ledger in ledgers)) as progress:
-        for ledger in ledgers:
-            _validate_records(ledger.name, ledger.holds)
-            for page in progress.track(ledger.entries()):
-                _validate_records(ledger.name, [entry for entry in page if entry.payment_id])
+def _read_verified(
+    bank: str, database: Database, audited: AuditCheckpoint | None, stack: ExitStack
+) -> BankRecords:
+    """Read and verify a ledger from the checkpoint on, or wholly if the ledger does not contain the checkpoint."""
+    try:
+        ledger = stack.enter_context(database.read_bank(bank, audited.heads[bank] if audited else None))
+    except NotInChain:
+        return _read_verified(bank, database, None, stack)
+    if findings := list(check_journal(ledger, audited.ledger(bank) if audited else None)):
+        raise AlteredDatabase(bank, summarize_findings(findings))
+    return ledger
 
 
 def _validate_records(bank: str, records: Sequence[Entry | Hold]) -> None:
+    """Reject impossible records. A valid hash chain is not enough, because a compromised bank can compute it."""
     try:
         validate_ledger_records(records)
     except ProtocolError as error:
@@ -352,13 +407,6 @@ def _require_plausible(bank: str, what: str, number: int) -> None:
         )
 
 
-async def _copy_addresses(old: Database, store: GatewayStore) -> None:
-    """Copy the banks' addresses from the old database, which fails if the gateway would refuse to open it."""
-    async with await old.open_gateway() as old_store:
-        for bank, address in (await old_store.banks()).items():
-            await store.save_bank(bank, address)
-
-
 def _newest_checkpoint(ledger: BankRecords) -> PeerCheckpoint | None:
     """Return a bank's highest checkpoint of the gateway's chain, under the bank's name.
 
@@ -366,22 +414,3 @@ def _newest_checkpoint(ledger: BankRecords) -> PeerCheckpoint | None:
     """
     newest = max((each for _, each in ledger.chain.checkpoints() if each.node == GATEWAY), default=None)
     return replace(newest, node=ledger.name) if newest else None
-
-
-def _audit_result(staged: Database, ledgers: Sequence[BankRecords], start: _Start) -> None:
-    with staged.read_gateway() as records:
-        findings = audit(records, ledgers).findings
-    if findings:
-        message = f"the databases contradict each other: {summarize_findings(findings)}"
-        if start.log:
-            message += (
-                f"; the commit log in {start.log.folder} was replayed. If a bank's"
-                " database is an old copy, replace it with the newest copy. Otherwise, the commit log belongs to"
-                " a timeline that was abandoned by a restore, and you must move the log away"
-            )
-        elif findings[0].check == "checkpoint":
-            message += (
-                "; if that bank's ledger was recovered after this copy of the gateway's database was made, move"
-                " the copy away and retry"
-            )
-        raise RecoveryError(message)

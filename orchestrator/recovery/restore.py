@@ -259,7 +259,7 @@ def _final_keys(items: Iterable[OutboxItem]) -> set[tuple[str, str]]:
 # -- the history after the backup -----------------------------------------------
 
 
-def _read_declared(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
+def read_declared(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
     """Return the users of users.json. A file that is missing or invalid cannot be applied, so it declares none."""
     with suppress(ConfigError):
         return read_users(config)
@@ -275,7 +275,7 @@ async def _restore_access(
     choice: AccessChoice | None,
 ) -> tuple[RestorePlan, RestoredAccess, LogPosition]:
     """Reapply the revocations made since the backup, and start a new timeline at the returned position."""
-    declared = _read_declared(staged.config)
+    declared = read_declared(staged.config)
     async with await database_at(staging.database(GATEWAY)).open_gateway() as store:
         backup = await store.tables.position()
         later = LaterChanges(store, backup.head.last_sequence)

@@ -104,12 +104,14 @@ class Trace(Record, frozen=True):
     record: Entry | Hold
 
 
-def trace_journals(banks: Sequence[BankRecords]) -> Iterator[Trace]:
+def trace_journals(banks: Sequence[BankRecords], absent: Sequence[str] = ()) -> Iterator[Trace]:
     """Yield the journal entries and holds of all banks, merged into a single order.
 
-    Raises `RecoveryError` if a record refers to a bank that is not in ``banks``.
+    Raises `RecoveryError` if a record refers to a bank that is in neither ``banks`` nor ``absent``.
     """
-    return (Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
+    return (
+        Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks, absent))
+    )
 
 
 def rebuild_decisions(
@@ -246,8 +248,9 @@ class _TransactionHistory:
             raise RecoveryError(
                 f"payment {format_payment_id(transaction.payment_id)} of {entry.initiator} is posted at {bank},"
                 f" but {other} has neither posted it nor placed a hold for it, so that bank's database is an old"
-                " copy; replace it with the newest copy or, if the newest copy is lost, restore all nodes from"
-                " the same backup"
+                " copy or is lost, and no record names its customer. Put back a newer copy of that database or of"
+                f" the commit log. If there is none, move {bank}'s database away and repeat this command, which"
+                " loses the payments that only that database recorded"
             )
         at_us = min(each.at_us for each in self.posted.values())
         return Decision(self._position, entry.epoch, transaction, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
@@ -287,7 +290,7 @@ class _NextRecord(Record, frozen=True, order=True):
     record: Entry | Hold
 
 
-def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry | Hold]]:
+def _merge_journals(banks: Sequence[BankRecords], absent: Sequence[str]) -> Iterator[tuple[str, Entry | Hold]]:
     """Yield (bank, record) for the entries and holds of all banks, in an order consistent with every journal.
 
     A transaction between two banks is in both journals. The bank that reaches it first waits for the other, so
@@ -307,7 +310,7 @@ def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry |
         if record is None:
             return
         other = counterparty_bank(record.debit_account) or counterparty_bank(record.credit_account)
-        if other and other not in journals:
+        if other and other not in journals and other not in absent:
             raise RecoveryError(
                 f"{bank} has payments with {other}, so the recovery also needs that bank's database"
             )
@@ -318,7 +321,7 @@ def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry |
             passed.remove(attempt)
         elif isinstance(record, Hold):
             passed.add(attempt)
-        elif other:
+        elif other in journals:
             waiting[attempt] = current
             return
         heappush(ready, current)

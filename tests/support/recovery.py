@@ -18,9 +18,9 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.bank import RolledLedger
-from orchestrator.recovery.gateway import GatewayRecovery, GatewayRecoveryResult, recover_gateway
-from orchestrator.recovery.lost_bank import LostBank, recover_bank
+from orchestrator.recovery.gateway import GatewayRecoveryResult
 from orchestrator.recovery.replay import Heads
+from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, complete
 from tests.support.registry import declare, seed_registry
@@ -69,28 +69,32 @@ def log_location(folder: Path) -> LogLocation:
 
 
 @contextmanager
-def logging_commits(store: GatewayStore, location: LogLocation) -> Iterator[CommitLog]:
+def logging_commits(
+    store: GatewayStore, location: LogLocation, key: bytes = COMMIT_LOG_KEY
+) -> Iterator[CommitLog]:
     """Record the commits of a SQLite store, as a gateway does."""
-    with closing(CommitLog(location, COMMIT_LOG_KEY)) as log:
+    with closing(CommitLog(location, key)) as log:
         complete(log.require_current(store))
         complete(log.lead(store))
         yield log
     store.around_commit = None
 
 
-def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: Any) -> GatewayRecoveryResult:
-    """Have eve recover the gateway from its ``logs`` and the other ``paths``. Without logs, all access stays."""
-    banks = {node: database_at(path) for node, path in paths.items()}
-    options = {"choice": None if logs else AccessChoice.KEEP} | options
-    order = GatewayRecovery(actor="eve", reason="disk lost", heads=Heads(logs, COMMIT_LOG_KEY), **options)
-    return asyncio.run(recover_gateway(banks.pop("gateway"), banks, order))
+def recover_files(paths: Mapping[str, Path], *logs: LogLocation, **options: Any) -> RecoveryResult:
+    """Have eve recover whichever of the ``paths`` need it. The ``options`` are fields of `RecoveryOrder`."""
+    options = {"heads": Heads(logs, COMMIT_LOG_KEY)} | options
+    order = RecoveryOrder(actor="eve", reason="disk lost", **options)
+    return asyncio.run(recover_databases({node: database_at(path) for node, path in paths.items()}, order))
+
+
+def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: Any) -> GatewayRecoveryResult | None:
+    """Return the gateway's part of `recover_files`, or None if it is current. Without logs, all access stays."""
+    return recover_files(paths, *logs, **{"choice": None if logs else AccessChoice.KEEP} | options).gateway
 
 
 def rebuild_bank(
-    paths: Mapping[str, Path], bank: str, opening_minor: Mapping[str, int], **options: bool
-) -> RolledLedger:
-    """Have eve recover one of the banks, after `declare_in_file`."""
+    paths: Mapping[str, Path], bank: str, opening_minor: Mapping[str, int], **options: Any
+) -> RolledLedger | None:
+    """Return a bank's part of `recover_files` after `declare_in_file`, or None if its ledger is current."""
     declare_in_file(paths["gateway"], opening_minor)
-    others = {node: database_at(path) for node, path in paths.items()}
-    lost = LostBank(bank, others.pop(bank))
-    return asyncio.run(recover_bank(lost, others.pop("gateway"), others, "eve", "disk lost", **options))
+    return recover_files(paths, **options).banks.get(bank)

@@ -133,12 +133,12 @@ async def _check_gateway(store: GatewayStore, bank: str, response: pb.CompareHea
             return evidence
     if response.HasField("posted"):
         [posted] = keys_from_proto([response.posted])
-        if not await _has_committed(store, posted):
+        if not await has_committed(store, posted):
             return f"it lacks {_describe(posted)}, which {bank} has posted"
     return ""
 
 
-async def _has_committed(store: GatewayStore, attempt: AttemptKey) -> bool:
+async def has_committed(store: GatewayStore, attempt: AttemptKey) -> bool:
     """Return whether an attempt was committed, by votes or by a heuristic decision."""
     decision = (await store.load_decisions([attempt.key])).get(attempt.key)
     if decision is not None and decision.is_committed and decision.epoch == attempt.epoch:

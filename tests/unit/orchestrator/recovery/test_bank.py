@@ -5,6 +5,7 @@ import shutil
 from uuid import uuid4
 
 import pytest
+from orchestrator.recovery.lost_bank import LostBank, recover_bank
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
@@ -17,7 +18,6 @@ from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.storage import database_at
 from nodes.storage.errors import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
-from orchestrator.recovery.lost_bank import LostBank, recover_bank
 from orchestrator.recovery.rules import RecoveryError
 from tests.support import stored_records
 from tests.support.databases import alter, flip_bit, rehash_chain

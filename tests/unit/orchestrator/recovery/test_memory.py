@@ -35,7 +35,7 @@ def _small_buffers():
     with pytest.MonkeyPatch.context() as patched:
         for name, module in list(sys.modules.items()):
             for constant, value in (
-                SMALL_BUFFERS.items() if name.startswith(("nodes.storage", "nodes.rec")) else ()
+                SMALL_BUFFERS.items() if name.startswith(("nodes.storage", "orchestrator.recovery")) else ()
             ):
                 if hasattr(module, constant):
                     patched.setattr(module, constant, value)
@@ -85,8 +85,7 @@ def count_peak_objects(recover, history, copy):
         peak = max(peak, sys.getallocatedblocks())
 
     with (
-        patch("orchestrator.recovery.bank._audit_result"),
-        patch("orchestrator.recovery.gateway._audit_result"),
+        patch("orchestrator.recovery.roll_forward._Attempt._audit"),
         patch.object(Progress, "advance", sample),
     ):
         gc.collect(), clear_interpreter_caches()

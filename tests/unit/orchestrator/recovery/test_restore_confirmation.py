@@ -4,11 +4,11 @@ import shutil
 
 import pytest
 from click.testing import CliRunner
-from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
 
 from orchestrator.cli.backup import restore
 from orchestrator.output.errors import CommandError
 from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.recovery import log_location, logging_commits
 from tests.unit.orchestrator.recovery.test_backup import folder, restore_backup

@@ -1,0 +1,81 @@
+"""The copies from which a database can be rolled forward: a backup's, the node's own, or an empty database.
+
+Only an authenticated backup is known to have passed an audit. Any other copy may have been altered, so it is
+copied record by record, which rebuilds its indexes and drops its sessions, and the result needs a full audit.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from datetime import tzinfo
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from msgspec.structs import replace
+
+from nodes.audit.checkpoint import AuditCheckpoint
+from nodes.core.hash_chain import genesis_head
+from nodes.core.records import GATEWAY
+from nodes.storage.copy import copy_node, read_node
+from nodes.storage.interface import Database
+from nodes.storage.sqlite import SqliteDatabase
+from orchestrator.recovery.manifest import Backup
+from orchestrator.recovery.rules import RecoveryError
+
+Copy = Backup | Database | None
+"""A backup, the node's own database, or None for an empty database."""
+
+OWN, EMPTY = "own", "empty"
+
+
+class UnusableBackup(RecoveryError):
+    """A backup is not part of the history that is being recovered, but an older backup may be."""
+
+
+class AlteredDatabase(RecoveryError):
+    """The database of ``node`` has passed the quick checks of the survey, but has failed a thorough check."""
+
+    def __init__(self, node: str, message: str) -> None:
+        super().__init__(message)
+        self.node = node
+
+
+def name_copy(copy: Copy) -> str:
+    """Return a backup's directory, `OWN` or `EMPTY`."""
+    return str(copy.path) if isinstance(copy, Backup) else OWN if copy else EMPTY
+
+
+async def stage_copy(copy: Copy, node: str, staged: Database, time_zone: tzinfo) -> None:
+    """Fill the empty database ``staged``. Raises `AlteredDatabase`, `UnusableBackup` and `BackupError`."""
+    if not isinstance(copy, Backup):
+        if copy and (error := await _copy_records(copy, node, staged, time_zone)):
+            raise AlteredDatabase(node, error)
+    elif copy.is_authenticated and isinstance(staged, SqliteDatabase):
+        copy.copy_database(node, staged.path)
+    else:
+        with extracted(copy, node) as source:
+            if error := await _copy_records(source, node, staged, time_zone):
+                raise UnusableBackup(f"the database of {node} in {copy.path} is damaged: {error}")
+
+
+@contextmanager
+def extracted(backup: Backup, node: str) -> Iterator[SqliteDatabase]:
+    """Yield a verified, temporary copy of one of a backup's databases. Raises `BackupError`."""
+    with TemporaryDirectory(prefix="cluster-") as scratch:
+        backup.copy_database(node, path := Path(scratch, f"{node}.db"))
+        yield SqliteDatabase(path)
+
+
+async def _copy_records(source: Database, node: str, staged: Database, time_zone: tzinfo) -> str:
+    with read_node(source, node) as records:
+        if records.file_errors:
+            return records.file_errors[0]
+        await copy_node(records, staged, time_zone)
+    return ""
+
+
+def read_checkpoint(backup: Backup | None, banks: Iterable[str]) -> AuditCheckpoint | None:
+    """Return the checkpoint of an authenticated backup for exactly these banks, some of which may be newer."""
+    if not (checkpoint := backup.read_checkpoint() if backup else None):
+        return None
+    heads = {node: checkpoint.heads.get(node) or genesis_head(node) for node in (GATEWAY, *banks)}
+    return replace(checkpoint, heads=heads)

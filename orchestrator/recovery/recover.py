@@ -1,0 +1,197 @@
+"""Runs `cluster recover` on a cluster's directory, or rehearses it in a temporary directory."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import dropwhile
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from zoneinfo import ZoneInfo
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from nodes.common.location import Location
+from nodes.core.providers import STAFF
+from nodes.core.records import GATEWAY
+from nodes.core.registry import RegistryChange
+from nodes.storage import STORE_FAILURES, database_at
+from nodes.storage.commit_log import LogDamaged
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import API, MANIFEST, ClusterFolder
+from orchestrator.ops.audit import refuse_stale_files, require_known_banks
+from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.clients import recover_outbox, recover_webhooks
+from orchestrator.recovery.configuration import Filled, fill_directory
+from orchestrator.recovery.keys import Keys, find_keys
+from orchestrator.recovery.manifest import OUTBOX, Backup, find_backups
+from orchestrator.recovery.replay import Heads
+from orchestrator.recovery.restore import read_declared, stopped
+from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
+from orchestrator.recovery.rules import RecoveryError
+from orchestrator.supervisor import postgres
+
+
+class RecoveryOptions(Struct, frozen=True, kw_only=True):
+    """The options of `cluster recover`. ``announce`` receives the lines of the plan."""
+
+    actor: str
+    reason: str
+    backup: Path | None = None
+    keys: Path | None = None
+    choice: AccessChoice | None = None
+    bank_files: Mapping[str, Path] = {}
+    own_ledgers: Mapping[str, bool] = {}
+    is_unauthenticated: bool = False
+    dry_run: bool = False
+    announce: Callable[[str], None] = lambda _: None
+
+
+def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
+    """Recover every database of a stopped cluster that needs it. Raises `CommandError` and `DatabaseError`."""
+    if (folder.root / MANIFEST).exists():
+        raise CommandError(f"{folder.root} is a backup: run this command elsewhere, and pass it with --backup")
+    with stopped(folder), _scratch(folder) as scratch:
+        filled, order = _prepare(folder, options, scratch if options.dry_run else None)
+        config = filled.config
+        refuse_stale_files(config, needs_logs=True)
+        locations = {node: options.bank_files.get(node) or config.database(node, folder) for node in config.stores}
+        remote = [
+            bank for bank in config.remote_banks if not (bank in options.bank_files or config.banks[bank].database)
+        ]
+        locations = {node: location for node, location in locations.items() if node not in remote}
+        _require_one_store(folder, locations)
+        with postgres.running(config):
+            result = _recover(locations, folder.outbox, replace(order, remote_banks=remote))
+        if not options.dry_run:
+            result.notes = filled.notes
+            folder.restoring.unlink(missing_ok=True)
+    return result
+
+
+def rehearse(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
+    """Recover all databases into temporary SQLite files, audit them in full, and delete them.
+
+    This only reads the configuration, the keys, the backups and the commit logs, so the cluster can be running.
+    Raises `CommandError` if a recovery would fail, or if it could lose data and ``options.choice`` is None.
+    """
+    with sigterm_as_ctrl_c(), _scratch(folder) as scratch:
+        filled, order = _prepare(folder, options, scratch)
+        if options.keys and order.backups:  # Prove that the saved keys would also suffice on a new machine.
+            empty = ClusterFolder(scratch.root / "new", folder.config_name)
+            _fill(empty, order.backups, find_keys(empty, options.keys), options, empty)
+        locations = {node: scratch.database(node) for node in filled.config.stores}
+        return _recover(locations, scratch.outbox, replace(order, needs_full_audit=True, is_rehearsal=True))
+
+
+@contextmanager
+def _scratch(folder: ClusterFolder) -> Iterator[ClusterFolder]:
+    with TemporaryDirectory(prefix="cluster-") as root:
+        scratch = ClusterFolder(Path(root).resolve(), folder.config_name)
+        scratch.state.mkdir(mode=0o700)
+        yield scratch
+
+
+def _prepare(
+    folder: ClusterFolder, options: RecoveryOptions, into: ClusterFolder | None
+) -> tuple[Filled, RecoveryOrder]:
+    """Find the keys, backups and logs. Write any missing configuration to ``folder``, or else to ``into``."""
+    keys = find_keys(folder, options.keys)
+    backups = _find_backups(folder, keys, options)
+    filled = _fill(folder, backups, keys, options, into)
+    config = filled.config
+    require_known_banks(config, [*options.bank_files, *options.own_ledgers])
+    own_ledgers = {bank: config.banks[bank].ledger is not None for bank in config.local_banks}
+    return filled, RecoveryOrder(
+        actor=options.actor,
+        reason=options.reason,
+        heads=Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated),
+        choice=options.choice,
+        declared=read_declared(config),
+        is_users_file_old=filled.is_users_file_old,
+        time_zone=ZoneInfo(config.time_zone),
+        dry_run=options.dry_run,
+        backups=backups,
+        needs_backup=options.backup is not None,
+        own_ledgers={**own_ledgers, **options.own_ledgers},
+        needs_full_audit=options.is_unauthenticated,
+        announce=options.announce,
+        check_settings=partial(_require_current_settings, config) if filled.is_users_file_old else lambda _: None,
+    )
+
+
+def _find_backups(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> list[Backup]:
+    path, cluster_id = options.backup or folder.root / "backups", folder.read_cluster_id()
+    backups, errors = find_backups(path, keys.backup, cluster_id, unauthenticated=options.is_unauthenticated)
+    backups = [backup for backup in backups if GATEWAY in backup.manifest.heads]
+    if not backups and (options.backup or not folder.config.exists()):
+        if errors:
+            raise errors[-1]
+        raise CommandError(
+            f"there is no backup with a {MANIFEST} in {path}: pass another directory with --backup. To start from"
+            " plain copies of the databases, put them into state/ instead"
+        )
+    for error in errors:
+        options.announce(f"skipping a backup: {error}")
+    return backups
+
+
+def _fill(
+    folder: ClusterFolder,
+    backups: Sequence[Backup],
+    keys: Keys,
+    options: RecoveryOptions,
+    into: ClusterFolder | None,
+) -> Filled:
+    newest, unauthenticated = next(iter(backups), None), options.is_unauthenticated
+    return fill_directory(folder, newest, keys, unauthenticated=unauthenticated, into=into, keeps_databases=True)
+
+
+def _require_one_store(folder: ClusterFolder, locations: Mapping[str, Location]) -> None:
+    """Keep a database from being taken as lost only because cluster.yaml names the wrong kind of store."""
+    for node, location in locations.items():
+        file, marker = folder.database(node), folder.database_marker(node)
+        if file.exists() and not isinstance(location, Path):
+            raise CommandError(
+                f"cluster.yaml gives {node} a PostgreSQL database, but its data may be in {file}: run `cluster"
+                f" migrate {node}`, or move that file away"
+            )
+        if location == file and marker.exists() and not file.exists():
+            raise CommandError(
+                f"cluster.yaml gives {node} no `database`, but its data is in {marker.read_text().strip()}:"
+                f" configure that database again, or delete {marker} to recover into a SQLite file"
+            )
+
+
+def _require_current_settings(config: ClusterConfig, applied: RegistryChange) -> None:
+    """Reject a backup's cluster.yaml that would drop a bank, or readmit a bank or a login provider."""
+    providers = {STAFF: config.staff_oidc, **{name: bank.oidc for name, bank in config.banks.items()}}
+    listed = {f"the bank {name}" for name in config.banks}
+    listed |= {f"the login provider {oidc.issuer} of {name}" for name, oidc in providers.items() if oidc}
+    admitted = {f"the bank {bank.name}" for bank in applied.banks or ()}
+    admitted |= {f"the login provider {provider.issuer} of {provider.name}" for provider in applied.providers}
+    edits = [f"{'add' if item in admitted else 'remove'} {item}" for item in sorted(listed ^ admitted)]
+    if edits:
+        raise CommandError(
+            f"{config.folder.config_name} differs from the settings that the cluster applied last:"
+            f" {', '.join(edits)}, and repeat this command"
+        )
+
+
+def _recover(locations: Mapping[str, Location], outbox: Path, order: RecoveryOrder) -> RecoveryResult:
+    started_s, databases = time.monotonic(), {node: database_at(place) for node, place in locations.items()}
+    api = databases.pop(API, None)
+    try:
+        result = asyncio.run(recover_databases(databases, order))
+        # The backups before the chosen one are damaged, or belong to another history.
+        backups = list(dropwhile(lambda backup: str(backup.path) != result.backup, order.backups))
+        if api:
+            result.databases[API], result.disabled_webhooks = asyncio.run(recover_webhooks(api, backups, order))
+        result.databases[OUTBOX] = recover_outbox(outbox, backups, order)
+    except (RecoveryError, LogDamaged, *STORE_FAILURES) as error:
+        raise CommandError(str(error)) from error
+    result.duration_s = round(time.monotonic() - started_s, 3)
+    return result

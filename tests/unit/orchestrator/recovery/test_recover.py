@@ -1,0 +1,393 @@
+"""One command recovers whatever was lost, from a backup and the commit log, and can always be repeated."""
+
+import asyncio
+import json
+import shutil
+from contextlib import aclosing, contextmanager
+from unittest.mock import patch
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from interbank import Outbox, PaymentOrder, new_payment_id
+from nodes.core.registry import Bank, RegistryChange, StoredPassword, merge, remove
+from nodes.gateway.logs.commit_log import CommitLog
+from nodes.storage.errors import SchemaVersionError
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_tables import RegistryWrites
+from nodes.storage.sqlite import SqliteDatabase, reader
+from nodes.storage.webhooks import Endpoint, WebhookStore
+from orchestrator.cli.recover import recover
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.lock import cluster_lock, file_lock
+from orchestrator.config.paths import ClusterFolder, init_folder
+from orchestrator.config.users import read_users
+from orchestrator.output.errors import CommandError
+from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.pki.key_file import save_keys
+from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.backup import take_backup
+from orchestrator.recovery.keys import find_keys
+from orchestrator.recovery.recover import RecoveryOptions, recover_cluster, rehearse
+from orchestrator.recovery.restore import restore_backup
+from tests.support.databases import alter
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.recovery import log_location, logging_commits, open_store
+from tests.support.registry import seed_registry
+
+NODES = ["gateway", *BANKS]
+KEEP = AccessChoice.KEEP
+
+
+class Site:
+    """A cluster's directory, whose nodes run in this process."""
+
+    def __init__(self, root):
+        self.root, self.folder = root, ClusterFolder(root)
+        self.paths = {node: self.folder.database(node) for node in NODES}
+
+    @contextmanager
+    def running(self):
+        self.nodes = nodes = InProcessCluster(self.folder.state)
+        with logging_commits(
+            nodes.gateway.store, log_location(self.root), find_keys(self.folder, None).commit_log
+        ):
+            yield nodes
+            nodes.stop()
+
+    def pay(self, copy_as=""):
+        with self.running() as nodes:
+            nodes.pay(3), nodes.pay(5, payer_bank="SBI")
+        if copy_as:
+            shutil.copytree(self.folder.state, self.root / copy_as)
+
+    def back_up(self, name):
+        take_backup(load_config(self.folder.config), path := self.root / "backups" / name)
+        return path
+
+    def suffer(self, **faults):
+        for node, fault in faults.items():
+            if fault == "lost":
+                self.paths[node].unlink()
+            elif fault == "flipped":
+                flip(self.paths[node])
+            else:
+                shutil.copy(self.root / fault / f"{node}.db", self.paths[node])
+
+    def lose(self, *directories):
+        for name in directories:
+            shutil.rmtree(self.root / name)
+
+    def recover(self, run=recover_cluster, **options):
+        return run(self.folder, RecoveryOptions(actor="eve", reason="disk lost", **options))
+
+    def contents(self):
+        """Return the decisions and the balances, after a full audit."""
+        assert self.nodes.audit().findings == []
+        with open_store(self.paths["gateway"]) as store:
+            found = {"gateway": complete(store.read_decisions(0, 99))}
+        for bank in BANKS:
+            with open_store(self.paths[bank]) as store:
+                found[bank] = {account.name: account.posted for account in complete(store.read_accounts("", 99))}
+        return found
+
+    def files(self):
+        return {
+            path: path.read_bytes() for path in self.root.rglob("*") if path.is_file() and path.suffix != ".lock"
+        }
+
+    def assert_refused(self, message, **options):
+        before = self.files()
+        with pytest.raises(CommandError, match=message):
+            self.recover(**options)
+        assert self.files() == before
+
+    def webhooks(self, call):
+        async def run():
+            async with aclosing(WebhookStore(self.folder.database("api"))) as store:
+                return await call(store)
+
+        return asyncio.run(run())
+
+
+def flip(path):
+    data = bytearray(path.read_bytes())
+    data[-100] ^= 1
+    path.write_bytes(data)
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    """Make a copy of state/ called `early`, then a backup, and then a copy called `late`."""
+    site = Site(tmp_path_factory.mktemp("original"))
+    init_folder(site.root)
+    list(ensure_certificates(config := load_config(site.folder.config)))
+    save_keys(config, site.root / "keys")
+    accounts = dict.fromkeys(BANKS, OPENING_MINOR)
+    users = [replace(user, accounts=accounts) for user in read_users(config) if user.name in ("alice", "bob")]
+    with site.running() as nodes:
+        complete(seed_registry(nodes.gateway.store, users, map(Bank, BANKS), nodes.gateway.chain))
+    site.webhooks(
+        lambda store: store.add_endpoint(Endpoint("we_1", "bob", "https://shop.example", "old", "", 1.0))
+    )
+    site.pay("early"), site.pay(), site.back_up("first"), site.pay("late")
+    return site
+
+
+@pytest.fixture
+def site(original, tmp_path):
+    site = Site(shutil.copytree(original.root, tmp_path / "site"))
+    site.pay()
+    site.before = site.contents()
+    return site
+
+
+@pytest.mark.parametrize("has_backup", [True, False], ids=["a backup", "no backup"])
+@pytest.mark.parametrize(
+    "faults",
+    [
+        dict.fromkeys(NODES, "lost"),
+        dict.fromkeys(NODES, "late"),
+        {"gateway": "early", "HDFC": "late", "ICICI": "lost"},
+        {"gateway": "flipped", "SBI": "early"},
+        {"HDFC": "flipped"},
+    ],
+    ids=str,
+)
+def test_exactly_the_affected_databases_are_recovered_and_the_old_ones_kept(site, faults, has_backup):
+    site.suffer(**faults)
+    site.lose(*[] if has_backup else ["backups"])
+    before = site.files()
+    with patch.object(reader, "_check_file", wraps=reader._check_file) as read_whole:
+        result = site.recover()
+    assert (result.recovered, result.is_exact) == (list(faults), True)
+    assert result.is_full_audit is read_whole.called is not has_backup
+    after = {str(path): content for path, content in site.files().items()}
+    for node in {*faults, *BANKS}:
+        step, path = result.databases[node], site.paths[node]
+        assert step.state == {"lost": "missing", "flipped": "damaged", None: "current"}.get(
+            faults.get(node), "stale"
+        )
+        assert after.get(step.previous if step.source else str(path)) == before.get(path)
+    assert site.contents() == site.before
+    assert site.recover().recovered == []
+
+
+@pytest.mark.parametrize("is_started", [True, False])
+def test_further_disasters_are_recovered_exactly_from_the_same_backup(site, is_started):
+    for lost in (NODES, ["gateway", "SBI"], ["HDFC"], ["gateway"]):
+        before = site.contents()
+        site.suffer(**dict.fromkeys(lost, "lost"))
+        result = site.recover()
+        assert (result.recovered, result.is_exact, result.is_full_audit) == (lost, True, False)
+        assert site.contents() == before
+        if is_started:
+            site.pay()
+    assert len(site.nodes.audit().recoveries) == 8
+    site.back_up("second")
+
+
+@pytest.mark.parametrize("point", ["log", *NODES, "api"])
+def test_an_interrupted_recovery_can_be_repeated(site, point):
+    site.suffer(gateway="late", HDFC="lost", ICICI="early", SBI="late")
+    site.folder.database("api").unlink()
+    swap = SqliteDatabase.replace_with
+
+    def swap_or_die(database, staged):
+        if database.path.stem == point:
+            raise KeyboardInterrupt
+        return swap(database, staged)
+
+    dying = patch.object(SqliteDatabase, "replace_with", swap_or_die)
+    if point == "log":
+        dying = patch.object(CommitLog, "lead", side_effect=KeyboardInterrupt)
+    with dying, pytest.raises(KeyboardInterrupt):
+        site.recover()
+    order, result = [*NODES, "api"], site.recover()
+    assert (result.recovered, result.is_exact) == (order[1 if point == "log" else order.index(point) :], True)
+    assert site.contents() == site.before
+
+
+@pytest.mark.parametrize("node", ["gateway", "HDFC"])
+@pytest.mark.parametrize("is_old", [True, False], ids=["an old copy", "current"])
+def test_an_altered_record_that_only_a_full_audit_finds_is_repaired(site, monkeypatch, node, is_old):
+    monkeypatch.setattr("nodes.storage.verify._ENTRIES_MAX", 1)
+    if is_old:
+        site.suffer(**{node: "late"}), site.lose("backups")
+    change = "decision SET memo = 'forged'" if node == "gateway" else "journal SET at_us = 7"
+    alter(site.paths[node], f"UPDATE {change} WHERE sequence = 3")
+    assert site.recover().recovered == [node]
+    assert site.contents() == site.before
+
+
+def test_a_password_that_was_planted_in_a_stale_database_is_not_recovered(site):
+    site.suffer(gateway="late")
+    with open_store(site.paths["gateway"]) as store:
+        passwords = complete(store.registry.read_passwords(0, 9))
+        complete(store.commit(GatewayChanges(registry=RegistryWrites(passwords={"bob": StoredPassword("mine")}))))
+    site.recover()
+    with open_store(site.paths["gateway"]) as store:
+        assert complete(store.registry.read_passwords(0, 9)) == passwords
+
+
+@pytest.mark.parametrize("name", ["backup.json", "state/gateway.db", "state/SBI.db"])
+def test_a_damaged_backup_is_skipped_unless_it_was_named(site, name):
+    flip((second := site.back_up("second")) / name)
+    site.lose("state")
+    site.assert_refused("second", backup=second)
+    assert site.recover().backup == str(second.with_name("first"))
+    assert site.contents() == site.before
+
+
+@pytest.mark.parametrize("is_started", [True, False])
+def test_payments_that_a_restore_discarded_do_not_return_with_a_newer_backup(site, is_started):
+    second = site.back_up("second")
+    restore_backup(site.folder, second.with_name("first"), "eve")
+    if is_started:
+        site.pay()
+    before = site.contents()
+    assert site.recover().recovered == []
+    site.lose("state")
+    site.assert_refused("abandoned", backup=second)
+    site.recover(choice=None if is_started else KEEP)
+    assert site.contents() == before
+
+
+@pytest.mark.parametrize("node", ["gateway", "HDFC"])
+def test_a_database_of_another_cluster_is_neither_used_nor_replaced(site, node):
+    other = InProcessCluster(site.root / "other")
+    with logging_commits(other.gateway.store, log_location(site.root / "other")):
+        other.pay(), other.stop()
+    site.suffer(**{node: "other"})
+    site.assert_refused("another cluster", choice=KEEP)
+
+
+def test_without_the_log_a_lost_ledger_gets_the_payments_that_the_others_prove(site):
+    site.lose("commit-log"), site.suffer(gateway="lost", ICICI="lost", SBI="late")
+    site.assert_refused("ends at transaction 4")
+    result = site.recover(choice=KEEP)
+    assert (result.recovered, result.is_exact) == (["gateway", "ICICI", "SBI"], False)
+    assert site.contents() | {"gateway": []} == site.before | {"gateway": []}
+
+
+def test_a_ledger_is_not_rewritten_to_forget_a_payment_whose_payee_is_unknown(site):
+    site.lose("commit-log"), site.suffer(gateway="lost", HDFC="lost")
+    site.assert_refused("HDFC has neither posted", choice=KEEP)
+    site.suffer(ICICI="lost", SBI="lost")
+    site.recover(choice=KEEP)
+    assert len(site.contents()["gateway"]) == 4
+
+
+def test_a_payment_that_was_in_flight_during_the_backup_is_posted_once(site):
+    with site.running() as nodes:
+        nodes.pay(7, missed_by="HDFC")
+    site.back_up("second"), site.pay()
+    before = site.contents()
+    site.lose("state")
+    assert not site.recover().is_full_audit
+    assert site.contents()["HDFC"]["bob"] == before["HDFC"]["bob"] + 7
+
+
+def test_a_bank_that_joined_after_the_backup_starts_from_an_empty_ledger(site):
+    config = site.folder.config
+    config.write_text(config.read_text().replace("\nbanks:\n", "\nbanks:\n  AXIS:\n    address: localhost:7999\n"))
+    assert site.recover().recovered == []
+    with site.running() as nodes:
+        complete(seed_registry(nodes.gateway.store, [], map(Bank, ["AXIS", *BANKS]), nodes.gateway.chain))
+    site.lose("state")
+    result = site.recover()
+    assert (result.databases["AXIS"].source, result.is_full_audit) == ("empty", False)
+
+
+def test_the_ledger_of_a_remote_bank_is_needed_only_if_the_log_is_incomplete(site):
+    text = site.folder.config.read_text()
+    site.folder.config.write_text(text.replace("  SBI:\n", "  SBI:\n    runs: elsewhere\n"))
+    remote = site.paths["SBI"].rename(site.root / "SBI.db")
+    site.suffer(gateway="lost")
+    result = site.recover()
+    assert (result.recovered, result.databases["SBI"].state) == (["gateway"], "remote")
+    assert site.recover(bank_files={"SBI": remote}).recovered == []
+    site.suffer(gateway="lost"), site.lose("commit-log")
+    site.assert_refused("--bank NAME FILE", choice=KEEP)
+    assert site.recover(bank_files={"SBI": remote}, choice=KEEP).recovered == ["gateway"]
+
+
+@pytest.mark.parametrize("is_started", [True, False], ids=["created anew", "missing"])
+def test_a_deleted_webhook_endpoint_returns_only_with_a_lost_database_and_disabled(site, is_started):
+    site.webhooks(lambda store: store.delete_endpoint("we_1"))
+    assert site.recover().recovered == []
+    site.folder.database("api").unlink()
+    if is_started:
+        site.webhooks(WebhookStore.connect)
+    assert site.recover().disabled_webhooks == 1
+    assert [endpoint.disabled_reason for endpoint in site.webhooks(WebhookStore.endpoints)] == ["recovered"]
+
+
+def test_a_payment_that_was_waiting_in_the_backups_outbox_is_not_sent(site):
+    Outbox(site.folder.outbox).save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
+    site.back_up("second"), site.folder.outbox.unlink()
+    assert site.recover().recovered == ["outbox"]
+    assert Outbox(site.folder.outbox).all_items() == []
+
+
+def move_to_new_machine(site, tmp_path):
+    shutil.copytree(site.root / "commit-log", tmp_path / "new" / "commit-log")
+    return Site(tmp_path / "new"), {"backup": site.root / "backups", "keys": site.root / "keys"}
+
+
+def test_the_backups_users_file_does_not_bring_back_a_removed_user_on_a_new_machine(site, tmp_path):
+    with site.running() as nodes:
+        store, change = nodes.gateway.store, RegistryChange(0, "eve", "cluster apply", 9)
+        bob = remove(complete(store.registry.load_users(["bob"]))["bob"])
+        complete(store_registry_change(store, nodes.gateway.chain, change, [bob]))
+    new, options = move_to_new_machine(site, tmp_path)
+    with pytest.raises(CommandError, match="--uncertain-access"):
+        new.recover(**options)
+    assert new.recover(**options, choice=KEEP).decisions == 8
+    assert not new.folder.restoring.exists()
+    [entry] = [user for user in read_users(load_config(new.folder.config)) if user.name == "bob"]
+    with new.running() as nodes:
+        bob = complete(nodes.gateway.store.registry.load_users(["bob"]))["bob"]
+    assert not merge(bob, replace(entry, accounts={}), [], "eve", "INR").is_enabled
+    assert new.contents() == site.before
+
+
+def test_the_backups_configuration_must_list_the_banks_that_joined_later(site, tmp_path):
+    with site.running() as nodes:
+        complete(seed_registry(nodes.gateway.store, [], map(Bank, ["AXIS", *BANKS]), nodes.gateway.chain))
+    new, options = move_to_new_machine(site, tmp_path)
+    with pytest.raises(CommandError, match="add the bank AXIS"):
+        new.recover(**options, choice=KEEP)
+
+
+def test_a_rehearsal_touches_nothing_of_a_running_cluster_and_fails_if_data_would_be_lost(site):
+    with site.running(), file_lock(site.folder.supervisor_lock):
+        site.assert_refused("the cluster is up")
+        with cluster_lock(site.folder.state):
+            before, result = site.files(), site.recover(rehearse, keys=site.root / "keys")
+        assert site.files() == before
+    assert (result.decisions, result.is_exact, result.is_full_audit) == (8, True, True)
+    flip(next(site.root.glob("commit-log/gateway/*.log")))
+    site.assert_refused("can be trusted only up to", run=rehearse)
+
+
+def test_the_command_prints_its_plan_and_its_result_and_a_dry_run_changes_nothing(site):
+    def run(*options):
+        return CliRunner().invoke(recover, [f"--file={site.folder.config}", *options], catch_exceptions=False)
+
+    site.lose("state")
+    before = site.files()
+    assert [run(*bad).exit_code for bad in ([], ["--reason=two\nlines"], ["--reason=x", "--by=a b"])] == [2] * 3
+    assert "HDFC: missing" in run("--reason=lost", "--dry-run").stderr
+    assert site.files() == before
+    assert json.loads(run("--reason=lost", "-ojson").stdout)["recovered"] == [*NODES, "api"]
+
+
+def test_a_database_of_an_unsupported_release_is_not_taken_as_damaged(site):
+    alter(site.paths["HDFC"], "PRAGMA user_version = 5")
+    before = site.files()
+    with pytest.raises(SchemaVersionError):
+        site.recover()
+    assert site.files() == before
