@@ -1,8 +1,8 @@
 """Rolls a copy of the gateway's database forward from its commit log and, if the log ends early, from the ledgers.
 
 `choose_start` picks the copy that reaches furthest together with a log, `replay_history` replays that log, and
-`complete_history` records the recovery. It is *exact* if the head files confirm the log's end, and the banks do not
-show any later history. If it is not exact, three more things happen:
+`complete_history` records the recovery. It is *exact* if the head files confirm the log's end, and no bank
+shows any later history. If it is not exact, three more things happen:
 
     - The missing payments and settlements are inferred from the banks' ledgers (`orchestrator.recovery.rules`).
     - The operator decides what to do about access that may have been revoked (`orchestrator.recovery.access`).
@@ -168,7 +168,7 @@ def _examine(copy: Copy, copied: LogPosition, heads: Heads) -> Start:
 
 
 def _is_abandoned(start: Start, made_at_us: int, heads: Heads) -> bool:
-    """Return whether the gateway's history has left a copy behind. A timeline's number is the time of its start."""
+    """Return whether the gateway's history has left a copy behind. A timeline's number is its start time."""
     timeline = max([heads.timeline, *(log.end.timeline for log in start.logs)])
     has_diverged = any(log.fault is Fault.DIVERGED and log.end.timeline == timeline for log in start.logs)
     is_ahead = bool(heads.entries) and all(entry.number < start.copied.head.number for entry in heads.entries)

@@ -4,11 +4,11 @@ import asyncio
 import json
 import shutil
 from contextlib import aclosing, contextmanager
+from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
-from msgspec.structs import replace
 
 from interbank import Outbox, PaymentOrder, new_payment_id
 from nodes.core.registry import Bank, RegistryChange, StoredPassword, merge, remove
