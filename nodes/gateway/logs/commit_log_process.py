@@ -112,7 +112,11 @@ class _Child:
 
     def __init__(self, location: LogLocation, key: bytes) -> None:
         self.process = subprocess.Popen(  # noqa: S603 - this module
-            [sys.executable, "-P", "-m", __name__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
+            [sys.executable, "-P", "-m", __name__],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            bufsize=0,
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
         )
         assert self.process.stdin is not None
         assert self.process.stdout is not None
