@@ -7,7 +7,7 @@ several times.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from tempfile import TemporaryFile
 from typing import IO, Protocol, TypeVar
 
@@ -32,7 +32,7 @@ from nodes.core.records import (
     Recovery,
     RegistryRecords,
 )
-from nodes.storage.errors import NotInChain
+from nodes.storage.errors import CorruptDatabase, NotInChain
 
 Page = TypeVar("Page")
 
@@ -73,7 +73,8 @@ def read_snapshot(
 
     Raises `interbank.ClientError` if a call fails. In particular, it raises `NotFound` if the gateway has a bank
     that is not in ``banks``, and `Internal` if a node sends unreadable records. `Internal` can also be raised
-    inside the block.
+    inside the block. A node whose whole history is read first verifies its file, which can raise
+    `CorruptDatabase`.
     """
     for attempt in range(1, _SNAPSHOT_ATTEMPTS + 1):
         snapshot = gateway.take_snapshot(retain_state=True)
@@ -91,6 +92,8 @@ def read_snapshot(
     for node in nodes:
         if start := after and after.get(node.name):
             node.start_after(start)
+        else:
+            _verify_file(node.name, banks.get(node.name, gateway))
     with TemporaryFile() as spool:
         with Progress("reading the nodes' records", sum(node.count for node in nodes)) as progress:
             records = nodes[0].gateway_records(spool, progress, snapshot.epoch)
@@ -99,6 +102,19 @@ def read_snapshot(
                 for node, bank in zip(nodes[1:], snapshot.banks, strict=True)
             ]
         yield records, ledgers
+
+
+def _verify_file(name: str, client: NodeClient) -> None:
+    """Have a node verify all pages of its database, including the indexes, which an audit does not read."""
+    # A bank of release 1.2 ignores the field, and looks for a snapshot.
+    with Progress(f"verifying the database of {name}") as progress, suppress(SnapshotExpired):
+        previous, first = 0, 1
+        while first > previous:
+            response = client.read_state(pb.ReadSnapshotRequest(verify_from=first))
+            if response.damage:
+                raise CorruptDatabase(escape_unprintable(f"{name}: {response.damage}"))
+            previous, first = first, response.next_verify_from
+            progress.advance()
 
 
 class _RemoteReader:

@@ -28,6 +28,7 @@ from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, Unimplemented, invalid_fields
+from nodes.storage.errors import CorruptDatabase
 from nodes.storage.interface import BankStore, GatewayStore, Store
 from nodes.telemetry.audit_log import AuditLog
 
@@ -114,6 +115,15 @@ class _AuditService(audit_pb2_grpc.AuditServiceServicer, Generic[Store_co]):
     def __init__(self, query: _Query[Store_co]) -> None:
         self._query = query
 
+    async def _verify(self, first: int) -> pb.ReadSnapshotResponse:
+        async def verify(state: _NodeState[Store_co]) -> pb.ReadSnapshotResponse:
+            try:
+                return pb.ReadSnapshotResponse(next_verify_from=state.store.check_pages(first))
+            except CorruptDatabase as error:
+                return pb.ReadSnapshotResponse(damage=str(error))
+
+        return await self._query(verify)
+
     async def ReadChain(self, request: pb.ReadChainRequest, context: Context) -> pb.ReadChainResponse:
         """Return a page of chain entries, with the peer checkpoints that they cover."""
         page = await self._query(lambda state: state.store.read_chain(*_page_range(request, CHAIN_PAGE)))
@@ -129,6 +139,8 @@ class GatewayAuditService(_AuditService[GatewayStore]):
 
     async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
         """Return a page of the records other than decisions, in their current state and not as of the snapshot."""
+        if request.verify_from:
+            return await self._verify(request.verify_from)
         start, rows = min(request.start, EPOCH_MAX), slice(request.start, request.start + RECORDS_PAGE)
         first_window = request.start // RECORDS_PAGE * _WINDOWS_PAGE
 
@@ -177,6 +189,8 @@ class BankAuditService(_AuditService[BankStore]):
 
     async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
         """Return a page of accounts and holds as of a snapshot."""
+        if request.verify_from:
+            return await self._verify(request.verify_from)
         start, end = request.start, request.start + RECORDS_PAGE
         try:
             snapshot = self._snapshots.get(request.snapshot_number)

@@ -35,6 +35,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
     START_FIELD_NUMBER: builtins.int
     INCLUDE_PASSWORDS_FIELD_NUMBER: builtins.int
+    VERIFY_FROM_FIELD_NUMBER: builtins.int
     snapshot_number: builtins.int
     """The number of a snapshot that was created with `retain_state`. A bank retains its three most recent such
     snapshots. The gateway ignores this field.
@@ -45,14 +46,19 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     """If true, the gateway also returns the users' password hashes, which a backup needs, and records the request in
     its audit log. Banks ignore this field.
     """
+    verify_from: builtins.int
+    """If this is not 0, the node returns no state. Instead, it verifies the checksums of a few megabytes of its SQLite
+    file, starting at this database page. The first database page is number 1.
+    """
     def __init__(
         self,
         *,
         snapshot_number: builtins.int = ...,
         start: builtins.int = ...,
         include_passwords: builtins.bool = ...,
+        verify_from: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start", "verify_from", b"verify_from"]) -> None: ...
 
 Global___ReadSnapshotRequest: typing_extensions.TypeAlias = ReadSnapshotRequest
 
@@ -64,17 +70,25 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
 
     PAGE_FIELD_NUMBER: builtins.int
     NEXT_START_FIELD_NUMBER: builtins.int
+    NEXT_VERIFY_FROM_FIELD_NUMBER: builtins.int
+    DAMAGE_FIELD_NUMBER: builtins.int
     page: builtins.bytes
     """The page, as a `nodes.audit.service.StatePage` encoded in MessagePack."""
     next_start: builtins.int
     """The value to pass as `start` to request the next page. It is 0 on the last page."""
+    next_verify_from: builtins.int
+    """The value to pass as `verify_from` to continue the verification. It is 0 if nothing is left to verify."""
+    damage: builtins.str
+    """A description of the damage that the verification has found, or empty if it has found none."""
     def __init__(
         self,
         *,
         page: builtins.bytes = ...,
         next_start: builtins.int = ...,
+        next_verify_from: builtins.int = ...,
+        damage: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_start", b"next_start", "page", b"page"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["damage", b"damage", "next_start", b"next_start", "next_verify_from", b"next_verify_from", "page", b"page"]) -> None: ...
 
 Global___ReadSnapshotResponse: typing_extensions.TypeAlias = ReadSnapshotResponse
 
