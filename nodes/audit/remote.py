@@ -32,7 +32,7 @@ from nodes.core.records import (
     Recovery,
     RegistryRecords,
 )
-from nodes.storage.errors import CorruptDatabase, NotInChain
+from nodes.storage.errors import DamagedPage, NotInChain
 
 Page = TypeVar("Page")
 
@@ -74,7 +74,7 @@ def read_snapshot(
     Raises `interbank.ClientError` if a call fails. In particular, it raises `NotFound` if the gateway has a bank
     that is not in ``banks``, and `Internal` if a node sends unreadable records. `Internal` can also be raised
     inside the block. A node whose whole history is read first verifies its file, which can raise
-    `CorruptDatabase`.
+    `DamagedPage`.
     """
     for attempt in range(1, _SNAPSHOT_ATTEMPTS + 1):
         snapshot = gateway.take_snapshot(retain_state=True)
@@ -112,7 +112,7 @@ def _verify_file(name: str, client: NodeClient) -> None:
         while first > previous:
             response = client.read_state(pb.ReadSnapshotRequest(verify_from=first))
             if response.damage:
-                raise CorruptDatabase(escape_unprintable(f"{name}: {response.damage}"))
+                raise DamagedPage(f"the database of {name}", escape_unprintable(response.damage))
             previous, first = first, response.next_verify_from
             progress.advance()
 

@@ -28,7 +28,7 @@ from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, Unimplemented, invalid_fields
-from nodes.storage.errors import CorruptDatabase
+from nodes.storage.errors import DamagedPage
 from nodes.storage.interface import BankStore, GatewayStore, Store
 from nodes.telemetry.audit_log import AuditLog
 
@@ -119,8 +119,8 @@ class _AuditService(audit_pb2_grpc.AuditServiceServicer, Generic[Store_co]):
         async def verify(state: _NodeState[Store_co]) -> pb.ReadSnapshotResponse:
             try:
                 return pb.ReadSnapshotResponse(next_verify_from=state.store.check_pages(first))
-            except CorruptDatabase as error:
-                return pb.ReadSnapshotResponse(damage=str(error))
+            except DamagedPage as error:
+                return pb.ReadSnapshotResponse(damage=f"{error.damage} ({error.database})")
 
         return await self._query(verify)
 

@@ -32,6 +32,7 @@ class DamagedPage(CorruptDatabase):
 
     def __init__(self, database: object, damage: object) -> None:
         super().__init__(f"{database} is corrupt: {damage}; {DAMAGE_REMEDY}")
+        self.database, self.damage = database, damage
 
 
 class TamperDetected(CorruptDatabase):

@@ -103,6 +103,7 @@ def audit(
       cluster audit -o json | jq '.findings[]'
     """
     from interbank import ClientError
+    from nodes.storage.errors import DamagedPage
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.audit import (
         audit_running,
@@ -132,6 +133,10 @@ def audit(
                 _echo((f"{_time_of_day()}  cannot audit: {line}" for line in lines), err=True)
                 if output == "json":
                     click.echo(json.dumps({"error": "\n".join(lines), "exit_code": FAILED}))
+            except DamagedPage as error:
+                failure = click.ClickException(str(error))
+                failure.exit_code = AUDIT_FAILED
+                raise failure from error
             else:
                 if output == "json":
                     click.echo(json.dumps(report_to_json(report)))

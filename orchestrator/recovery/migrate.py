@@ -24,7 +24,7 @@ from nodes.common.platform import fsync_directory
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.storage import database_at
-from nodes.storage.copy import copy_node, read_node
+from nodes.storage.copy import clone_node
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import RECENT_COMMIT, UNCHAINED
 from nodes.storage.interface import Database
@@ -82,7 +82,7 @@ def migrate_node(
                 asyncio.run(copy_webhooks(database_at(file), staged))
                 report = None
             else:
-                _copy(node, database_at(file), staged, ZoneInfo(config.time_zone))
+                asyncio.run(clone_node(database_at(file), staged, node, ZoneInfo(config.time_zone)))
                 report = _audit({name: database_at(each) for name, each in locations.items()} | {node: staged})
                 require_clean(report, f"{node} was not moved, because the databases are inconsistent")
                 asyncio.run(_finish_copy(node, database_at(file), staged))
@@ -116,13 +116,6 @@ def _target(config: ClusterConfig, node: str, url: str, password_file: Path | No
             f"--to {SUPERVISED} requires a PostgreSQL server: add `{example}` to {config.folder.config}"
         )
     return config.supervised_database(node)
-
-
-def _copy(node: str, source: Database, staged: Database, time_zone: ZoneInfo) -> None:
-    with read_node(source, node) as records:
-        if records.file_errors:
-            raise CommandError(f"{source} is damaged: {records.file_errors[0]}; see `cluster recover --help`")
-        asyncio.run(copy_node(records, staged, time_zone))
 
 
 async def _finish_copy(node: str, source: Database, staged: Database) -> None:

@@ -138,7 +138,7 @@ def flip_bit(path: Path, index: str, key: bytes) -> None:
 
     No process may have the file open, and the index must fit into one page.
     """
-    start, end = _page_extent(path, index)
+    start, end = page_extent(path, index)
     file = apsw.VFSFile("", str(path), [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE, 0])
     file.xRead(100, 0)  # The header switches the checksums on.
     page = bytearray(file.xRead(end - start, start))
@@ -149,13 +149,13 @@ def flip_bit(path: Path, index: str, key: bytes) -> None:
 
 def overwrite_page(path: Path, table: str) -> None:
     """Overwrite the first page of a table. No process may have the file open."""
-    start, end = _page_extent(path, table)
+    start, end = page_extent(path, table)
     content = bytearray(path.read_bytes())
     content[start:end] = b"\xff" * (end - start)
     path.write_bytes(content)
 
 
-def _page_extent(path: Path, name: str) -> tuple[int, int]:
+def page_extent(path: Path, name: str) -> tuple[int, int]:
     """Return where the first page of a table or index starts and ends in its file."""
     connection = apsw.Connection(str(path))
     page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = ?", (name,)).get

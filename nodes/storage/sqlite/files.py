@@ -44,9 +44,9 @@ def check_file(connection: apsw.Connection, path: Path) -> None:
 def copy_file(connection: apsw.Connection, path: Path, target: Path) -> None:
     """Verify the database at ``path``, and write a durable copy that has checksums and needs no WAL."""
     check_file(connection, path)
-    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    create_private(target)
     try:
+        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        create_private(target)
         if has_checksums(connection):
             source = Path(connection.filename)
             if wal_path(source).exists():

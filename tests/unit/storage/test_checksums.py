@@ -14,7 +14,7 @@ from nodes.storage.errors import CorruptDatabase
 from nodes.storage.sqlite import SqliteDatabase
 from nodes.storage.sqlite.checksums import lacks_checksums
 from nodes.storage.sqlite.database import close_database, wal_path
-from tests.support.databases import alter, damage, open_with_items, released_database
+from tests.support.databases import alter, damage, open_with_items, page_extent, released_database
 
 PAGE = 4096
 FRAME = 24 + PAGE
@@ -163,3 +163,21 @@ def test_a_conversion_that_lacks_space_or_is_interrupted_can_be_repeated(tmp_pat
     old.upgrade()
     assert not lacks_checksums(old.path)
     assert ("in the", "WAL") in dump(old.path)["outbox"]
+
+
+async def test_damage_that_a_node_has_found_in_a_large_file_prevents_its_restart(tmp_path, monkeypatch):
+    monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
+    monkeypatch.setattr("nodes.storage.sqlite.store._PAGES_PER_CHECK", 1)
+    database = released_database(tmp_path, "HDFC")
+    database.upgrade()
+    offset, _ = page_extent(database.path, "outbox")
+    damage(database.path, offset)
+    async with await database.open_bank("HDFC") as store:
+        following = store.check_pages(offset // PAGE)
+        with pytest.raises(CorruptDatabase):
+            store.check_pages(following)
+    with pytest.raises(CorruptDatabase):
+        await database.open_bank("HDFC")
+    damage(database.path, offset)
+    await (await database.open_bank("HDFC")).close()
+    assert list(contents(tmp_path)) == ["HDFC.db"]

@@ -14,7 +14,13 @@ from nodes.core.ledger import Account
 from nodes.core.models import Kind
 from nodes.core.records import GATEWAY
 from nodes.storage import database_at
-from nodes.storage.errors import DatabaseError, DatabaseUnavailable, SchemaVersionError, TamperDetected
+from nodes.storage.errors import (
+    CorruptDatabase,
+    DatabaseError,
+    DatabaseUnavailable,
+    SchemaVersionError,
+    TamperDetected,
+)
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import API
 from nodes.storage.postgres import bank, reader, schema
@@ -86,7 +92,7 @@ async def test_a_wrong_password_certificate_or_url_is_refused_with_a_remedy(loca
         ({"url": url.replace("localhost", "other.test") + "&hostaddr=127.0.0.1"}, "for the host in the URL"),
         ({"url": f"{url}&sslmode=disable"}, "let this user connect"),
         ({"url": url.replace("/node?", "/nothing?")}, "create the missing database or role"),
-        ({"url": url.replace("/node?", "/postgres?")}, "make the user the owner"),
+        ({"url": url.replace("/node?", "/postgres?")}, "GRANT CREATE ON DATABASE postgres TO node"),
         ({"url": f"{url}&sslmood=require"}, "correct the URL"),
         ({"url": f"{url}&sslmode=yes"}, "correct the URL"),
     ):
@@ -163,7 +169,7 @@ async def test_a_missing_privilege_or_table_is_named_by_the_node_and_the_check(
     postgres, gateway, statement, cause
 ):
     postgres.sql(statement, gateway.location)
-    assert cause in await refusal(gateway.location)
+    assert cause in await refusal(gateway.location, CorruptDatabase if "DROP" in statement else DatabaseError)
     with pytest.raises(DatabaseError, match=cause):
         gateway.check(GATEWAY)
 
@@ -224,7 +230,7 @@ async def test_every_table_can_be_changed_while_it_is_published(postgres, locati
         database_at(location).check(node)
         await (await database_at(location).follow(node)).close()
         names = [name for (name,) in postgres.sql(tables, location)]
-        assert sorted(names) == sorted(schema._table_names(node, len(schema.migrations(node))))
+        assert sorted(names) == sorted(schema.table_names(node))
         deletes = "".join(f"DELETE FROM {name};" for name in names)
         postgres.sql(f"SET session_replication_role = replica; {deletes}", location)
     finally:

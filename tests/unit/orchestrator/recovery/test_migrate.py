@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace as replace_fields
 
 from nodes.storage import database_at
+from nodes.storage.copy import copy_node
 from nodes.storage.errors import TamperDetected
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.recovery import migrate as migrate_module
 from tests.support.every_kind import write_history
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.postgres import PASSWORD
@@ -112,9 +112,9 @@ def test_a_database_with_data_is_refused(folder, migrate):
 
 
 def test_a_copy_that_fails_the_audit_changes_nothing(folder, database, migrate, monkeypatch):
-    copy = migrate_module.copy_node
     monkeypatch.setattr(
-        migrate_module, "copy_node", lambda records, staged, _: copy(replace_fields(records, accounts=[]), staged)
+        "nodes.storage.copy.copy_node",
+        lambda records, staged, _: copy_node(replace_fields(records, accounts=[]), staged),
     )
     assert "HDFC was not moved" in migrate("HDFC").stderr
     assert (folder.config.read_text(), folder.database("HDFC").exists()) == (CONFIG, True)
