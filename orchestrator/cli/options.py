@@ -21,7 +21,7 @@ from interbank.names import (
 )
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
-from orchestrator.config.paths import ClusterFolder, find_config, has_content
+from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, find_config, has_content
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
 
@@ -128,7 +128,7 @@ def require_folder(file: Path) -> ClusterFolder:
     return folder
 
 
-def open_folder(ctx: click.Context, _: click.Parameter | None, file: Path) -> ClusterFolder:
+def _open_folder(ctx: click.Context, _: click.Parameter | None, file: Path) -> ClusterFolder:
     """Return the cluster directory, unless the command needs a local cluster and this one was exported."""
     folder, command = require_folder(file), ctx.find_root().invoked_subcommand
     if (deployment := folder.read_deployment()) is None:
@@ -144,6 +144,17 @@ def open_folder(ctx: click.Context, _: click.Parameter | None, file: Path) -> Cl
             f" use that platform's tools, or delete {folder.deployment_marker} if the deployment is not running"
         )
     return folder
+
+
+def choose_folder(ctx: click.Context, file: Path, *, may_be_new: bool) -> ClusterFolder:
+    """Return the cluster's directory. On a new machine, that is never a cluster above the working directory."""
+    if may_be_new and ctx.get_parameter_source("file") is ParameterSource.DEFAULT:
+        file = Path.cwd() / CONFIG_NAME
+    return (
+        ClusterFolder(file.parent, file.name)
+        if may_be_new and not file.exists()
+        else _open_folder(ctx, None, file)
+    )
 
 
 def _require_owner(directory: Path) -> None:
@@ -170,7 +181,8 @@ def require_here(ctx: click.Context, folder: ClusterFolder, action: str) -> None
 
     This guards commands that destroy data. ``action`` completes the message, as in "to delete".
     """
-    if ctx.get_parameter_source("folder") is ParameterSource.DEFAULT and folder.root != Path.cwd():
+    source = ctx.get_parameter_source("folder" if "folder" in ctx.params else "file")
+    if source is ParameterSource.DEFAULT and folder.root != Path.cwd():
         raise CommandError(
             f"there is no cluster.yaml here: {action} the databases in {folder.root}, run this command there"
         )
@@ -231,10 +243,10 @@ FILE: dict[str, Any] = {
 }
 """The settings shared by every option that takes the path of cluster.yaml."""
 
-folder_option = click.option("-f", "--file", "folder", callback=open_folder, **FILE)
+folder_option = click.option("-f", "--file", "folder", callback=_open_folder, **FILE)
 """The option ``--file FILE``. The command receives the `ClusterFolder` as ``folder``."""
 
-long_folder_option = click.option("--file", "folder", callback=open_folder, **FILE)
+long_folder_option = click.option("--file", "folder", callback=_open_folder, **FILE)
 """Like `folder_option`, but without the short form, for commands in which ``-f`` means ``--follow``."""
 
 bank_files_option = click.option(

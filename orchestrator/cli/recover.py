@@ -5,14 +5,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from click.core import ParameterSource
 
 from interbank.names import fold_bank, is_user_name
 from interbank.sanitize import escape_unprintable
 from orchestrator.cli.backup import access_notes, delivery_note, uncertain_access_option
 from orchestrator.cli.keys import keys_option
-from orchestrator.cli.options import FILE, bank_files_option, by_option, open_folder, output_option
-from orchestrator.config.paths import API, COMMIT_LOG, CONFIG_NAME, ClusterFolder
+from orchestrator.cli.options import FILE, bank_files_option, by_option, choose_folder, output_option
+from orchestrator.config.paths import API, COMMIT_LOG
 from orchestrator.output.console import print_result
 from orchestrator.output.formats import pluralize
 from orchestrator.proxy.addresses import GATEWAY
@@ -132,7 +131,7 @@ def recover(
         dry_run=dry_run,
         announce=lambda line: click.echo(escape_unprintable(line), err=True),
     )
-    folder = _choose_folder(ctx, file, may_be_new=bool(keys_file or unauthenticated or Path(COMMIT_LOG).is_dir()))
+    folder = choose_folder(ctx, file, may_be_new=bool(keys_file or unauthenticated or Path(COMMIT_LOG).is_dir()))
     result = (rehearse if is_rehearsal else recover_cluster)(folder, options)
     fields = to_builtins(result)
     lines = list(_summary(result, is_rehearsal=is_rehearsal, dry_run=dry_run))
@@ -145,15 +144,6 @@ def recover(
     if not (is_rehearsal or dry_run):
         lines += _next_steps(result, options.bank_files)
     print_result(output, "\n".join(lines), **fields, recovered=result.recovered, is_exact=result.is_exact)
-
-
-def _choose_folder(ctx: click.Context, file: Path, *, may_be_new: bool) -> ClusterFolder:
-    """Return the cluster's directory. On a new machine, that is never a cluster above the working directory."""
-    if may_be_new and ctx.get_parameter_source("file") is ParameterSource.DEFAULT:
-        file = Path.cwd() / CONFIG_NAME
-    return (
-        ClusterFolder(file.parent, file.name) if may_be_new and not file.exists() else open_folder(ctx, None, file)
-    )
 
 
 def _summary(result: "RecoveryResult", *, is_rehearsal: bool, dry_run: bool) -> Iterator[str]:

@@ -228,6 +228,7 @@ async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> No
     """
     if staging.database(API).exists():
         webhooks = database_at(staging.database(API))
+        webhooks.check_pages()
         with webhooks.staging() as scratch:  # No audit covers this store, but a copy reads every row.
             await copy_webhooks(webhooks, scratch)
     for bank in banks:

@@ -36,7 +36,7 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
         output = restored.run("restore", "--yes", str(backup), "--keys", keys, "--uncertain-access", "keep").stderr
         assert "Restored the databases, configuration and certificates from" in output
         assert f"{saved['decisions']:,} transactions, money OK 38,000.00 INR" in output
-        assert "repeat `cluster certs revoke`" in output
+        assert "If you revoked a certificate" in output
         restored.run("up")
         restored.run("shell", "-u", "dave", "-e", "help", password=NEW_PASSWORD)
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")

@@ -9,8 +9,8 @@ from orchestrator.cli.backup import restore
 from orchestrator.output.errors import CommandError
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
-from tests.support.in_process_cluster import InProcessCluster
-from tests.support.recovery import log_location, logging_commits
+from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
+from tests.support.recovery import declare_in_file, log_location, logging_commits
 from tests.unit.orchestrator.recovery.test_backup import folder, restore_backup
 from tests.unit.orchestrator.recovery.test_synthetic_backups import read_files, save
 
@@ -20,6 +20,7 @@ __all__ = ["folder"]
 @pytest.fixture
 def backup(folder):
     """Return a backup that lacks two payments and a decline."""
+    declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
     backup, cluster = save(folder, "monday"), InProcessCluster(folder.state)
     with logging_commits(cluster.gateway.store, log_location(folder.root)):
         cluster.pay(), cluster.pay(10**6), cluster.pay(), cluster.stop()
