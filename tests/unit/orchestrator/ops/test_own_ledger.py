@@ -73,7 +73,8 @@ def is_stopped(folder):
 
 def test_an_audit_of_the_files_says_what_it_does_not_cover(folder, run):
     assert_intact(run)
-    scope, summary = run("audit", "--files").stdout.splitlines()
+    log, scope, summary = run("audit", "--files").stdout.splitlines()
+    assert log.startswith("commit log: gateway: not verified")
     assert scope.startswith("SBI has its own ledger: this audit did not read it")
     assert summary.startswith("money OK 40.00 INR, not counting the balances at SBI |")
 

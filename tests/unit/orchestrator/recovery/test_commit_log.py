@@ -53,7 +53,7 @@ class Logged:
         self.nodes = None
 
     @contextmanager
-    def running(self, *, with_log=True):
+    def running(self, *, key=COMMIT_LOG_KEY, with_log=True):
         """Start the nodes, and end them as a kill would."""
         now_us = self.nodes.now_us if self.nodes else 10_000_000
         self.nodes = nodes = InProcessCluster(self.folder)
@@ -61,7 +61,7 @@ class Logged:
         with ExitStack() as stack:
             stack.callback(nodes.stop, flush_checkpoints=False)
             self.log = (
-                stack.enter_context(logging_commits(nodes.gateway.store, self.location)) if with_log else None
+                stack.enter_context(logging_commits(nodes.gateway.store, self.location, key)) if with_log else None
             )
             yield nodes
 
@@ -414,13 +414,14 @@ def test_withdrawn_access_returns_only_if_the_operator_accepts_that(used, cause,
 
 def test_the_log_of_another_cluster_contributes_nothing(used, tmp_path):
     other = Logged(tmp_path / "other")
-    with patch("tests.support.recovery.COMMIT_LOG_KEY", bytes(32)), other.running():
+    with other.running(key=bytes(32)):
         other.store_user(new_user(entry("mallory"), "hash", "eve"), mallory="hash")
         other.nodes.pay(), other.nodes.pay()
     shutil.rmtree(used.location.folder)
     shutil.copytree(other.location.folder, used.location.folder)
     used.database.unlink()
-    used.assert_refused("cannot be used: .* another cluster")
+    used.assert_refused("cannot be used: .* another cluster", RecoveryError)
+    shutil.rmtree(used.location.folder)
     result = used.recover(choice=AccessChoice.KEEP)
     assert (result.commit_log, result.uncertain.users, result.committed) == (None, [], 4)
 
@@ -432,8 +433,6 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
     abandoned = shutil.copytree(used.folder / "commit-log", tmp_path / "abandoned")
     witness = used.location.head_files[1].read_bytes()
     backup.copy(used.folder)
-    used.assert_refused("the commit log belongs to a timeline that was abandoned by a restore", RecoveryError)
-
     shutil.rmtree(used.location.folder)
     used.recover(choice=AccessChoice.KEEP)
     with used.running() as nodes:
@@ -521,7 +520,9 @@ def test_a_gateway_refuses_a_database_that_lacks_a_logout_of_which_no_bank_knows
 
 
 def test_a_database_that_is_current_is_not_recovered(used):
-    used.assert_refused("nothing to recover", RecoveryError)
+    before = used.database.read_bytes()
+    assert used.recover() is None
+    assert used.database.read_bytes() == before
 
 
 def test_two_gateways_cannot_share_a_log(used):

@@ -333,7 +333,7 @@ def convert_to_release_1_2(cluster):
 
 
 def convert_to_another_key(cluster):
-    with patch("tests.support.recovery.COMMIT_LOG_KEY", OTHER_KEY), cluster.running():
+    with cluster.running(key=OTHER_KEY):
         return Fault.WRONG_KEY
 
 
