@@ -32,8 +32,6 @@ class ConfigError(Exception):
     The message says what is wrong, where, and what to do.
     """
 
-    hint = ""
-    """Advice that a node appends to the message when it exits because of this error."""
     issues: Sequence[ConfigIssue] = ()
 
     @classmethod

@@ -38,6 +38,10 @@ _WATCH_INTERVAL_S = 5.0
 _EXISTING_FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 
 
+class _DamageFound(click.ClickException):
+    exit_code = AUDIT_FAILED
+
+
 @click.command()
 @click.option(
     "-w",
@@ -134,9 +138,7 @@ def audit(
                 if output == "json":
                     click.echo(json.dumps({"error": "\n".join(lines), "exit_code": FAILED}))
             except DamagedPage as error:
-                failure = click.ClickException(str(error))
-                failure.exit_code = AUDIT_FAILED
-                raise failure from error
+                raise _DamageFound(str(error)) from error
             else:
                 if output == "json":
                     click.echo(json.dumps(report_to_json(report)))

@@ -191,9 +191,9 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     commands = "".join(block for language, block in code_blocks(page) if language == "console")
     require_programs(*(name for name in ("grpcurl", "jq", "node", "psql") if re.search(rf"\b{name} ", commands)))
     (tmp_path / "payments").mkdir()
+    (tmp_path / "payments/.venv").symlink_to(sys.prefix)
     if "--own-ledger" in commands:  # The bank's tutorial also uses these parts of a checkout.
         require_postgres()
-        (tmp_path / "payments/.venv").symlink_to(sys.prefix)
         (tmp_path / "payments/connectors").symlink_to(ROOT / "connectors")
     is_web = re.search(r"localhost:(5443|5080)", page.read_text()) is not None
     with RunningCluster(tmp_path / "payments", is_web=is_web) as cluster:
