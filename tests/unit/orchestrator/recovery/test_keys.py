@@ -238,6 +238,15 @@ def test_without_keys_the_cluster_keeps_its_id_and_revocations_and_certifies_no_
     assert unsaved_keys_warning(machines.new)
 
 
+def test_a_backup_of_1_2_brings_its_own_keys_except_the_token_key(machines):
+    newer = shutil.ignore_patterns("backup.*", "commit-log.*", "saved.*")
+    shutil.copytree(machines.old.certs, machines.backup / "certs", ignore=newer, dirs_exist_ok=True)
+    machines.back_up()
+    assert problems(machines.fill(has_keys=False, unauthenticated=True)) == {}
+    assert all(map(machines.is_same, ["certs/ca/ca.key", "certs/bank/HDFC.key"]))
+    assert not machines.is_same("certs/gateway/token.key")
+
+
 def test_the_operators_cluster_yaml_is_kept_but_a_template_is_not(machines, tmp_path):
     init_folder(machines.new.root)
     assert machines.fill(into=ClusterFolder(tmp_path / "trial")).config.outgoing_proxy
