@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     metavar="BANK",
     type=fold_bank,
     multiple=True,
-    help="A bank on another host that keeps its money in the institution's own ledger. By default, this is"
+    help="A bank that keeps its money in the institution's own ledger. By default, this is"
     " inferred from the records.",
 )
 @click.option(
@@ -63,8 +63,7 @@ if TYPE_CHECKING:
     metavar="BANK",
     type=fold_bank,
     multiple=True,
-    help="A bank on another host that keeps its money in the built-in ledger. By default, this is inferred from"
-    " the records.",
+    help="A bank that keeps its money in the built-in ledger. By default, this is inferred from the records.",
 )
 @by_option
 @output_option

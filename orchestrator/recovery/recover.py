@@ -104,7 +104,7 @@ def _prepare(
     filled = _fill(folder, backups, keys, options, into)
     config = filled.config
     require_known_banks(config, [*options.bank_files, *options.own_ledgers])
-    own_ledgers = {bank: config.banks[bank].ledger is not None for bank in config.local_banks}
+    own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}
     return filled, RecoveryOrder(
         actor=options.actor,
         reason=options.reason,

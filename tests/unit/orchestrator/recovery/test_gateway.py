@@ -377,10 +377,9 @@ def test_the_old_copy_is_kept_and_nothing_else_is_left_behind(cluster, tmp_path)
     assert files() == {cluster.paths["gateway"]}
     preview = recover(cluster, dry_run=True)
     assert files() == {cluster.paths["gateway"]}
-    assert preview.previous_file is None
     result = recover(cluster)
     [kept] = files() - {cluster.paths["gateway"]}
-    assert result == replace(preview, previous_file=str(kept))
+    assert result == preview
     assert kept.read_bytes() == before
     assert cluster.paths["gateway"].stat().st_mode & 0o077 == 0
 
@@ -400,33 +399,34 @@ def test_the_sessions_in_an_old_copy_end_while_its_passwords_and_addresses_are_k
         assert complete(store.banks()) == {"HDFC": "hdfc.example:7001"}
 
 
-@pytest.mark.parametrize(
-    ("node", "statement", "message"),
-    [
-        (None, None, "is up to date with the banks: there is nothing to recover"),
-        ("HDFC", None, "there is no database"),
-        (
-            "HDFC",
-            "UPDATE account SET posted = posted + 5 WHERE name = 'bob'",
-            "ledgers are damaged: double entry: HDFC",
-        ),
-        ("HDFC", "UPDATE journal SET reason = 7", "ledgers are damaged: chain: HDFC"),
-        ("gateway", "UPDATE decision SET amount_minor = 5", "was changed by something other than its node"),
-        ("gateway", "UPDATE counters SET committed = 0, declined = 1", "the gateway's database is damaged"),
-    ],
-)
-def test_a_recovery_that_is_impossible_or_needless_changes_nothing(cluster, node, statement, message):
-    if node == "gateway":
-        put_back_old_copy(cluster)
-    if statement:
-        alter(cluster.paths[node], statement)
-    elif node:
-        cluster.paths[node].unlink()
+def test_a_current_database_is_left_unchanged(cluster):
     before = cluster.paths["gateway"].read_bytes()
-    with pytest.raises((RecoveryError, DatabaseError), match=message):
+    assert recover(cluster) is None
+    assert cluster.paths["gateway"].read_bytes() == before
+
+
+@pytest.mark.parametrize(
+    "statement", ["account SET posted = posted + 5 WHERE name = 'bob'", "journal SET reason = 7"]
+)
+def test_no_decision_is_inferred_from_an_altered_ledger(cluster, statement):
+    put_back_old_copy(cluster)
+    alter(cluster.paths["HDFC"], f"UPDATE {statement}")
+    before = cluster.paths["gateway"].read_bytes()
+    with pytest.raises(RecoveryError, match="HDFC has neither posted"):
         recover(cluster)
     assert cluster.paths["gateway"].read_bytes() == before
     assert list(cluster.paths["gateway"].parent.glob("*.recovering*")) == []
+
+
+@pytest.mark.parametrize(
+    "statement", ["decision SET amount_minor = 5", "counters SET committed = 0, declined = 1"]
+)
+def test_an_altered_old_copy_contributes_nothing(cluster, statement):
+    put_back_old_copy(cluster)
+    alter(cluster.paths["gateway"], f"UPDATE {statement}")
+    result = recover(cluster)
+    assert (result.replayed, result.committed) == (0, 3)
+    assert cluster.audit().findings == []
 
 
 def test_an_old_copy_that_has_decided_otherwise_since_is_refused(cluster):

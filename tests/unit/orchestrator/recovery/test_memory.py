@@ -64,7 +64,7 @@ def recover_bank(paths):
 
 def recover_from_log(paths):
     paths["gateway"].unlink()
-    assert rebuild_gateway(paths, log_location(paths["gateway"].parent)).uncertain is None
+    assert rebuild_gateway(paths, log_location(paths["gateway"].parent), choice=AccessChoice.KEEP).replayed
 
 
 def recover_from_banks(paths):

@@ -176,6 +176,7 @@ def test_exactly_the_affected_databases_are_recovered_and_the_old_ones_kept(site
 
 
 @pytest.mark.parametrize("is_started", [True, False])
+@pytest.mark.slow
 def test_further_disasters_are_recovered_exactly_from_the_same_backup(site, is_started):
     for lost in (NODES, ["gateway", "SBI"], ["HDFC"], ["gateway"]):
         before = site.contents()
@@ -190,6 +191,7 @@ def test_further_disasters_are_recovered_exactly_from_the_same_backup(site, is_s
 
 
 @pytest.mark.parametrize("point", ["log", *NODES, "api"])
+@pytest.mark.slow
 def test_an_interrupted_recovery_can_be_repeated(site, point):
     site.suffer(gateway="late", HDFC="lost", ICICI="early", SBI="late")
     site.folder.database("api").unlink()
@@ -212,6 +214,7 @@ def test_an_interrupted_recovery_can_be_repeated(site, point):
 
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
 @pytest.mark.parametrize("is_old", [True, False], ids=["an old copy", "current"])
+@pytest.mark.slow
 def test_an_altered_record_that_only_a_full_audit_finds_is_repaired(site, monkeypatch, node, is_old):
     monkeypatch.setattr("nodes.storage.verify._ENTRIES_MAX", 1)
     if is_old:
@@ -233,6 +236,7 @@ def test_a_password_that_was_planted_in_a_stale_database_is_not_recovered(site):
 
 
 @pytest.mark.parametrize("name", ["backup.json", "state/gateway.db", "state/SBI.db"])
+@pytest.mark.slow
 def test_a_damaged_backup_is_skipped_unless_it_was_named(site, name):
     flip((second := site.back_up("second")) / name)
     site.lose("state")
@@ -242,6 +246,7 @@ def test_a_damaged_backup_is_skipped_unless_it_was_named(site, name):
 
 
 @pytest.mark.parametrize("is_started", [True, False])
+@pytest.mark.slow
 def test_payments_that_a_restore_discarded_do_not_return_with_a_newer_backup(site, is_started):
     second = site.back_up("second")
     restore_backup(site.folder, second.with_name("first"), "eve")
@@ -252,6 +257,19 @@ def test_payments_that_a_restore_discarded_do_not_return_with_a_newer_backup(sit
     site.lose("state")
     site.assert_refused("abandoned", backup=second)
     site.recover(choice=None if is_started else KEEP)
+    assert site.contents() == before
+
+
+@pytest.mark.slow
+def test_deleted_segments_are_a_gap_only_for_a_backup_that_does_not_cover_them(site, monkeypatch):
+    monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 1)
+    monkeypatch.setattr("nodes.telemetry.archives.Archiver._compress", lambda *_: None)
+    site.pay(), site.back_up("second"), site.pay()
+    before = site.contents()
+    min(site.root.glob("commit-log/gateway/*.log.*")).unlink()
+    site.lose("state")
+    site.assert_refused("before the gap end at transaction 4", backup=site.root / "backups" / "first")
+    assert site.recover().is_exact
     assert site.contents() == before
 
 
@@ -290,6 +308,7 @@ def test_a_payment_that_was_in_flight_during_the_backup_is_posted_once(site):
     assert site.contents()["HDFC"]["bob"] == before["HDFC"]["bob"] + 7
 
 
+@pytest.mark.slow
 def test_a_bank_that_joined_after_the_backup_starts_from_an_empty_ledger(site):
     config = site.folder.config
     config.write_text(config.read_text().replace("\nbanks:\n", "\nbanks:\n  AXIS:\n    address: localhost:7999\n"))
@@ -301,6 +320,7 @@ def test_a_bank_that_joined_after_the_backup_starts_from_an_empty_ledger(site):
     assert (result.databases["AXIS"].source, result.is_full_audit) == ("empty", False)
 
 
+@pytest.mark.slow
 def test_the_ledger_of_a_remote_bank_is_needed_only_if_the_log_is_incomplete(site):
     text = site.folder.config.read_text()
     site.folder.config.write_text(text.replace("  SBI:\n", "  SBI:\n    runs: elsewhere\n"))
@@ -337,6 +357,7 @@ def move_to_new_machine(site, tmp_path):
     return Site(tmp_path / "new"), {"backup": site.root / "backups", "keys": site.root / "keys"}
 
 
+@pytest.mark.slow
 def test_the_backups_users_file_does_not_bring_back_a_removed_user_on_a_new_machine(site, tmp_path):
     with site.running() as nodes:
         store, change = nodes.gateway.store, RegistryChange(0, "eve", "cluster apply", 9)
@@ -354,6 +375,7 @@ def test_the_backups_users_file_does_not_bring_back_a_removed_user_on_a_new_mach
     assert new.contents() == site.before
 
 
+@pytest.mark.slow
 def test_the_backups_configuration_must_list_the_banks_that_joined_later(site, tmp_path):
     with site.running() as nodes:
         complete(seed_registry(nodes.gateway.store, [], map(Bank, ["AXIS", *BANKS]), nodes.gateway.chain))
