@@ -23,7 +23,15 @@ from tests.support.checkout import (
 from tests.support.databases import alter
 from tests.support.every_kind import authorization
 from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster, complete
-from tests.support.recovery import log_location, logging_commits, open_store, rebuild_bank, rebuild_gateway
+from tests.support.recovery import (
+    declare_accounts,
+    log_location,
+    logging_commits,
+    open_store,
+    rebuild_bank,
+    rebuild_gateway,
+    recover_files,
+)
 
 BANKS = "HDFC", "ICICI"
 
@@ -45,21 +53,23 @@ def test_a_rebuilt_cluster_behaves_like_the_original(history, tmp_path, lost):
     for node in lost:
         paths[node].unlink()
         if node == "gateway":
-            rebuild_gateway(paths, log_location(history.cluster.paths[node].parent))
+            # The tests share this log, and a rehearsal does not append to it.
+            rebuild_gateway(paths, log_location(history.cluster.paths[node].parent), is_rehearsal=True)
         else:
             rebuild_bank(paths, node, dict.fromkeys(("alice", "bob"), OPENING_MINOR))
     assert_checkout_behaves_like(history, tmp_path)
 
 
-def test_a_log_that_lacks_the_recovery_of_a_bank_is_refused_and_the_banks_alone_still_suffice(history, tmp_path):
-    paths = history.cluster.copy(tmp_path).paths
+def test_a_ledger_whose_recovery_the_log_lacks_is_recovered_again(tmp_path):
+    history, opening_minor = write_checkout_history(tmp_path), dict.fromkeys(("alice", "bob"), OPENING_MINOR)
+    paths = history.cluster.paths
+    with open_store(paths["gateway"]) as store, logging_commits(store, log_location(tmp_path)):
+        declare_accounts(store, opening_minor)
     paths["HDFC"].unlink()
-    rebuild_bank(paths, "HDFC", dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+    rebuild_bank(paths, "HDFC", opening_minor)
     paths["gateway"].unlink()
-    with pytest.raises(RecoveryError, match=r"contradict each other|history is missing"):
-        rebuild_gateway(paths, log_location(history.cluster.paths["gateway"].parent))
-    assert not paths["gateway"].exists()
-    assert rebuild_gateway(paths).committed > 0
+    assert recover_files(paths, log_location(tmp_path)).recovered == ["gateway", "HDFC"]
+    assert_checkout_behaves_like(history, tmp_path)
 
 
 def test_without_any_log_the_banks_still_know_what_was_paid_charged_and_terminated(history, tmp_path):
