@@ -63,7 +63,10 @@ def as_damage(path: Path, error: BaseException) -> DamagedPage | None:
     """Translate an error from SQLite that means damage to the file. Return None for any other error."""
     if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA:
         return DamagedPage(path, "a page does not match its checksum")
-    return DamagedPage(path, error) if isinstance(error, apsw.CorruptError | apsw.NotADBError) else None
+    if isinstance(error, apsw.CorruptError | apsw.NotADBError):
+        return DamagedPage(path, error)
+    # Damage ends the transaction, so the caller's rollback fails with an error of its own.
+    return as_damage(path, error.__context__) if isinstance(error, apsw.Error) and error.__context__ else None
 
 
 def damage_marker(database: Path) -> Path:

@@ -181,3 +181,14 @@ async def test_damage_that_a_node_has_found_in_a_large_file_prevents_its_restart
     damage(database.path, offset)
     await (await database.open_bank("HDFC")).close()
     assert list(contents(tmp_path)) == ["HDFC.db"]
+
+
+@pytest.mark.parametrize("statement", ["SELECT * FROM registration", "UPDATE registration SET total = 1"])
+async def test_damage_inside_a_transaction_of_the_api_is_reported_as_damage(tmp_path, statement):
+    database = released_database(tmp_path, "api")
+    database.upgrade()
+    damage(database.path, page_extent(database.path, "registration")[0] + 2000)
+    executor = database.open_api()
+    with pytest.raises(CorruptDatabase, match=r"api\.db"):
+        await executor.run((statement, ()))
+    await executor.close()
