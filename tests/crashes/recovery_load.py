@@ -34,6 +34,7 @@ _PAYER, _CUSTOMER, _MERCHANT = _USERS = "payer", "customer", "merchant"
 _CURRENCY = "INR"
 _LIMIT_MINOR = 10_000
 """The limit of the payer for one payment, and of a mandate for one charge. The gateway alone enforces both."""
+_OPENING_MINOR = 10**11
 _BATCH_MAX = 16
 _ACTOR_AND_REASON = "torture", "a test of recovery"
 LIMIT_DECLINE = "payment declined: user_limit_exceeded"
@@ -44,7 +45,7 @@ def cluster_spec(*, is_replicated: bool) -> ClusterSpec:
     """Return a cluster for this load, whose supervisor does not restart a killed process during a round."""
     return ClusterSpec(
         _BANKS,
-        dict.fromkeys(_USERS, "1,000,000,000.00"),
+        dict.fromkeys(_USERS, f"{_OPENING_MINOR / 100:.2f}"),
         "liveness: {hung_after: 5m}\nrestart: {backoff: 30m, max_backoff: 30m}",
         "recovery.local",
         replicas=2 if is_replicated else 0,
@@ -106,6 +107,8 @@ class Receipt(NamedTuple):
     user: str
     transaction_id: str
     result: tuple[str, str, int]
+    order: PaymentOrder | None = None
+    """What to send in order to repeat a payment."""
 
 
 def _result_of(found: PaymentResult | PaymentView) -> tuple[str, str, int]:
@@ -130,10 +133,30 @@ class Load:
         self._unanswered = [
             order for order, answer in zip(orders, answers, strict=True) if isinstance(answer, ClientError)
         ]
-        receipts = [self._keep("payment", _PAYER, found) for found in answers if isinstance(found, PaymentResult)]
+        receipts = [
+            self._keep("payment", _PAYER, answer, order)
+            for order, answer in zip(orders, answers, strict=True)
+            if isinstance(answer, PaymentResult)
+        ]
         if errors := [answer for answer in answers if isinstance(answer, ClientError)]:
             raise errors[0]
         return any(receipt.kind == LIMIT_DECLINE for receipt in receipts)
+
+    def find_wrong_balances(self, clients: Clients) -> list[str]:
+        """Resend the unanswered payments, and compare the payer's balance at each bank with the receipts."""
+        if self._unanswered:
+            self.pay(clients)
+        expected = {f"{_PAYER}@{bank}": _OPENING_MINOR for bank in _BANKS}
+        for receipt in self.receipts:
+            outcome, _, amount_minor = receipt.result
+            if receipt.order and outcome == "committed":
+                expected[receipt.order.payer_account] -= amount_minor
+        found = {balance.account: balance.posted_minor for balance in clients.users[_PAYER].balances().balances}
+        return [
+            f"{account} has {found.get(account)} minor units instead of {expected_minor}"
+            for account, expected_minor in expected.items()
+            if found.get(account) != expected_minor
+        ]
 
     def _new_order(self) -> PaymentOrder:
         random = self._random
@@ -165,9 +188,11 @@ class Load:
         request.actor, request.reason = _ACTOR_AND_REASON
         return clients.operator.add_user(request).name
 
-    def _keep(self, what: str, user: str, answer: PaymentResult | PaymentView) -> Receipt:
+    def _keep(
+        self, what: str, user: str, answer: PaymentResult | PaymentView, order: PaymentOrder | None = None
+    ) -> Receipt:
         kind = f"{what} {answer.outcome}" + (f": {answer.reason}" if answer.reason else "")
-        self.receipts.append(receipt := Receipt(kind, user, answer.transaction_id, _result_of(answer)))
+        self.receipts.append(receipt := Receipt(kind, user, answer.transaction_id, _result_of(answer), order))
         return receipt
 
 
@@ -183,6 +208,15 @@ def find_lost(clients: Clients, receipts: list[Receipt], since: datetime | None)
             yield receipt, f"{receipt.transaction_id} ({receipt.kind}) is now {found or 'missing'}"
 
 
+def find_decided_again(clients: Clients, receipts: list[Receipt]) -> Iterator[tuple[Receipt, str]]:
+    """Resend each payment, and yield its receipt unless the gateway replays that answer. Raises `ClientError`."""
+    payments = [(receipt, receipt.order) for receipt in receipts if receipt.order]
+    answers = clients.users[_PAYER].pay_many(order for _, order in payments)
+    for (receipt, _), answer in zip(payments, answers, strict=True):
+        if isinstance(answer, ClientError) or not answer.replayed or _result_of(answer) != receipt.result:
+            yield receipt, f"{receipt.transaction_id} ({receipt.kind}) is now answered with {answer!r}"
+
+
 # -- access ---------------------------------------------------------------------
 
 
@@ -193,6 +227,8 @@ class Access(ABC):
     """
 
     withdrawals: ClassVar[str]
+    needs_session: ClassVar[bool] = False
+    """Whether `withdraw` uses a session that the constructor has opened."""
     name: str
 
     @abstractmethod
@@ -209,6 +245,7 @@ class Access(ABC):
 
 class _ApiKey(Access):
     withdrawals = "API key revocations"
+    needs_session = True
 
     def __init__(self, load: Load, clients: Clients) -> None:
         guest = clients.guests[_ApiKey]
@@ -280,6 +317,7 @@ class Login(Access):
     """A session. A recovery that is not exact ends all sessions."""
 
     withdrawals = "logouts"
+    needs_session = True
 
     def __init__(self, load: Load, clients: Clients) -> None:
         guest = clients.guests[Login]

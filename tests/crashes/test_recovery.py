@@ -1,4 +1,4 @@
-"""The loss and recovery of the gateway's database under load, in short runs."""
+"""The loss and recovery of the nodes' databases under load, in short runs."""
 
 import subprocess
 import sys
@@ -21,5 +21,5 @@ def test_a_recovery_loses_nothing_acknowledged_and_a_truncated_log_is_noticed(tm
     assert done.returncode == 0, done.stdout + done.stderr
     results = [line.split(maxsplit=1) for line in done.stdout.splitlines()]
     assert ["ok", f"each recovery is exact, and leaves no payment unknown ({rounds})"] in results
-    assert ["ok", "those checks fail if the commit log is truncated (7)"] in results
+    assert ["ok", "those checks fail if the commit log is truncated (8)"] in results
     assert not list(tmp_path.iterdir())

@@ -24,8 +24,14 @@ def lose_database(cluster: ClusterHandle, node: str) -> None:
         for file in folder.state.glob(f"{folder.database(node).name}*"):
             file.unlink()
         return
-    command = module_command("orchestrator.supervisor.postmaster", data=folder.postgres_data, do="sql")
-    script = f'SET exit_on_error = on\nDROP DATABASE "{name}"\nCREATE DATABASE "{name}" OWNER "{name}"\n'
+    run_sql(cluster, f'DROP DATABASE "{name}"', f'CREATE DATABASE "{name}" OWNER "{name}"')
+
+
+def run_sql(cluster: ClusterHandle, *statements: str) -> str:
+    """Run statements as the superuser of a stopped cluster's PostgreSQL server, and return what it printed."""
+    command = module_command("orchestrator.supervisor.postmaster", data=cluster.folder.postgres_data, do="sql")
+    script = "\n".join(["SET exit_on_error = on", *statements, ""])
     done = subprocess.run(command, input=script, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise CommandError(f"the database of {node} could not be dropped: {done.stderr.strip()}")
+        raise CommandError(f"PostgreSQL has refused one of {statements}: {done.stderr.strip()}")
+    return done.stdout
