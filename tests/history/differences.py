@@ -1,6 +1,6 @@
 """What an operation is known to change in the observations of the history. Nothing else may change.
 
-A restart, a failover, an audit, a backup, a migration and a recovery of the gateway change nothing.
+A restart, a failover, an audit, a backup, a migration and a recovery of the gateway from its log change nothing.
 A listed difference that no longer occurs is a failure too: delete its entry together with its cause.
 """
 
@@ -46,13 +46,13 @@ _SESSIONS_END = [
 _KEY_SEEMS_UNUSED = Difference("api_keys/live-key/last_used_at", becomes=False)
 
 KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
-    "restore": [*_SESSIONS_END, _KEY_SEEMS_UNUSED],
+    "use of a backup": [*_SESSIONS_END, _KEY_SEEMS_UNUSED],
     "restore of an older backup": [
         # The later endings are recorded again, and the banks are told of the revocation again.
         Difference("transactions/{cancellation:late-request,revocation:alice@ICICI*}/epoch", another),
         Difference("transactions/termination:alice@ICICI*/{epoch,payment_id,transaction_id,*_at,*at_us}", another),
     ],
-    "recover BANK": [
+    "recovery of a bank": [
         # The bank's entries get the times of the gateway's decisions, and do not say why the bank voted no.
         Difference("transactions/*/banks/*/{at_us,held_at_us}", another),
         Difference("transactions/*/banks/*/reason", "DECLINE_REASON_UNSPECIFIED"),

@@ -238,6 +238,8 @@ HISTORY = [
         Kind.CAPTURE,
     ),
     Step("captured", authorize("alice@SBI", "25", **_TEXTS), Kind.AUTHORIZATION),
+    # A recovery from this backup must capture an authorization that the backup contains.
+    once("early-backup", back_up),
     Step("capture", order("bob", "capture", by_alice("captured"), "15", "INR"), Kind.CAPTURE),
     Step("voided", authorize("alice@ICICI", "5"), Kind.AUTHORIZATION),
     Step("void", order("bob", "void", by_alice("voided")), Kind.VOID),

@@ -28,6 +28,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 on_both_stores = pytest.mark.parametrize(
     "cluster", [pytest.param("sqlite", marks=pytest.mark.ci), "postgresql"], indirect=True
 )
+on_both_stores_outside_ci = pytest.mark.parametrize("cluster", ["sqlite", "postgresql"], indirect=True)
 on_postgresql = pytest.mark.parametrize("cluster", ["postgresql"], indirect=True)
 
 
@@ -157,32 +158,53 @@ def test_the_history_survives_a_restart_an_audit_and_a_backup(cluster):
 
 @on_both_stores
 def test_the_history_survives_a_restore_that_must_withdraw_access_again(cluster):
-    cluster.run("restore", cluster.results["backup"])
+    cluster.run("restore", cluster.results["backup"], "--yes")
     start_and_resume_own_ledger(cluster)
-    assert_unchanged(cluster, "restore", "restore of an older backup")
+    assert_unchanged(cluster, "use of a backup", "restore of an older backup")
+
+
+def lose_and_recover(cluster, nodes, *options):
+    """Return the copies from which the nodes' databases were rolled forward."""
+    for node in nodes:
+        cluster.lose_database(node)
+    recovery = cluster.report("recover", *BY_EVE, *options)
+    assert (set(recovery["recovered"]), recovery["is_exact"]) == (set(nodes), True)
+    return {recovery["databases"][node]["source"] for node in nodes}
 
 
 @on_both_stores
-def test_the_history_survives_the_recovery_of_every_bank(cluster):
-    assert "there is nothing to recover" in cluster.run("recover", "HDFC", *BY_EVE, expect=1).stderr
-    for bank in BANKS:
-        cluster.lose_database(bank)
-        notes = cluster.run("recover", bank, *BY_EVE).stderr
-        assert "users.json" not in notes, "the decisions contain the opening balances"
+def test_the_history_survives_the_loss_of_all_databases_with_a_backup_and_the_commit_log(cluster):
+    backup = cluster.results["early-backup"]
+    assert lose_and_recover(cluster, ["gateway", *BANKS], "--backup", backup) == {backup}
     start_and_resume_own_ledger(cluster)
-    report = assert_unchanged(cluster, "recover BANK")
+    assert_unchanged(cluster, "use of a backup", "recovery of a bank")
+
+
+@on_both_stores
+def test_the_history_survives_the_loss_of_all_databases_with_only_the_commit_log(cluster):
+    assert lose_and_recover(cluster, ["gateway", *BANKS]) == {"empty"}
+    start_and_resume_own_ledger(cluster)
+    report = assert_unchanged(cluster, "recovery of a bank")
     assert re.search("HDFC's ledger was rebuilt from the gateway's decisions by eve, .*: case 12", report)
 
 
-@on_both_stores
+@on_both_stores_outside_ci
+def test_the_history_survives_the_recovery_of_every_bank(cluster):
+    assert cluster.report("recover", *BY_EVE)["recovered"] == []
+    for bank in BANKS:
+        lose_and_recover(cluster, [bank])
+    start_and_resume_own_ledger(cluster)
+    assert_unchanged(cluster, "recovery of a bank")
+
+
+@on_both_stores_outside_ci
 def test_the_history_survives_the_recovery_of_the_gateway(cluster):
     cluster.lose_database("gateway")
-    assert "cluster recover gateway" in cluster.run("doctor", expect=None).stdout
-    recovery = cluster.report("recover", "gateway", *BY_EVE)
+    assert "cluster recover" in cluster.run("doctor", expect=None).stdout
+    lose_and_recover(cluster, ["gateway"])
     cluster.run("audit", "--files")
     start(cluster)
     assert_unchanged(cluster)
-    assert not recovery["uncertain"]
 
 
 @pytest.mark.ci
@@ -212,16 +234,17 @@ def test_the_history_survives_a_migration_and_then_a_failover_of_every_node(clus
 @on_postgresql
 def test_the_history_survives_a_move_to_a_new_machine(cluster, tmp_path):
     cluster.run("backup", backup := str(tmp_path / "backup"))
+    cluster.run("keys", "save", keys := str(tmp_path / "keys"))
     for store in STORES:
         cluster.lose_database(store)
     shutil.move(cluster.folder / "commit-log", tmp_path)
     shutil.rmtree(cluster.folder)
     init_folder(cluster.folder)
-    assert "--uncertain-access" in cluster.run("restore", backup, expect=1).stderr
+    assert "--uncertain-access" in cluster.run("restore", backup, "--keys", keys, "--yes", expect=1).stderr
     shutil.move(tmp_path / "commit-log", cluster.folder)
-    cluster.run("restore", backup)
+    cluster.run("restore", backup, "--keys", keys, "--yes")
     start_and_resume_own_ledger(cluster)
-    assert_unchanged(cluster, "restore")
+    assert_unchanged(cluster, "use of a backup")
 
 
 @pytest.mark.parametrize("lost", ["the commit log", "the database"])
@@ -230,6 +253,6 @@ def test_a_restore_keeps_access_withdrawn_with_either_the_database_or_the_commit
         cluster.lose_database("gateway")
     else:
         shutil.rmtree(cluster.folder / "commit-log")
-    cluster.run("restore", cluster.results["backup"])
+    cluster.run("restore", cluster.results["backup"], "--yes")
     start_and_resume_own_ledger(cluster)
-    assert_unchanged(cluster, "restore", "restore of an older backup")
+    assert_unchanged(cluster, "use of a backup", "restore of an older backup")

@@ -14,13 +14,12 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 
 import click
 
 from nodes.common.warning_codes import WarningCode
-from tests.support.databases import connect
+from tests.support.databases import alter
 from tests.support.load import Load
 from tests.support.namespaces import BRIDGE_IP, create_network
 from tests.support.timing import wait_until
@@ -53,6 +52,8 @@ banks:
 """
 _THIRD_BANK = "  SBI: {address: 10.0.0.5:60053}\n"
 _NEW_PASSWORD = "another long phrase"
+_LOG_IS_COMPLETE = "--uncertain-access keep"
+"""A copied commit log cannot prove that it is complete, but the operator copied it from a stopped gateway."""
 _PAYMENTS = 10
 """Between two steps."""
 
@@ -88,6 +89,7 @@ class Year:
                 self.lose_a_bank_and_recover,
                 self.lose_the_gateway_and_recover,
                 self.fill_a_disk,
+                self.lose_all_databases_and_recover,
             ):
                 click.echo(f"\n== {time.monotonic() - started_s:.0f} s: {step.__name__.replace('_', ' ')}")
                 step()
@@ -160,23 +162,26 @@ class Year:
         self.revoke("webshop")
 
     def lose_the_gateway_and_restore(self) -> None:
-        self.lose_database("gateway", advice="cluster recover gateway")
+        self.lose_database("gateway")
         self.office.receive(self.operator.home / "payments/backups/monday", "monday")
-        self.office.cluster("restore /srv/monday")
+        self.office.cluster(f"restore /srv/monday --yes {_LOG_IS_COMPLETE}")
         self.before_restore = self.acknowledged()
         self.return_databases()
         _require_refusals(self.withdrawn)
 
     def lose_a_bank_and_recover(self) -> None:
-        self.lose_database("ICICI", advice="cluster recover ICICI")
+        self.lose_database("ICICI")
         self.collect_databases()
-        self.office.cluster("recover ICICI --reason 'disk failure'")
+        recovery = self.office.report("recover --reason 'disk failure'")
+        assert (recovery["recovered"], recovery["is_exact"]) == (["ICICI"], True)
         self.return_databases()
 
     def lose_the_gateway_and_recover(self) -> None:
-        self.lose_database("gateway", advice="cluster recover gateway")
+        self.lose_database("gateway")
         self.collect_databases()
-        assert not self.office.report("recover gateway --reason 'disk failure'")["uncertain"]
+        assert self.office.report(f"recover --reason 'disk failure' {_LOG_IS_COMPLETE}")["recovered"] == [
+            "gateway"
+        ]
         self.return_databases()
         _require_refusals(self.withdrawn)
 
@@ -189,6 +194,19 @@ class Year:
         assert WarningCode.DISK_NEARLY_FULL in self.warning_codes()
         self.operator.cluster("backup backups/tuesday")
         host.run("rm /var/lib/interbank/ballast")
+
+    def lose_all_databases_and_recover(self) -> None:
+        self.lose_database("gateway")
+        lost = self.nodes.keys() - {"api"}
+        for node in lost:
+            self.nodes[node].run(f"rm -f /var/lib/interbank/*/{node}.db*")
+        self.collect_databases()
+        self.office.receive(self.operator.home / "payments/backups/tuesday", "tuesday")
+        recovery = self.office.report(
+            f"recover --reason 'storage failure' --backup /srv/tuesday {_LOG_IS_COMPLETE}"
+        )
+        assert {recovery["databases"][node]["source"] for node in lost} == {"/srv/tuesday"}
+        self.return_databases()
 
     def audit_the_year(self) -> None:
         self.wait_until_healthy()
@@ -205,8 +223,7 @@ class Year:
         for host in self.nodes.values():
             host.stop()
         self.collect_databases()
-        with closing(connect(self.own_folder / "state/HDFC.db")) as database, database:
-            database.execute("UPDATE account SET posted = posted + 500 WHERE name = 'carol'")
+        alter(self.own_folder / "state/HDFC.db", "UPDATE account SET posted = posted + 500 WHERE name = 'carol'")
         assert "carol" in str(self.office.report("audit --files", check=False)["findings"])
         click.echo(
             f"\nPASSED: {len(kept):,} payments are kept, the restore undid {len(undone):,},"
@@ -250,17 +267,17 @@ class Year:
         }
         self.withdraw(credentials, lambda: self.office.cluster(f"certs revoke {client}"))
 
-    def lose_database(self, node: str, advice: str) -> None:
-        """Lose it under load. Once that advice has been given, stop all nodes and fetch the commit log."""
+    def lose_database(self, node: str) -> None:
+        """Lose it under load. Once a recovery has been advised, stop all nodes and fetch the commit log."""
         self.nodes[node].crash()
         for path in self.nodes[node].data.glob(f"{node}.db*"):
             path.unlink()
         self.nodes[node].start()  # as systemd does
         if node == "gateway":
-            assert advice in self.nodes[node].await_refusal()
+            assert "cluster recover" in self.nodes[node].await_refusal()
         else:
             wait_until(lambda: WarningCode.DATABASE_DIVERGED in self.warning_codes(), "the warning")
-            assert advice in self.operator.cluster("status", check=False).stdout
+            assert "cluster recover" in self.operator.cluster("status", check=False).stdout
         for host in self.nodes.values():
             if host.name != node or node != "gateway":
                 host.stop()
