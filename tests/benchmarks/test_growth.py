@@ -23,7 +23,7 @@ def test_a_target_is_judged_at_the_largest_size():
 def test_disk_is_extrapolated_in_proportion_and_time_without_multiplying_its_fixed_part():
     assert sizing.format_extrapolation(FIGURES).splitlines()[2:] == [
         "| Gateway's database | 430 MB | 4.3 GB | 43 GB | 430 GB |",
-        "| Restore of a full and an incremental backup | 13 s | 100 s | 17 min | 2.8 h |",
+        "| Restore of a backup | 13 s | 100 s | 17 min | 2.8 h |",
     ]
 
 
@@ -48,3 +48,18 @@ def test_a_failed_section_loses_no_figure_and_a_later_run_finds_them_all(tmp_pat
         results.run([], Settings(1, 1, 1), name)
     assert results.failures == {"failing": "the needle was not found"}
     assert growth.Results(tmp_path / "figures.json").figures(sections) == FIGURES
+
+
+def test_a_ratio_needs_both_durations_at_one_size_and_is_published_apart_from_the_other_tables():
+    durations = [
+        (operating.RECOVER, 1000, 1),
+        (operating.RECOVER, 5000, 8),
+        (operating.BASELINE_RECOVERY, 5000, 40),
+        (operating.NEXT_BACKUP, 5000, 2),
+    ]
+    figures = [Figure(operating.duration_title(name), size, value) for name, size, value in durations]
+    [ratio] = operating.compare_with_baseline(figures)
+    page = sizing.publish(sizing.PAGE.read_text(encoding="utf-8"), "sqlite", FIGURES, "Measured earlier.")
+    page = sizing.publish_comparison(page, "sqlite", [ratio], "Compared today.")
+    assert f"| {ratio.title} | 0.2 | ≤ 0.15: **missed** |" in page
+    assert "Measured earlier." in page

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from tests.benchmarks.growth.shop import History
 from tests.benchmarks.table import format_table, judge
 
 
@@ -12,6 +13,8 @@ class Settings(NamedTuple):
     rounds: int
     slice_s: float
     statement_rows: int
+    baselines: Sequence[History] = ()
+    """The histories of the checkout that ``--against`` names."""
 
 
 class Figure(NamedTuple):

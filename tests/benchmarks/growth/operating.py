@@ -2,13 +2,13 @@
 
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from pathlib import Path
 
 from nodes.telemetry.archives import list_logs
 from orchestrator.proxy.addresses import GATEWAY
-from tests.benchmarks.growth.figures import Figure, Settings
+from tests.benchmarks.growth.figures import Figure, Settings, by_title
 from tests.benchmarks.growth.memory import Cost, NodeMemory, describe_largest, run_command
 from tests.benchmarks.growth.paying import make_orders
 from tests.benchmarks.growth.shop import (
@@ -27,9 +27,11 @@ from tests.support.cluster_files import compressed_size, lose_database
 START = "Start of the cluster"
 AUDIT, AUDIT_OF_FILES = "Full audit of the running cluster", "Full audit of the database files"
 INCREMENTAL_AUDIT = "Incremental audit after 1% more payments"
-BACKUP, INCREMENTAL_BACKUP = "Full backup of the running cluster", "Incremental backup after 1% more payments"
-RESTORE = "Restore of a full and an incremental backup"
-RECOVER_BANK, RECOVER_GATEWAY = "Recovery of the merchant's bank", "Recovery of the gateway"
+BACKUP, NEXT_BACKUP = "First backup of the running cluster", "Backup after 1% more payments"
+RESTORE, REHEARSAL = "Restore of a backup", "Rehearsal of a recovery"
+RECOVER = "Recovery of all databases from a backup that lacks 1%"
+RECOVER_FROM_LOG = "Recovery of all databases from the commit log alone"
+BASELINE_BACKUP, BASELINE_RECOVERY = "Release 1.2's full backup", "Release 1.2's recovery of the gateway"
 MIGRATE = "Migration of the gateway to PostgreSQL"
 """The operations. The figure of each one's duration has the title that `duration_title` returns."""
 
@@ -37,10 +39,11 @@ GATEWAY_DISK = "Gateway's database"
 BUSY_BANK_DISK, OTHER_BANKS_DISK = "Database of the merchant's bank", "Databases of all other banks"
 COMMIT_LOG_DISK, AUDIT_LOG_DISK = "Commit log", "Gateway's audit log"
 TRANSACTION_LOG_DISK = "Transaction log (transactions.json)"
-BACKUP_DISK = "Full backup"
+BACKUP_DISK = "Backup"
 """What takes disk space. The figure of each has the title that `disk_title` returns."""
 
-_MEMORY_TARGET_MB, _INCREMENT_TARGET = 400, 0.1
+_MEMORY_TARGET_MB, _INCREMENT_TARGET, _BASELINE_TARGET = 400, 0.1, 0.15
+_RECOVER = "recover", "--reason", "benchmark"
 _AUDITED_PAYMENTS = 2000
 
 
@@ -152,53 +155,51 @@ def _increment_figures(operation: str, history: History, increment: Cost, full: 
 
 
 def measure_audit(history: History, _: Settings) -> Iterator[Figure]:
-    """Audit the running cluster in full, and then from that checkpoint."""
+    """Audit the running cluster in full, then from that checkpoint, and finally audit its files."""
     with history.serving() as shop:
         command = "audit", "--checkpoint", str(shop.folder.root.with_name("checkpoint"))
         full, note = _run_online(shop, *command)
         yield from _cost_figures(AUDIT, history, full, note)
         _add_one_percent(shop, history)
         yield from _increment_figures(INCREMENTAL_AUDIT, history, run_command(shop, *command), full)
+        shop.down()
+        yield from _cost_figures(AUDIT_OF_FILES, history, run_command(shop, "audit", "--files"))
 
 
 def measure_backup(history: History, _: Settings) -> Iterator[Figure]:
-    """Back up the running cluster in full and incrementally, lose all databases, and restore both backups."""
+    """Back up before and after 1% more payments. Then use the first backup to recover, rehearse and restore."""
     with history.serving() as shop:
-        first, second = (shop.folder.root.with_name(name) for name in ("full", "incremental"))
-        full, note = _run_online(shop, "backup", str(first))
-        yield from _cost_figures(BACKUP, history, full, note)
-        yield Figure(disk_title(BACKUP_DISK), history.payments, _folder_size(first) / history.payments)
+        first, second = (str(shop.folder.root.with_name(name)) for name in ("first", "second"))
+        yield from _cost_figures(BACKUP, history, *_run_online(shop, "backup", first, "--from-scratch"))
+        yield Figure(disk_title(BACKUP_DISK), history.payments, _folder_size(Path(first)) / history.payments)
         _add_one_percent(shop, history)
-        increment = run_command(shop, "backup", str(second), "--since", str(first))
-        yield from _increment_figures(INCREMENTAL_BACKUP, history, increment, full)
+        yield from _cost_figures(NEXT_BACKUP, history, run_command(shop, "backup", second, "--previous", first))
+        shutil.rmtree(second)
         balance_minor = shop.merchant_balance_minor()
-        for node in (GATEWAY, *shop.config.banks):
-            lose_database(shop, node)
-        yield from _cost_figures(RESTORE, history, run_command(shop, "restore", str(second)))
-        yield from _cost_figures(
-            AUDIT_OF_FILES, history, run_command(shop, "audit", "--files"), "Measured on the restored cluster."
-        )
+        _lose_all_databases(shop)
+        yield from _cost_figures(RECOVER, history, run_command(shop, *_RECOVER, "--backup", first))
         _require_history(shop, balance_minor)
+        yield from _cost_figures(REHEARSAL, history, run_command(shop, *_RECOVER, "--backup", first, "--rehearse"))
+        shop.down()
+        yield from _cost_figures(RESTORE, history, run_command(shop, "restore", first, "--yes"))
+        _require_history(shop, history.balance_minor)
 
 
 # -- recovery and migration -----------------------------------------------------------
 
 
-def _measure_recovery(node: str, operation: str, history: History) -> Iterator[Figure]:
-    with history.copy() as shop:
+def _lose_all_databases(shop: Shop) -> None:
+    for node in (GATEWAY, *shop.config.banks):
         lose_database(shop, node)
-        yield from _cost_figures(operation, history, run_command(shop, "recover", node, "--reason", "benchmark"))
+
+
+def measure_recovery_from_log(history: History, _: Settings) -> Iterator[Figure]:
+    """Rebuild all databases without a backup."""
+    # Until a gateway has run on the copied commit log, nothing confirms that the log is complete.
+    with history.serving() as shop:
+        _lose_all_databases(shop)
+        yield from _cost_figures(RECOVER_FROM_LOG, history, run_command(shop, *_RECOVER))
         _require_history(shop, history.balance_minor)
-
-
-def measure_bank_recovery(history: History, _: Settings) -> Iterator[Figure]:
-    """Rebuild the largest ledger from the gateway's decisions."""
-    return _measure_recovery(MERCHANT_BANK, RECOVER_BANK, history)
-
-
-def measure_gateway_recovery(history: History, _: Settings) -> Iterator[Figure]:
-    """Rebuild the gateway's database from its commit log."""
-    return _measure_recovery(GATEWAY, RECOVER_GATEWAY, history)
 
 
 def measure_migration(history: History, _: Settings) -> Iterator[Figure]:
@@ -208,3 +209,31 @@ def measure_migration(history: History, _: Settings) -> Iterator[Figure]:
             declare_postgres(shop)
             yield from _cost_figures(MIGRATE, history, run_command(shop, "migrate", GATEWAY, "--to", "supervised"))
             _require_history(shop, history.balance_minor)
+
+
+# -- the comparison with release 1.2 --------------------------------------------------
+
+
+def measure_baseline_backup(_: Sequence[History], settings: Settings) -> Iterator[Figure]:
+    """Take a full backup of the running cluster with the other checkout."""
+    for history in settings.baselines:
+        with history.serving() as shop:
+            yield from _cost_figures(BASELINE_BACKUP, history, run_command(shop, "backup"))
+
+
+def measure_baseline_recovery(_: Sequence[History], settings: Settings) -> Iterator[Figure]:
+    """Rebuild the gateway's database with the other checkout, whose `recover` takes the name of one node."""
+    for history in settings.baselines:
+        with history.copy() as shop:
+            lose_database(shop, GATEWAY)
+            yield from _cost_figures(BASELINE_RECOVERY, history, run_command(shop, *_RECOVER, GATEWAY))
+
+
+def compare_with_baseline(figures: Sequence[Figure]) -> Iterator[Figure]:
+    """Yield the ratio of our duration to the other checkout's, at each size at which both were measured."""
+    measured = by_title(figures)
+    for operation, baseline in ((RECOVER, BASELINE_RECOVERY), (NEXT_BACKUP, BASELINE_BACKUP)):
+        ours, theirs = (measured.get(duration_title(name), {}) for name in (operation, baseline))
+        title = f"{operation}: duration relative to {baseline.lower()}"
+        for size in ours.keys() & theirs.keys():
+            yield Figure(title, size, ours[size].value / theirs[size].value, at_most=_BASELINE_TARGET)
