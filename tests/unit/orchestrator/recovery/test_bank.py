@@ -5,7 +5,6 @@ import shutil
 from uuid import uuid4
 
 import pytest
-from orchestrator.recovery.lost_bank import LostBank, recover_bank
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
