@@ -276,6 +276,5 @@ async def _check_openings(store: BankStore, history: BankHistory, declared: Mapp
             return
     raise RecoveryError(
         f"the copy of {history.bank}'s ledger opened the account of {user} with a balance that differs from the"
-        " declared opening balance, and none of the gateway's checkpoints of this bank confirms it: move the"
-        " bank's database away and retry"
+        " declared opening balance, and none of the gateway's checkpoints of this bank confirms it"
     )

@@ -64,12 +64,17 @@ def test_an_incremental_backup_of_release_1_2_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
-def test_a_commit_log_recovers_the_gateway_exactly(recording, tmp_path):
+@pytest.mark.parametrize("lost", ["gateway", "[gHIS]*"], ids=["the gateway", "all nodes"])
+def test_a_commit_log_recovers_the_whole_history(recording, lost, tmp_path):
     with RunningCluster(tmp_path, is_web=True) as cluster:
         restore(recording, cluster, None)
         unpack_recovery_files(recording, cluster)
-        (tmp_path / "state/gateway.db").unlink()
-        assert not cluster.report("recover", "--reason", "lost")["uncertain"]
+        for database in tmp_path.glob(f"state/{lost}.db"):
+            database.unlink()
+        command = "recover", "--reason=lost", "--uncertain-access=keep"
+        assert "--unauthenticated" in cluster.run(*command, expect=1).stderr
+        inferred = cluster.report(*command, "--unauthenticated")["gateway"]
+        assert (inferred["committed"], inferred["declined"], inferred["unknown"]) == (0, 0, [])
         assert_has_recorded_history(cluster, recording)
 
 

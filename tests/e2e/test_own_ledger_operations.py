@@ -166,7 +166,7 @@ def test_after_a_recovery_the_ledger_receives_only_what_it_lacks_and_the_hold_is
         begin_hold(cluster, threads),
     ):
         ledger.execute("LOCK transfers IN EXCLUSIVE MODE")  # The capture commits, but its transfer must wait.
-        assert bob.capture(authorization.id).outcome == "committed"
+        assert bob.capture(authorization.transaction_id).outcome == "committed"
         pids = [cluster.nodes()[name].pid for name in ("HDFC", "gateway", "ICICI")]
         for pid in (psutil.Process(pids[0]).ppid(), *pids):
             with suppress(ProcessLookupError):

@@ -50,7 +50,7 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
     shutil.rmtree(cluster.folder / "commit-log")
     recover = ["recover", "--reason", "the copy of last night", "--by", "eve"]
     preview = cluster.run(*recover, "--dry-run").stderr
-    assert "2 committed and 1 declined transactions from the banks' ledgers would be rebuilt" in preview
+    assert "2 committed and 1 declined transactions come from the banks' ledgers" in preview
     assert "There is no commit log" in cluster.run(*recover, expect=1).stderr
     result = run_json(cluster, *recover, "--uncertain-access", "keep")["gateway"]
     assert (result["committed"], result["declined"], len(result["unknown"])) == (2, 1, 2)

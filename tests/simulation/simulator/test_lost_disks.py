@@ -17,7 +17,6 @@ from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.bank import complete_until, explain_staleness, roll_forward
 from orchestrator.recovery.bank_history import BankHistory
-from orchestrator.recovery.rules import RecoveryError
 from tests.simulation.simulator import checkout_rules, rules
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk
@@ -174,25 +173,24 @@ def test_a_recovery_keeps_every_request_charge_and_revocation(tmp_path, node, co
 
 def test_an_empty_an_old_and_the_newest_ledger_all_roll_forward_to_the_same_accounts(tmp_path):
     """Messages were delayed, repeated and lost, so the copies have undelivered decisions of every kind."""
-    shortened = 0
+    shortened, bank = 0, "ICICI"  # The other banks have accounts in a currency that the registry cannot declare.
     for seed in range(_SCHEDULES // 2):
         (folder := tmp_path / str(seed)).mkdir()
         _, copies = _run_and_crash(seed, folder, is_mixed=seed % 4 > 0, has_checkout=seed % 4 == 2)
         declare_in_file(folder / "gateway.db", dict.fromkeys(USERS, OPENING_MINOR))
         with open_store(folder / "gateway.db") as gateway:
-            for bank in ("HDFC", "ICICI"):  # The registry cannot declare SBI's account in a second currency.
-                history, path, results = BankHistory(gateway, bank), folder / f"{bank}.db", []
-                with open_store(path) as newest:
-                    assert (seed, complete(explain_staleness(newest, history))) == (seed, "")
-                for copy in (path.read_bytes(), copies[bank], None):
-                    path.write_bytes(copy) if copy else path.unlink()
-                    with open_store(path) as store:
-                        start = complete(complete_until(store, history))
-                        rolled = complete(roll_forward(store, history, has_own_ledger=False))
-                        accounts = complete(store.read_accounts("", 100))
-                    shortened += bool(start and rolled.committed)
-                    results.append([account for account in accounts if account.is_customer or account.posted])
-                assert results[0] == results[1] == results[2], seed
+            history, path, results = BankHistory(gateway, bank), folder / f"{bank}.db", []
+            with open_store(path) as newest:
+                assert (seed, complete(explain_staleness(newest, history))) == (seed, "")
+            for copy in (path.read_bytes(), copies[bank], None):
+                path.write_bytes(copy) if copy else path.unlink()
+                with open_store(path) as store:
+                    start = complete(complete_until(store, history))
+                    rolled = complete(roll_forward(store, history, has_own_ledger=False))
+                    accounts = complete(store.read_accounts("", 100))
+                shortened += bool(start and rolled.committed)
+                results.append([account for account in accounts if account.is_customer or account.posted])
+            assert results[0] == results[1] == results[2], seed
     assert shortened > 3
 
 

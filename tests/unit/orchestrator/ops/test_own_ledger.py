@@ -100,14 +100,23 @@ def test_a_restore_says_which_database_must_move_to_another_host(folder, run):
 
 
 def test_a_lost_database_is_recovered_as_net_flows_and_is_stopped(folder, run):
-    folder.database("SBI").unlink()
-    assert "`cluster reconcile SBI --correct" in run("recover", "--reason", "disk lost").stderr
+    """The bank runs elsewhere, so only its past votes show that it has its own ledger."""
+    local, path = folder.config.read_text(), folder.database("SBI")
+    folder.config.write_text(local.replace("SBI: {", "SBI: {runs: elsewhere, "))
+    path.write_bytes(b"")
+    assert "`cluster reconcile SBI --correct" in run("recover", "--reason=lost", "--bank", "SBI", str(path)).stderr
+    folder.config.write_text(local)
     assert is_stopped(folder)
     assert_intact(run)
 
 
 def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folder, run):
-    assert "HDFC has the built-in ledger" in run("recover", "--reason", "x", "--own-ledger").stderr
+    old = folder.database("HDFC").read_bytes()
+    cluster = InProcessCluster(folder.state)
+    cluster.pay()
+    cluster.stop()
+    folder.database("HDFC").write_bytes(old)
+    assert "HDFC has the built-in ledger" in run("recover", "--reason=x", "--own-ledger=HDFC").stderr
 
 
 def test_a_recovery_of_the_gateway_without_logs_says_that_enrolments_are_lost(folder, run):

@@ -1,6 +1,5 @@
 """A bank's database that is lost or an old copy is rebuilt from the gateway's decisions."""
 
-import asyncio
 import shutil
 from uuid import uuid4
 
@@ -25,9 +24,12 @@ from tests.support.recovery import (
     commit_resolution,
     declare_accounts,
     declare_in_file,
+    log_location,
+    logging_commits,
     open_store,
     rebuild_bank,
     rebuild_gateway,
+    recover_files,
 )
 
 OPENING = {"alice": OPENING_MINOR, "bob": OPENING_MINOR}
@@ -379,9 +381,7 @@ def test_a_gateway_copy_older_than_a_recovered_ledger_must_be_moved_away(cluster
     again.pay(7)
     again.stop()
     shutil.move(tmp_path / "gateway-copy.db", cluster.paths["gateway"])
-    with pytest.raises(
-        RecoveryError, match=r"checkpoint: HDFC: its chain was .*; if that bank's ledger was recovered after"
-    ):
+    with pytest.raises(RecoveryError, match=r"contradict each other: its chain was .* move the wrong files away"):
         rebuild_gateway(cluster.paths)
     lose(cluster, "gateway")
     rebuild_gateway(cluster.paths)
@@ -402,7 +402,7 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr("orchestrator.recovery.lost_bank.record_recovery", die)
+        patched.setattr("orchestrator.recovery.roll_forward.record_recovery", die)
         with pytest.raises(KeyboardInterrupt):
             recover(cluster)
     assert "`cluster recover --reason WHY`" in handshake(cluster)
@@ -426,7 +426,9 @@ def assert_refused(cluster, message, **options):
 
 
 def test_a_database_that_is_up_to_date_is_left_alone(cluster):
-    assert_refused(cluster, "HDFC's database is up to date with the gateway: there is nothing to recover")
+    before = [path.read_bytes() for path in cluster.paths.values()]
+    assert recover(cluster) is None
+    assert [path.read_bytes() for path in cluster.paths.values()] == before
 
 
 def test_a_dry_run_changes_nothing(cluster):
@@ -441,9 +443,9 @@ def test_a_dry_run_changes_nothing(cluster):
 def test_the_old_copy_is_kept(cluster, tmp_path):
     put_back_old_copy(cluster)
     before = cluster.paths["HDFC"].read_bytes()
-    result = recover(cluster)
+    result = recover_files(cluster.paths)
     [kept] = tmp_path.glob("HDFC.db*before*")
-    assert result.previous_file == str(kept)
+    assert result.databases["HDFC"].previous == str(kept)
     assert kept.read_bytes() == before
 
 
@@ -465,9 +467,7 @@ def test_a_gateway_database_older_than_any_banks_checkpoint_is_refused(cluster, 
     again.stop()
     shutil.move(tmp_path / "gateway-copy.db", cluster.paths["gateway"])
     lose(cluster, *(other for other in BANKS if other != bank))
-    message = f"the gateway's database is an old copy, or the wrong database: its chain was truncated: {bank} has a checkpoint"
-    assert_refused(cluster, message, bank="SBI" if bank == "HDFC" else "HDFC")
-    assert_refused(cluster, message)
+    assert_refused(cluster, "part of the gateway's history is missing")
 
 
 def test_no_ledger_is_rebuilt_from_a_gateway_that_has_no_accounts_yet(tmp_path):
@@ -475,21 +475,22 @@ def test_no_ledger_is_rebuilt_from_a_gateway_that_has_no_accounts_yet(tmp_path):
     cluster.pay()
     cluster.stop()
     lose(cluster)
-    lost = LostBank("HDFC", database_at(cluster.paths["HDFC"]))
     with pytest.raises(RecoveryError, match="does not list the accounts yet"):
-        asyncio.run(recover_bank(lost, database_at(cluster.paths["gateway"]), {}, "eve", "disk lost"))
+        recover_files(cluster.paths)
     assert not cluster.paths["HDFC"].exists()
 
 
 def test_an_altered_opening_balance_in_the_registry_does_not_reach_a_ledger(cluster):
     alter(cluster.paths["gateway"], "UPDATE user_record SET record = replace(record, ':1000', ':9000')")
     lose(cluster)
-    assert_refused(cluster, "were altered", opening=dict.fromkeys(OPENING, 9000))
+    plan = []
+    assert_refused(cluster, "Put back a newer copy", opening=dict.fromkeys(OPENING, 9000), announce=plan.append)
+    assert any(line.startswith("gateway: damaged") and "were altered" in line for line in plan)
 
 
-def test_no_ledger_can_be_rebuilt_without_the_gateways_database(cluster):
+def test_no_ledger_can_be_rebuilt_without_the_gateways_database_and_log(cluster):
     lose(cluster, "HDFC", "gateway")
-    assert_refused(cluster, "it cannot be recovered while the gateway's database is also missing")
+    assert_refused(cluster, "Put back a newer copy of that database or of the commit log")
     assert not cluster.paths["gateway"].exists()
 
 
@@ -504,7 +505,7 @@ def test_no_ledger_can_be_rebuilt_without_the_gateways_database(cluster):
                 "UPDATE chain_entry SET last_sequence = last_sequence + 1"
                 " WHERE number = (SELECT max(number) FROM chain_entry)",
             ],
-            "this bank posted it, but the gateway has no decision on it",
+            "of bob, which the gateway did not commit",
         ),
     ],
     ids=["a payment", "a payment more"],
@@ -523,13 +524,16 @@ def test_tampering_in_an_old_copy_is_not_taken_over(cluster, statements, message
 @pytest.mark.parametrize(
     ("node", "index"), [("gateway", "decision_by_payment"), ("HDFC", "journal_by_transaction")]
 )
-def test_damage_that_only_a_check_of_the_whole_file_finds_is_refused(cluster, monkeypatch, node, index):
-    """A node checks only the newest records of a large file when it opens it."""
-    for limit in ("_FULL_CHECK_PAGES_MAX", "_SAMPLED_RECORDS"):
-        monkeypatch.setattr(f"nodes.storage.sqlite.integrity.{limit}", 0)
-    put_back_old_copy(cluster)
+def test_a_forged_index_that_only_a_check_of_the_whole_file_finds_is_not_used(cluster, monkeypatch, node, index):
+    """A node does not check all of a large file when it opens it."""
+    monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
+    before, log = read_accounts(cluster), log_location(cluster.paths["gateway"].parent)
+    with open_store(cluster.paths["gateway"]) as store, logging_commits(store, log):
+        put_back_old_copy(cluster)
     flip_bit(cluster.paths[node], index, b"alice")
-    assert_refused(cluster, "is damaged")
+    step = recover_files(cluster.paths, log).databases[node]
+    assert (step.state, step.source) == ("damaged", "empty")
+    assert (read_accounts(cluster), findings(cluster)) == (before, [])
 
 
 def test_accounts_that_a_copy_has_opened_since_must_be_in_the_registry(cluster, monkeypatch):
@@ -548,6 +552,8 @@ def test_an_empty_database_created_after_the_loss_does_not_set_the_opening_balan
     before = read_accounts(cluster)
     lose(cluster)
     open_accounts(cluster, alice=5)
+    assert_refused(cluster, "differs from the declared opening balance")
+    lose(cluster)
     assert recover(cluster).opened == 2
     assert read_accounts(cluster) == before
 
