@@ -9,7 +9,7 @@ lease           implements the follower, which takes the lease
 gateway, bank   implement the stores; `store` contains the fence and the other code that they share
 read_pool       manages the gateway's connections for long reads
 executor        runs the SQL of the API's store, with or without the lease
-staging         verifies, copies and replaces a whole schema
+staging         verifies and replaces a whole schema
 reader          reads the database of a stopped node
 """
 
@@ -28,7 +28,7 @@ from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.executor import PostgresExecutor
 from nodes.storage.postgres.gateway import unknown_banks
 from nodes.storage.postgres.lease import FOLLOWER_TIMEOUT_S, PostgresFollower, await_expiry, in_use
-from nodes.storage.postgres.reader import bank_records, begin_snapshot, block_on, gateway_records
+from nodes.storage.postgres.reader import bank_records, block_on, gateway_records
 
 _HAS_PAYMENTS = f"SELECT true FROM journal WHERE payment_id > '' AND outcome = 2 AND {IS_NOT_OPEN} LIMIT 1"
 
@@ -99,15 +99,6 @@ class PostgresDatabase(Database):
     def check_pages(self) -> None:
         with self._connect() as connection:
             block_on(staging.scan_tables(connection))
-
-    def copy_from(self, source: Database) -> bool:
-        if not isinstance(source, PostgresDatabase) or source.location.url != self.location.url:
-            return False
-        with source._connect() as connection:
-            node = block_on(begin_snapshot(connection, None))
-        with self._connect() as connection:
-            block_on(staging.copy_schema(connection, node, source._schema, self._schema))
-        return True
 
     def has_payments(self) -> bool:
         with self._connect() as connection:

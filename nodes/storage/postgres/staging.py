@@ -1,4 +1,4 @@
-"""Verifies, copies and replaces a node's whole schema. All of the work runs on the server.
+"""Verifies and replaces a node's whole schema. All of the work runs on the server.
 
 The user needs only to own the node's schema, and to have the CREATE privilege on the database.
 """
@@ -12,20 +12,12 @@ from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.lease import await_expiry, read_lease
 
 _TIMEOUT_S = 24 * 3600
-"""These statements take time in proportion to the history. TCP keepalives still detect a lost server."""
+"""A scan takes time in proportion to the history. TCP keepalives still detect a lost server."""
 _FOREIGN_OWNER = """
 SELECT format('GRANT %s TO %I', nspowner::regrole, current_user) FROM pg_namespace
 WHERE nspname = current_setting('search_path') AND NOT pg_has_role(nspowner, 'USAGE')
 """
 _HAS_TABLES = "SELECT true FROM pg_tables WHERE schemaname = current_setting('search_path') LIMIT 1"
-# The migrations put a first row into some tables. The triggers of others forbid even a DELETE of no rows.
-_COPY_TABLE = """
-IF EXISTS (SELECT FROM {table}) THEN DELETE FROM {table}; END IF;
-INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT * FROM {source}.{table};
-"""
-_COPY_SEQUENCES = """
-PERFORM setval(quote_ident(sequencename), last_value) FROM pg_sequences WHERE schemaname = '{source}';
-"""
 _REVOKE_LEASE = """
 UPDATE lease SET holder = '', renewals = renewals + 1 WHERE renewals = {renewals};
 IF NOT FOUND THEN RAISE 'a replica has taken the lease: stop all replicas first'; END IF;
@@ -52,19 +44,6 @@ async def scan_tables(connection: Connection) -> None:
     await connection.execute("SET enable_seqscan = on; SET enable_indexonlyscan = off", prepare=False)
     for table in schema.table_names(owner, version):
         await connection.execute(f"SELECT sum(pg_column_size(stored.*)) FROM {table} AS stored")
-
-
-async def copy_schema(connection: Connection, node: str, source: str, target: str) -> None:
-    """Create the connection's schema ``target``, and copy one snapshot of the schema ``source`` into it."""
-    await schema.prepare(connection, target, node)
-    tables = [name for name in schema.table_names(node) if name not in ("node", "lease")]
-    copies = "".join(_COPY_TABLE.format(table=table, source=source) for table in tables)
-    connection.timeout_s = _TIMEOUT_S
-    await connection.execute(
-        "BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL enable_seqscan = on;"
-        f" DO $$ BEGIN {copies} {_COPY_SEQUENCES.format(source=source)} END $$; COMMIT",
-        prepare=False,
-    )
 
 
 async def read_renewals(connection: Connection) -> int | None:

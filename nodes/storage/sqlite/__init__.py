@@ -2,7 +2,7 @@
 
 database, schema   open a file for durable commits, and migrate it
 checksums          detects damaged pages
-files              verifies and copies whole files
+files              verifies whole files, and adds checksums to those of release 1.2
 tables             inserts and selects records
 gateway, bank      implement the stores; `store` contains the code that they share
 executor           runs the SQL of the API's store
@@ -51,12 +51,6 @@ class SqliteDatabase(Database):
     def upgrade(self) -> None:
         if lacks_checksums(self.path):
             reader.peek(self.path, None, partial(files.add_checksums, path=self.path))
-
-    def copy_from(self, source: Database) -> bool:
-        if not isinstance(source, SqliteDatabase):
-            return False
-        reader.peek(source.path, None, partial(files.copy_file, path=source.path, target=self.path))
-        return True
 
     def has_payments(self) -> bool:
         return reader.peek(self.path, "bank", has_payments)

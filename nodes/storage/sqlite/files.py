@@ -1,4 +1,4 @@
-"""Verifies and copies whole database files, and adds page checksums to the files of release 1.2."""
+"""Verifies whole database files, and adds page checksums to the files of release 1.2."""
 
 import os
 import shutil
@@ -11,7 +11,7 @@ from typing import Any
 
 import apsw
 
-from nodes.common.platform import clone_file, fsync, fsync_directory
+from nodes.common.platform import fsync, fsync_directory
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import EntryContent, check_entry, genesis_head
 from nodes.core.ledger import check_accounts
@@ -20,7 +20,7 @@ from nodes.storage.errors import DamagedPage, DatabaseUnavailable
 from nodes.storage.sqlite import reader, tables
 from nodes.storage.sqlite.bank import read_journal_sums
 from nodes.storage.sqlite.checksums import CHECKSUM_BYTES, has_checksums
-from nodes.storage.sqlite.database import create_private, wal_path
+from nodes.storage.sqlite.database import create_private
 from nodes.storage.sqlite.integrity import check_integrity, showing_progress, verify_file
 from nodes.storage.sqlite.schema import read_schema, write_application_id
 from nodes.storage.sqlite.swap import staging_path
@@ -41,22 +41,15 @@ def check_file(connection: apsw.Connection, path: Path) -> None:
         raise DamagedPage(path, errors[0])
 
 
-def copy_file(connection: apsw.Connection, path: Path, target: Path) -> None:
+def _rewrite(connection: apsw.Connection, path: Path, target: Path) -> None:
     """Verify the database at ``path``, and write a durable copy that has checksums and needs no WAL."""
     check_file(connection, path)
     try:
-        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         create_private(target)
-        if has_checksums(connection):
-            source = Path(connection.filename)
-            if wal_path(source).exists():
-                clone_file(wal_path(source), wal_path(target))
-            clone_file(source, target)  # This comes last, because it releases the lock on the source.
-        else:
-            connection.pragma("query_only", False)
-            connection.reserve_bytes(reserve=CHECKSUM_BYTES)
-            with showing_progress(connection, f"adding page checksums to {path.name}"):
-                connection.execute("VACUUM INTO ?", (str(target.absolute()),))
+        connection.pragma("query_only", False)
+        connection.reserve_bytes(reserve=CHECKSUM_BYTES)
+        with showing_progress(connection, f"adding page checksums to {path.name}"):
+            connection.execute("VACUUM INTO ?", (str(target.absolute()),))
         with closing(apsw.Connection(str(target))) as copy:
             copy.pragma("locking_mode", "EXCLUSIVE")
             if schema := read_schema(copy):
@@ -83,7 +76,7 @@ def add_checksums(connection: apsw.Connection, path: Path) -> None:
                 f"{path} must be rewritten once to add page checksums, which needs {needed / 1e6:,.1f} MB of free"
                 " space on its disk: free that space, and start again. The file was left unchanged"
             )
-        copy_file(connection, path, staging)
+        _rewrite(connection, path, staging)
         # This merges and deletes the old WAL, which SQLite would otherwise apply to the new file.
         connection.pragma("journal_mode", "MEMORY")
         fsync_directory(path.parent)

@@ -96,36 +96,20 @@ def test_no_checkpoint_gives_a_valid_checksum_to_a_page_that_was_damaged_in_the_
     assert path.read_bytes() == before
 
 
-def test_a_copy_includes_the_wal_and_can_replace_a_database_whose_directory_is_gone(killed, tmp_path):
-    before, target = contents(tmp_path), SqliteDatabase(tmp_path / "state/HDFC.db")
-    with target.staging() as staged:
-        assert staged.copy_from(SqliteDatabase(killed))
-        assert target.replace_with(staged) is None
-    assert contents(tmp_path) == before
-    assert dump(target.path)["item"] == [(1,), (2,), (3,)]
-
-
-def test_a_damaged_file_is_not_copied(path, tmp_path):
-    damage(path, path.stat().st_size - 2000)
-    with pytest.raises(CorruptDatabase, match=r"HDFC\.db"):
-        SqliteDatabase(tmp_path / "copy.db").copy_from(SqliteDatabase(path))
-
-
 @pytest.mark.parametrize("node", ["gateway", "HDFC", "api"])
 def test_a_file_of_1_2_is_unchanged_by_readers_and_keeps_every_row_when_it_gets_checksums(tmp_path, node):
-    old, copy = released_database(tmp_path, node), SqliteDatabase(tmp_path / "new/copy.db")
+    old = released_database(tmp_path, node)
     rows, before = dump(old.path), contents(tmp_path)
-    copy.copy_from(old)
+    old.check_pages()
     if node != "api":
         with read_node(old, node) as records:
             assert not records.file_errors
     assert contents(tmp_path) == before
     old.upgrade()
     assert contents(tmp_path).keys() == before.keys()
-    for database in old, copy:
-        database.check_pages()
-        assert not lacks_checksums(database.path)
-        assert dump(database.path) == rows
+    old.check_pages()
+    assert not lacks_checksums(old.path)
+    assert dump(old.path) == rows
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Verifying, copying and replacing a PostgreSQL schema, with the restrictions of a managed server."""
+"""Verifying and replacing a PostgreSQL schema, with the restrictions of a managed server."""
 
 import re
 
@@ -32,17 +32,16 @@ async def replace(database, source, node="HDFC"):
 
 
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
-async def test_a_restricted_user_loads_a_file_and_copies_every_table(postgres, location, tmp_path, node):
+async def test_a_restricted_user_loads_a_file_and_replaces_a_database(postgres, location, tmp_path, node):
     def dump():
         with postgres.connect(location) as connection:
             tables = {*table_names(node), "(SELECT last_value FROM pg_sequences WHERE schemaname = 'interbank')"}
             query = "SELECT stored::text FROM {} AS stored ORDER BY 1"
-            return {table: connection.execute(query.format(table)).fetchall() for table in tables - {"lease"}}
+            tables -= {"lease", "search_secret"}  # Each database has its own.
+            return {table: connection.execute(query.format(table)).fetchall() for table in tables}
 
     database = database_at(location)
     assert await replace(database, released_database(tmp_path, node), node) is None
-    if node == "gateway":
-        postgres.sql("INSERT INTO contradiction VALUES (DEFAULT, '', 'alice', 1, '', '')", location)
     before = dump()
     assert await replace(database, database, node)
     assert dump() == before
