@@ -6,6 +6,7 @@ withdrawn, to the payments that a restore undoes or a full disk refuses, and to 
 """
 
 import json
+import re
 import shutil
 import socket
 import subprocess
@@ -13,7 +14,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
@@ -179,10 +180,9 @@ class Year:
     def lose_the_gateway_and_recover(self) -> None:
         self.lose_database("gateway")
         self.collect_databases()
-        assert self.office.report(f"recover --reason 'disk failure' {_LOG_IS_COMPLETE}")["recovered"] == [
-            "gateway"
-        ]
-        self.return_databases()
+        recovery = self.office.report(f"recover --reason 'disk failure' {_LOG_IS_COMPLETE}")
+        assert recovery["recovered"] == ["gateway"]
+        self.return_databases(recovery["gateway"]["unknown"])
         _require_refusals(self.withdrawn)
 
     def fill_a_disk(self) -> None:
@@ -293,15 +293,22 @@ class Year:
                 shutil.copy(path, self.own_folder / "state")
         (self.own_folder / "state/deployment.json").unlink()
 
-    def return_databases(self) -> None:
+    def return_databases(self, unknown: Sequence[str] = ()) -> None:
+        """Start the nodes, and abort the payments in flight that a copied log leaves ``unknown``."""
         for node, host in self.nodes.items():
             file, data, user = f"{node}.db", f"/var/lib/interbank/{host.name}", f"interbank-{host.name}"
             shutil.move(self.own_folder / "state" / file, host.home)
             host.run(f"rm -f {data}/{file}* && install -m 600 -o {user} -g {user} {file} {data} && rm {file}")
         self.export_to_nodes()
         self.apply()
+        for payment_id, bank in dict(re.findall(r"([0-9a-f-]{36}).*?([A-Z]{3,})", "\n".join(unknown))).items():
+            self.abort(bank, payment_id)
         self.wait_until_healthy()
         self.operator.cluster("audit")
+
+    def abort(self, bank: str, payment_id: str) -> None:
+        command = f"indoubt resolve {bank} {payment_id} --abort --reason 'the payer got no answer'"
+        wait_until(lambda: self.operator.cluster(command, check=False).returncode == 0, "banks that have started")
 
     def wait_until_healthy(self) -> None:
         wait_until(lambda: self.operator.cluster("status", check=False).returncode == 0, "a healthy cluster")
