@@ -174,7 +174,7 @@ def test_a_recovery_keeps_every_request_charge_and_revocation(tmp_path, node, co
 def test_an_empty_an_old_and_the_newest_ledger_all_roll_forward_to_the_same_accounts(tmp_path):
     """Messages were delayed, repeated and lost, so the copies have undelivered decisions of every kind."""
     shortened, bank = 0, "ICICI"  # The other banks have accounts in a currency that the registry cannot declare.
-    for seed in range(_SCHEDULES // 2):
+    for seed in range(2 * _SCHEDULES):
         (folder := tmp_path / str(seed)).mkdir()
         _, copies = _run_and_crash(seed, folder, is_mixed=seed % 4 > 0, has_checkout=seed % 4 == 2)
         declare_in_file(folder / "gateway.db", dict.fromkeys(USERS, OPENING_MINOR))
