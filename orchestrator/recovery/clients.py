@@ -10,9 +10,9 @@ from contextlib import ExitStack, aclosing, contextmanager
 from pathlib import Path
 
 from interbank import Outbox, OutboxError
+from nodes.storage import SqliteDatabase
 from nodes.storage.errors import CorruptDatabase
 from nodes.storage.interface import API, Database
-from nodes.storage.sqlite import SqliteDatabase
 from nodes.storage.webhooks import WebhookStore, copy_webhooks
 from orchestrator.recovery.copies import extracted, name_copy
 from orchestrator.recovery.manifest import OUTBOX, Backup, BackupError

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.core.hash_chain import genesis_head
 from nodes.core.records import GATEWAY
+from nodes.storage import SqliteDatabase
 from nodes.storage.copy import copy_node, read_node
 from nodes.storage.interface import Database
-from nodes.storage.sqlite import SqliteDatabase
 from orchestrator.recovery.manifest import Backup
 from orchestrator.recovery.rules import RecoveryError
 

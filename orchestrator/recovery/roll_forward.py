@@ -231,7 +231,9 @@ class _Attempt:
                     self._result.banks[bank] = await roll_forward(store, history, has_own_ledger)
             except RecoveryError as error:
                 # The node's own ledger may be the only evidence that the gateway's records are wrong.
-                if not isinstance(copies[0], Backup):
+                # Likewise, only the backup may show that the operator has named the wrong kind of ledger.
+                saved = copies[0].manifest.contents if isinstance(copies[0], Backup) else None
+                if not saved or has_own_ledger not in (None, bank in saved.own_ledgers):
                     raise RecoveryError(f"{bank}'s ledger cannot be rebuilt: {error}{self._advise()}") from error
                 self._order.announce(f"skipping the backup of {bank}: {error}")
             else:

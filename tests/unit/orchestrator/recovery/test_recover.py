@@ -282,6 +282,11 @@ def test_a_database_of_another_cluster_is_neither_used_nor_replaced(site, node):
     site.assert_refused("another cluster", choice=KEEP)
 
 
+def test_a_kind_of_ledger_that_the_backup_contradicts_is_refused(site):
+    site.suffer(HDFC="lost")
+    site.assert_refused("built-in ledger", own_ledgers={"HDFC": True})
+
+
 def test_without_the_log_a_lost_ledger_gets_the_payments_that_the_others_prove(site):
     site.lose("commit-log"), site.suffer(gateway="lost", ICICI="lost", SBI="late")
     site.assert_refused("ends at transaction 4")
