@@ -1,10 +1,25 @@
 """Writes files atomically: to a temporary file in the same directory, which is fsynced and then renamed."""
 
+import errno
 import os
+import stat
 from pathlib import Path
 
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import fsync, fsync_directory
+
+
+def open_regular(path: Path | str, flags: int) -> int:
+    """Open a file in a directory that others may write to, and return its descriptor. A new file is private.
+
+    Raises OSError unless it is a regular file. A symbolic link would let its author read or overwrite any file of
+    this user, and a named pipe would block. This function can serve as the ``opener`` of `open`.
+    """
+    descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise OSError(errno.EINVAL, "Not a regular file", str(path))
+    return descriptor
 
 
 def replace_file(path: Path, content: bytes, *, mode: int | None = 0o600) -> None:

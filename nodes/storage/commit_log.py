@@ -45,6 +45,7 @@ from msgspec import DecodeError, Struct, json, msgpack
 from msgspec.structs import replace
 
 from nodes.common.errors import ConfigError
+from nodes.common.files import open_regular
 from nodes.common.location import LogLocation
 from nodes.common.platform import boot_id, fsync, fsync_directory
 from nodes.common.progress import Progress
@@ -144,7 +145,7 @@ def read_head(path: Path, key: bytes | None) -> Head | None:
     """Return what a head file shows, or None if the file is missing, unreadable or not authentic."""
     head = None
     for _ in range(_HEAD_ATTEMPTS):  # A running gateway may be overwriting the file.
-        with suppress(OSError, DecodeError, UnicodeError), path.open("rb") as file:
+        with suppress(OSError, DecodeError, UnicodeError), open(path, "rb", opener=open_regular) as file:
             status, data = os.fstat(file.fileno()), file.read(_HEAD_BYTES)
             text = data[:_HEAD_TEXT_BYTES]
             if key is None or (key and hmac.compare_digest(data, _sign_head(key, text))):
@@ -190,7 +191,7 @@ class HeadFile:
                 os.ftruncate(self._descriptor, 0)
         self.close()
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._descriptor = open_regular(self._path, os.O_WRONLY | os.O_CREAT)
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -8,7 +8,6 @@ The compression format is Zstandard (RFC 8878). gzip would add several percent t
 payment.
 """
 
-import os
 import re
 import shutil
 import sys
@@ -21,6 +20,7 @@ from pathlib import Path
 
 from nodes.common.clock import clock
 from nodes.common.errors import print_error
+from nodes.common.files import open_regular
 from nodes.common.platform import fsync, fsync_directory
 
 if sys.version_info >= (3, 14):
@@ -102,9 +102,9 @@ class Archiver:
 
     def _compress(self, archive: Path) -> None:
         partial = archive.with_name(f".{self._path.name}.part")
-        with archive.open("rb") as source:
+        with open(archive, "rb", opener=open_regular) as source:
             try:
-                with open(partial, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+                with open(partial, "wb", opener=open_regular) as file:
                     with zstd.open(file, "wb", options=_OPTIONS) as compressing:
                         shutil.copyfileobj(source, compressing, _BLOCK_BYTES)
                     file.flush()

@@ -19,10 +19,12 @@ from nodes.gateway.logs.commit_log_files import LogFiles
 from nodes.storage import database_at
 from nodes.storage.commit_log import HeadFile, recorded_positions
 from nodes.storage.gateway_changes import GatewayChanges, SessionChanges
+from nodes.telemetry import archives
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import InProcessCluster
 from tests.support.recovery import log_location, logging_commits
 from tests.support.statuses import codes_from
+from tests.support.timing import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -166,3 +168,22 @@ def test_a_new_leader_closes_a_short_gap_before_it_serves(tmp_path, monkeypatch)
         nodes.pay(1)
         assert recorded_positions(location, COMMIT_LOG_KEY)[0][location.folder].head == nodes.gateway.chain.head
     nodes.stop()
+
+
+async def test_a_link_in_place_of_the_head_file_is_reported_and_not_followed(tmp_path):
+    (secret := tmp_path / "ca.key").write_text("secret")
+    log_location(tmp_path).folder.mkdir(parents=True)
+    log_location(tmp_path).head_files[0].symlink_to(secret)
+    async with leading(tmp_path) as (store, log):
+        await log_out(store)
+        assert (secret.read_text(), codes_from(log.describe)) == ("secret", ["commit_log_unwritable"])
+
+
+@pytest.mark.parametrize("name", [f"1.log.{10**18}", ".1.log.part"])
+def test_a_link_among_the_segments_neither_reveals_nor_overwrites_its_target(tmp_path, name):
+    (secret := tmp_path / "ca.key").write_text("secret")
+    (tmp_path / name).symlink_to(secret)
+    (tmp_path / f"1.log.{10**18}").touch()
+    with patch.object(archives, "print_error") as warn, closing(archives.Archiver(tmp_path / "1.log")):
+        wait_until(lambda: warn.called or any(tmp_path.glob("*.zst")), "the archiver has had its turn")
+    assert (secret.read_bytes(), list(tmp_path.glob("*.zst"))) == (b"secret", [])
