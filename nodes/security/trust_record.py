@@ -25,6 +25,15 @@ class TrustRecord(NamedTuple):
     authorities: list[x509.Certificate]
     revoked: RevocationList
 
+    @property
+    def version(self) -> int:
+        """A number that grows with each revocation, and whenever a CA is replaced.
+
+        The commit log's head files record it, which reveals a file that was deleted or replaced by an older one.
+        """
+        starts = (int(ca.not_valid_before_utc.timestamp()) for ca in self.authorities)
+        return min(starts, default=0) + sum(self.revoked.values())
+
 
 class _Document(Struct):
     ca_pem: bytes

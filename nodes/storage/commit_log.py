@@ -130,6 +130,7 @@ class _HeadRecord(Struct):
     boot_id: str
     inode: int = 0
     written_at_ns: int = 0
+    trust_version: int = 0
 
 
 class Head(Struct, frozen=True):
@@ -139,6 +140,8 @@ class Head(Struct, frozen=True):
     boot_id: str
     is_original: bool
     """Whether this is the very file that the gateway wrote, and nothing else has changed it since."""
+    trust_version: int = 0
+    """The version of the gateway's `nodes.security.trust_record`, or 0 if it is unknown."""
 
 
 def read_head(path: Path, key: bytes | None) -> Head | None:
@@ -153,7 +156,8 @@ def read_head(path: Path, key: bytes | None) -> Head | None:
                 is_on_time = (
                     -_TIMESTAMP_RESOLUTION_NS <= status.st_ctime_ns - record.written_at_ns <= _HEAD_WRITE_NS
                 )
-                head = Head(record.position, record.boot_id, is_on_time and status.st_ino == record.inode)
+                is_original = is_on_time and status.st_ino == record.inode
+                head = Head(record.position, record.boot_id, is_original, record.trust_version)
                 if head.is_original:
                     break
     return head
@@ -173,6 +177,8 @@ class HeadFile:
         self._inode = 0
         self._descriptor: int | None = None
         self._boot_id = boot_id()
+        self.trust_version = 0
+        """The `Head.trust_version` to write. Unless it is set, the file keeps its value."""
 
     @property
     def is_in_place(self) -> bool:
@@ -212,6 +218,8 @@ class HeadFile:
         fsync_directory(self._path.parent)
         status = os.fstat(self._descriptor)
         self._inode = status.st_ino
+        if not self.trust_version and (head := read_head(self._path, self._key)):
+            self.trust_version = head.trust_version
         return not status.st_size
 
     def write(self, position: LogPosition, *, sync: bool) -> None:
@@ -219,7 +227,7 @@ class HeadFile:
         if self._descriptor is None:
             return
         for _ in range(_HEAD_ATTEMPTS):  # After a delayed write, the file would look like a copy.
-            record = _HeadRecord(position, self._boot_id, self._inode, time.time_ns())
+            record = _HeadRecord(position, self._boot_id, self._inode, time.time_ns(), self.trust_version)
             os.pwrite(self._descriptor, _sign_head(self._key, json.encode(record).ljust(_HEAD_TEXT_BYTES)), 0)
             if time.time_ns() - record.written_at_ns <= _HEAD_WRITE_NS:
                 break

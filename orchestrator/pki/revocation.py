@@ -20,7 +20,6 @@ from nodes.security.revocation_list import SignedList, covers, load_lists, merge
 from nodes.security.trust_record import TRUST_RECORD_NAME, encode_trust_record
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.lock import is_held
 from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
@@ -96,9 +95,9 @@ def known_revocations(folder: ClusterFolder) -> RevocationList:
 
 
 def record_trust(config: ClusterConfig) -> None:
-    """Update `nodes.security.trust_record` in the commit logs of a stopped cluster, as a running gateway does."""
+    """Update `nodes.security.trust_record` in the commit logs. A running gateway would take seconds to do so."""
     folder, key = config.folder, read_hmac_key(config.folder, config.folder.commit_log_key)
-    if key and not (config.deployment or is_held(folder.supervisor_lock)):
+    if key and not config.deployment:
         content = encode_trust_record(key, folder.ca_certificate.read_bytes(), known_revocations(folder))
         for log in config.commit_logs():
             with suppress(OSError):  # The gateway writes the file again when it starts.

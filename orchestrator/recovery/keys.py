@@ -28,6 +28,7 @@ from orchestrator.pki.key_file import RELATIVE, Files, read_key_file
 from orchestrator.pki.revocation import known_revocations, write_revocations
 from orchestrator.pki.x509 import load_certificate, valid_from
 from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.recovery.replay import Heads
 
 
 @dataclass(frozen=True, repr=False)
@@ -108,6 +109,29 @@ def learn_logged_revocations(config: ClusterConfig, keys: Keys) -> None:
             for record in read_trust_records([log.folder], keys, unauthenticated=False):
                 if not covers(known := known_revocations(config.folder), record.revoked):
                     write_revocations(config.folder, merge([known, record.revoked]))
+
+
+def review_revocations(folder: ClusterFolder, keys: Keys, heads: Heads, *, is_accepted: bool) -> list[str]:
+    """Raise `CommandError` if the head files show that the certs/ in ``folder`` would revive a certificate.
+
+    If the operator has accepted uncertain access, return a note instead.
+    """
+    lists = [known_revocations(folder)]
+    for log in heads.locations if keys.commit_log else ():  # A dry run has not added these to ``folder``.
+        with suppress(CommandError, OSError):
+            lists += [record.revoked for record in read_trust_records([log.folder], keys, unauthenticated=False)]
+    if TrustRecord(load_trusted(folder), merge(lists)).version >= heads.trust_version:
+        return []
+    problem = (
+        "the gateway had revoked a certificate or replaced a CA that would be valid again, because certs/ is out"
+        f" of date, or the commit log's file `{TRUST_RECORD_NAME}` was deleted or replaced"
+    )
+    remedy = "repeat those revocations, or run `cluster certs rotate --ca`, before `cluster up`"
+    if not is_accepted:
+        raise CommandError(
+            f"{problem}: put the newest files back. If you have none, pass --uncertain-access, and {remedy}"
+        )
+    return [f"Warning: {problem}: {remedy}."]
 
 
 def update_certificates(

@@ -26,7 +26,7 @@ from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.clients import recover_outbox, recover_webhooks
 from orchestrator.recovery.configuration import Filled, fill_directory
-from orchestrator.recovery.keys import Keys, find_keys
+from orchestrator.recovery.keys import Keys, find_keys, review_revocations
 from orchestrator.recovery.manifest import OUTBOX, Backup, find_backups
 from orchestrator.recovery.replay import Heads
 from orchestrator.recovery.restore import read_declared, stopped
@@ -105,10 +105,13 @@ def _prepare(
     config = filled.config
     require_known_banks(config, [*options.bank_files, *options.own_ledgers])
     own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}
+    heads = Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated)
+    for note in review_revocations(config.folder, keys, heads, is_accepted=options.choice is not None):
+        (options.announce if into else filled.notes.append)(note)
     return filled, RecoveryOrder(
         actor=options.actor,
         reason=options.reason,
-        heads=Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated),
+        heads=heads,
         choice=options.choice,
         declared=read_declared(config),
         is_users_file_old=filled.is_users_file_old,

@@ -83,6 +83,7 @@ class Heads:
         self._heads = {path: head for heads in self._found.values() for path, head in heads.items()}
         self.timeline = max((head.position.timeline for head in self._heads.values()), default=0)
         self.epoch = max((head.position.epoch for head in self._heads.values()), default=0)
+        self.trust_version = max((head.trust_version for head in self._heads.values()), default=0)
 
     @property
     def entries(self) -> set[ChainHead]:

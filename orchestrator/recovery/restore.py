@@ -57,7 +57,7 @@ from orchestrator.recovery.access import (
 )
 from orchestrator.recovery.backup import BEFORE_RESTORE, audit_copy, require_clean, require_supported_schemas
 from orchestrator.recovery.configuration import Filled, fill_directory
-from orchestrator.recovery.keys import find_keys
+from orchestrator.recovery.keys import find_keys, review_revocations
 from orchestrator.recovery.manifest import OUTBOX, Backup, open_backup
 from orchestrator.recovery.replay import (
     Heads,
@@ -168,6 +168,7 @@ def restore_backup(  # noqa: PLR0913 - one for each option
         replaced = folder.database(GATEWAY) if is_new else _reach_databases(load_config(folder.config), stack)
         contents = _stage_databases(backup, staging, needs_audit=unauthenticated)
         heads = Heads(staged.config.commit_logs(folder), keys.commit_log, unauthenticated=unauthenticated)
+        notes = review_revocations(staged.config.folder, keys, heads, is_accepted=choice is not None)
         try:
             plan, access, position = asyncio.run(_restore_access(staging, replaced, heads, staged, actor, choice))
         except (RecoveryError, LogDamaged) as error:
@@ -176,6 +177,7 @@ def restore_backup(  # noqa: PLR0913 - one for each option
 
         _merge_outbox(staging.outbox, folder.outbox)
         filled = fill(None)
+        filled.notes.extend(notes)
         if is_new:
             stack.enter_context(postgres.running(filled.config))
         previous_databases = _replace_postgres_databases(staging, filled.config)

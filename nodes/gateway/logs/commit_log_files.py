@@ -45,6 +45,7 @@ class LogFiles:
         self._syncing: Future[None] | None = None
         self._syncing_since_s = 0.0
         self._is_synced = True
+        self._position = LogPosition()
 
     def read_positions(self, *, is_repeat: bool) -> tuple[dict[Path, LogPosition], bool]:
         """Return `recorded_positions`. A repeat of a call that took too long returns the result of that call."""
@@ -96,6 +97,7 @@ class LogFiles:
 
     def write_head(self, position: LogPosition, *, sync: bool) -> None:
         """Record the database's ``position``, if the head file is locked. This works even on a full disk."""
+        self._position = position
         try:
             self._head.write(position, sync=sync)
         except OSError:
@@ -130,11 +132,14 @@ class LogFiles:
             raise
         return self._syncing is None
 
-    def store(self, name: str, content: bytes) -> None:
-        """Replace a small file beside the log, unless it already has this content."""
+    def store_trust_record(self, name: str, content: bytes, version: int) -> None:
+        """Replace the `nodes.security.trust_record` beside the log, and record its version in the head file."""
+        self._head.trust_version = version
+        self.write_head(self._position, sync=False)
         path = self._location.folder / name
         if not path.exists() or path.read_bytes() != content:
             replace_file(path, content, mode=None)
+            self._sync_head()
 
     def finish(self) -> None:
         """Sync both files, as far as possible."""

@@ -146,18 +146,6 @@ async def test_the_log_works_on_a_share_without_locks(tmp_path):
             assert (serials(tmp_path), codes_from(log.describe)) == ([1, 1, 1], [])
 
 
-async def test_the_trust_record_is_kept_beside_the_log_even_if_chmod_is_refused(tmp_path):
-    async with leading(tmp_path) as (_, log):
-        log.trust_record = lambda: b"record"
-        with (
-            patch("os.fchmod", side_effect=PermissionError),
-            patch("asyncio.sleep", side_effect=EOFError),
-            pytest.raises(EOFError),
-        ):
-            await log.run(None)
-    assert (log_location(tmp_path).folder / "revocations").read_bytes() == b"record"
-
-
 def test_a_new_leader_closes_a_short_gap_before_it_serves(tmp_path, monkeypatch):
     for name in ("_PAGE_RECORDS", "_GAIN_MIN"):
         monkeypatch.setattr(commit_log, name, 2)

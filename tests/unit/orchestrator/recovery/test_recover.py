@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from interbank import Outbox, PaymentOrder, new_payment_id
 from nodes.core.registry import Bank, RegistryChange, StoredPassword, merge, remove
 from nodes.gateway.logs.commit_log import CommitLog
+from nodes.security.trust_record import encode_trust_record
 from nodes.storage.errors import SchemaVersionError
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
@@ -27,6 +28,7 @@ from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.key_file import save_keys
+from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.backup import take_backup
 from orchestrator.recovery.keys import find_keys
@@ -53,7 +55,7 @@ class Site:
         self.nodes = nodes = InProcessCluster(self.folder.state)
         with logging_commits(
             nodes.gateway.store, log_location(self.root), find_keys(self.folder, None).commit_log
-        ):
+        ) as self.log:
             yield nodes
             nodes.stop()
 
@@ -418,3 +420,30 @@ def test_a_database_of_an_unsupported_release_is_not_taken_as_damaged(site):
     with pytest.raises(SchemaVersionError):
         site.recover()
     assert site.files() == before
+
+
+def test_deleted_or_outdated_revocations_are_noticed_even_on_a_share_without_chmod(site):
+    folder, config = site.folder, load_config(site.folder.config)
+    path, revoked = log_location(site.root).folder / "revocations", {resolve_identity(config, "shell"): 1}
+    with file_lock(folder.supervisor_lock):
+        record_trust(config)
+    outdated = path.read_bytes()
+    record = encode_trust_record(find_keys(folder, None).commit_log, folder.ca_certificate.read_bytes(), revoked)
+    with site.running():
+        site.log.trust_record = lambda: record
+        with (
+            patch("os.fchmod", side_effect=PermissionError),
+            patch("asyncio.sleep", side_effect=EOFError),
+            pytest.raises(EOFError),
+        ):
+            complete(site.log.run(None))
+    assert path.read_bytes() == record
+    site.lose("state", "logs"), path.unlink()
+    site.assert_refused("--uncertain-access")
+    path.write_bytes(outdated)
+    with pytest.raises(CommandError, match="--uncertain-access"):
+        restore_backup(folder, site.root / "backups" / "first", "eve")
+    assert site.recover(choice=KEEP).notes
+    site.assert_refused("--uncertain-access")
+    path.write_bytes(record)
+    assert (site.recover().notes, known_revocations(folder)) == ([], revoked)
