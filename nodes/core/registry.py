@@ -38,6 +38,8 @@ from nodes.core.roles import Role
 _Value = TypeVar("_Value")
 
 NO_LIMITS = UserLimits()
+APPLY_REASON = "cluster apply"
+"""The reason that is recorded for the changes that come from cluster.yaml and users.json."""
 ACCESS_FIELDS = (
     "role",
     "password_digest",

@@ -28,6 +28,7 @@ from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Outco
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.records import GATEWAY, RECORDS_PAGE, GatewayRecords
 from nodes.core.registry import (
+    APPLY_REASON,
     DeclaredUser,
     RegistryChange,
     StoredPassword,
@@ -275,6 +276,16 @@ async def carry_over(
         if passwords := {user: stored for user, stored in page if user not in known}:
             await store.commit(GatewayChanges(registry=RegistryWrites(passwords=passwords)))
     return changed
+
+
+async def was_users_file_applied_after(store: GatewayStore, at_us: int) -> bool:
+    """Return whether applying a users file has changed any user since the Unix time ``at_us``."""
+    entry = 0
+    while changes := (await store.registry.changes(entry, limit=RECORDS_PAGE))[0]:
+        if any(each.reason == APPLY_REASON and each.banks is None and each.at_us > at_us for each in changes):
+            return True
+        entry = changes[-1].entry
+    return False
 
 
 async def outdate_users_file(store: GatewayStore, old_file: Sequence[DeclaredUser], actor: str) -> None:

@@ -57,6 +57,7 @@ from orchestrator.recovery.access import (
     outdate_users_file,
     prepare_new_timeline,
     review_uncertain_access,
+    was_users_file_applied_after,
 )
 from orchestrator.recovery.copies import AlteredDatabase, Copy
 from orchestrator.recovery.manifest import Backup
@@ -90,6 +91,8 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     """The users that are declared in users.json."""
     is_users_file_old: bool = False
     """Whether users.json comes from a backup, so that applying it must not undo later changes."""
+    users_edited_at_us: int = 0
+    """The modification time of users.json, or 0. A file that predates the last apply contains no new edits."""
     remote_banks: Sequence[str] = ()
     """The banks whose databases are files on other hosts, and cannot be read."""
     time_zone: tzinfo = UTC
@@ -276,7 +279,8 @@ async def _finish(
         replayed=position.head.last_sequence,
         epoch=await raise_epoch(store, rebuilt.epoch),
     )
-    if order.is_users_file_old:
+    edited_at_us = order.users_edited_at_us
+    if order.is_users_file_old or (edited_at_us and await was_users_file_applied_after(store, edited_at_us)):
         await outdate_users_file(store, order.declared, order.actor)
     if doubt:
         await _add_tail(store, HashChain(await store.chain_head()), rebuilt, start.copied.epoch, order.time_zone)

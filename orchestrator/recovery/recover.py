@@ -108,12 +108,14 @@ def _prepare(
     heads = Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated)
     for note in review_revocations(config.folder, keys, heads, is_accepted=options.choice is not None):
         (options.announce if into else filled.notes.append)(note)
+    declared = read_declared(config)
     return filled, RecoveryOrder(
         actor=options.actor,
         reason=options.reason,
         heads=heads,
         choice=options.choice,
-        declared=read_declared(config),
+        declared=declared,
+        users_edited_at_us=_edited_at_us(config.users) if declared else 0,
         is_users_file_old=filled.is_users_file_old,
         time_zone=ZoneInfo(config.time_zone),
         dry_run=options.dry_run,
@@ -122,7 +124,7 @@ def _prepare(
         own_ledgers={**own_ledgers, **options.own_ledgers},
         needs_full_audit=options.is_unauthenticated,
         announce=options.announce,
-        check_settings=partial(_require_current_settings, config) if filled.is_users_file_old else lambda _: None,
+        check_settings=partial(_require_current_settings, config, is_from_backup=filled.is_users_file_old),
     )
 
 
@@ -169,14 +171,22 @@ def _require_one_store(folder: ClusterFolder, locations: Mapping[str, Location])
             )
 
 
-def _require_current_settings(config: ClusterConfig, applied: RegistryChange) -> None:
-    """Reject a backup's cluster.yaml that would drop a bank, or readmit a bank or a login provider."""
+def _edited_at_us(path: Path) -> int:
+    return path.stat().st_mtime_ns // 1000
+
+
+def _require_current_settings(config: ClusterConfig, applied: RegistryChange, *, is_from_backup: bool) -> None:
+    """Reject an old cluster.yaml that would drop a bank or the second approver, or readmit a bank or provider."""
+    if not is_from_backup and _edited_at_us(config.folder.config) >= applied.at_us:
+        return
     providers = {STAFF: config.staff_oidc, **{name: bank.oidc for name, bank in config.banks.items()}}
     listed = {f"the bank {name}" for name in config.banks}
     listed |= {f"the login provider {oidc.issuer} of {name}" for name, oidc in providers.items() if oidc}
     admitted = {f"the bank {bank.name}" for bank in applied.banks or ()}
     admitted |= {f"the login provider {provider.issuer} of {provider.name}" for provider in applied.providers}
     edits = [f"{'add' if item in admitted else 'remove'} {item}" for item in sorted(listed ^ admitted)]
+    if applied.second_approver and config.second_approver is False:
+        edits.append("set `second_approver: true`")
     if edits:
         raise CommandError(
             f"{config.folder.config_name} differs from the settings that the cluster applied last:"

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import shutil
 from contextlib import aclosing, contextmanager
 from dataclasses import replace
@@ -447,3 +448,26 @@ def test_deleted_or_outdated_revocations_are_noticed_even_on_a_share_without_chm
     site.assert_refused("--uncertain-access")
     path.write_bytes(record)
     assert (site.recover().notes, known_revocations(folder)) == ([], revoked)
+
+
+@pytest.mark.parametrize(("edited_at_s", "is_enabled"), [(1, False), (3, True)], ids=["old copies", "new edits"])
+def test_only_files_that_were_edited_after_the_last_apply_can_undo_it(site, edited_at_s, is_enabled):
+    config, applied = load_config(site.folder.config), (0, "eve", "cluster apply", 2_000_000)
+    with site.running() as nodes:
+        store, chain = nodes.gateway.store, nodes.gateway.chain
+        bob = remove(complete(store.registry.load_users(["bob"]))["bob"])
+        complete(store_registry_change(store, chain, RegistryChange(*applied), [bob]))
+        settings = RegistryChange(*applied, banks=tuple(map(Bank, BANKS)), currency="INR", second_approver=True)
+        complete(store_registry_change(store, chain, settings))
+    site.lose("state")
+    site.folder.config.write_text(site.folder.config.read_text() + "second_approver: false\n")
+    for path in (config.users, site.folder.config):
+        os.utime(path, (edited_at_s, edited_at_s))
+    if not is_enabled:
+        site.assert_refused("second_approver")
+        site.folder.config.touch()
+    site.recover()
+    [entry] = [user for user in read_users(config) if user.name == "bob"]
+    with open_store(site.paths["gateway"]) as store:
+        bob = complete(store.registry.load_users(["bob"]))["bob"]
+    assert merge(bob, replace(entry, accounts={}), [], "eve", "INR").is_enabled == is_enabled
