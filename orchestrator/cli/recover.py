@@ -10,7 +10,7 @@ from interbank.names import fold_bank, is_user_name
 from interbank.sanitize import escape_unprintable
 from orchestrator.cli.backup import access_notes, delivery_note, uncertain_access_option
 from orchestrator.cli.keys import keys_option
-from orchestrator.cli.options import FILE, bank_files_option, by_option, choose_folder, output_option
+from orchestrator.cli.options import FILE, bank_files_option, by_option, choose_folder, output_option, require_here
 from orchestrator.config.paths import API, COMMIT_LOG
 from orchestrator.output.console import print_result
 from orchestrator.output.formats import pluralize
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from orchestrator.recovery.roll_forward import RecoveryResult
 
 
-@click.command()
+@click.command(context_settings={"allow_extra_args": True})
 @click.option(
     "--reason",
     help="The reason for the recovery. It is recorded permanently, and every later audit shows it. It is required,"
-    " except with --rehearse.",
+    " except with --rehearse or --dry-run.",
 )
 @click.option(
     "--backup",
@@ -111,7 +111,12 @@ def recover(
     from orchestrator.recovery.access import AccessChoice
     from orchestrator.recovery.recover import RecoveryOptions, recover_cluster, rehearse
 
-    reason = reason or ("rehearsal" if is_rehearsal else "")
+    if ctx.args:
+        raise click.UsageError(
+            f"omit {ctx.args[0]!r}: this command finds out which databases to recover. To specify a backup, pass"
+            " --backup DIR"
+        )
+    reason = reason or ("rehearsal" if is_rehearsal or dry_run else "")
     if not is_valid_justification(reason):
         raise click.UsageError(f"--reason must be given, as one line of 1 to {JUSTIFICATION_MAX} characters")
     if not is_user_name(actor):
@@ -131,6 +136,8 @@ def recover(
         announce=lambda line: click.echo(escape_unprintable(line), err=True),
     )
     folder = choose_folder(ctx, file, may_be_new=bool(keys_file or unauthenticated or Path(COMMIT_LOG).is_dir()))
+    if not is_rehearsal:
+        require_here(ctx, folder, "on a new machine, pass --backup and --keys; to recover")
     result = (rehearse if is_rehearsal else recover_cluster)(folder, options)
     fields = to_builtins(result)
     lines = list(_summary(result, is_rehearsal=is_rehearsal, dry_run=dry_run))
@@ -150,6 +157,8 @@ def _summary(result: "RecoveryResult", *, is_rehearsal: bool, dry_run: bool) -> 
     audit = "a full audit" if result.is_full_audit else "an audit of the records after the backup"
     if is_rehearsal:
         yield f"The rehearsal recovered {history} and passed {audit} in {result.duration_s:,.1f} s."
+        if not result.backup:
+            yield "warning: no backup was tested: take one, or pass the directory of your backups with --backup"
     elif not names:
         yield f"There is nothing to recover: the databases are current, and passed {audit}."
     else:
@@ -162,16 +171,15 @@ def _summary(result: "RecoveryResult", *, is_rehearsal: bool, dry_run: bool) -> 
 
 def _next_steps(result: "RecoveryResult", bank_files: Mapping[str, Path]) -> Iterator[str]:
     steps = result.databases
-    yield from result.notes
     for bank, rolled in result.banks.items():
         yield from rolled.next_steps(bank)
         if bank in bank_files:
             yield delivery_note(bank, bank_files[bank])
     if API in result.recovered:
-        yield (
-            "The webhook endpoints that were created after the backup are lost. The others are disabled until"
-            f" their owners check and enable them: {result.disabled_webhooks:,}."
-        )
+        yield "Any webhook endpoints that were created after the backup are lost."
+        if result.disabled_webhooks:
+            endpoints = pluralize(result.disabled_webhooks, "webhook endpoint")
+            yield f"The recovery has disabled {endpoints} from the backup: ask each owner to check and enable it."
     elif API in steps and steps[API].state == "missing" and result.gateway:
         yield "No backup contains the API's database, so users must register their webhook endpoints again."
     elif API in steps and steps[GATEWAY].state == "stale":
@@ -202,9 +210,9 @@ def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
 def _lossy_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
     yield from access_notes(result)
     yield (
-        "If a payment in the missing part of the history was declined before it reached a bank, it will be"
-        " attempted again if it is resent. Tell users not to resubmit the payments and payment files from that"
-        " period."
+        "A payment in the missing part of the history is lost unless a surviving ledger has recorded it. If it is"
+        " resent, it will be attempted again, even if it was declined. Tell users to resend only the payments that"
+        " they still want to make, with the original idempotency keys, and not to resubmit whole payment files."
     )
     yield (
         "Enrolments and removals of customers during that period are also lost: each bank must check `cluster"

@@ -33,6 +33,7 @@ from orchestrator.recovery.restore import read_declared, stopped
 from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
 from orchestrator.recovery.rules import RecoveryError
 from orchestrator.supervisor import postgres
+from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
 
 
 class RecoveryOptions(Struct, frozen=True, kw_only=True):
@@ -57,6 +58,10 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
     with stopped(folder), _scratch(folder) as scratch:
         filled, order = _prepare(folder, options, scratch if options.dry_run else None)
         config = filled.config
+        if not options.dry_run:
+            for note in filled.notes:  # If the command stops below, its repetition does not produce them again.
+                options.announce(note)
+            refuse_foreign_commit_logs(config, folder)
         refuse_stale_files(config, needs_logs=True)
         locations = {node: options.bank_files.get(node) or config.database(node, folder) for node in config.stores}
         remote = [
@@ -84,6 +89,7 @@ def rehearse(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
             empty = ClusterFolder(scratch.root / "new", folder.config_name)
             _fill(empty, order.backups, find_keys(empty, options.keys), options, empty)
         locations = {node: scratch.database(node) for node in filled.config.stores}
+        options.announce("This rehearsal treats every database as missing. The real databases are not touched.")
         return _recover(locations, scratch.outbox, replace(order, needs_full_audit=True, is_rehearsal=True))
 
 
@@ -139,8 +145,8 @@ def _find_backups(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -
             f"there is no backup with a {MANIFEST} in {path}: pass another directory with --backup. To start from"
             " plain copies of the databases, put them into state/ instead"
         )
-    for error in errors:
-        options.announce(f"skipping a backup: {error}")
+    for error in errors:  # Nobody should be advised to give up authentication while a usable backup exists.
+        options.announce(f"skipping a backup: {error.cause if backups else error}")
     return backups
 
 

@@ -68,6 +68,7 @@ from orchestrator.recovery.replay import (
 )
 from orchestrator.recovery.rules import RecoveryError
 from orchestrator.supervisor import postgres
+from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
 
 
 class RestorePlan(NamedTuple):
@@ -165,6 +166,7 @@ def restore_backup(  # noqa: PLR0913 - one for each option
         staging.state.mkdir(mode=0o700, parents=True)
         is_new, staged = not folder.ca_certificate.exists(), fill(staging)
         _require_banks(staged.config, backup)
+        refuse_foreign_commit_logs(staged.config, folder)
         replaced = folder.database(GATEWAY) if is_new else _reach_databases(load_config(folder.config), stack)
         contents = _stage_databases(backup, staging, needs_audit=unauthenticated)
         heads = Heads(staged.config.commit_logs(folder), keys.commit_log, unauthenticated=unauthenticated)

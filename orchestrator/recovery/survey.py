@@ -16,7 +16,7 @@ from nodes.core.records import GATEWAY, LogPosition
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint, has_committed
 from nodes.storage.commit_log import Fault
-from nodes.storage.errors import CorruptDatabase
+from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase
 from nodes.storage.interface import Database, GatewayStore
 from orchestrator.recovery.bank import explain_staleness
 from orchestrator.recovery.bank_history import BankHistory
@@ -50,7 +50,8 @@ class Step(Struct):
 
     def describe(self, name: str) -> str:
         """Return the line of the plan for the database ``name``."""
-        found = f"{name}: {self.state} ({self.detail})" if self.detail else f"{name}: {self.state}"
+        detail = self.detail.removesuffix(f"; {DAMAGE_REMEDY}")  # The operator is already following that advice.
+        found = f"{name}: {self.state} ({detail})" if detail else f"{name}: {self.state}"
         if not self.source:
             return found
         copies = {OWN: "its own copy", EMPTY: "an empty database"}

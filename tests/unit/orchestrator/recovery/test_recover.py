@@ -410,9 +410,27 @@ def test_the_command_prints_its_plan_and_its_result_and_a_dry_run_changes_nothin
     site.lose("state")
     before = site.files()
     assert [run(*bad).exit_code for bad in ([], ["--reason=two\nlines"], ["--reason=x", "--by=a b"])] == [2] * 3
-    assert "HDFC: missing" in run("--reason=lost", "--dry-run").stderr
+    assert run("gateway", "--reason=lost").exit_code == 2
+    assert "HDFC: missing" in run("--dry-run").stderr
     assert site.files() == before
     assert json.loads(run("--reason=lost", "-ojson").stdout)["recovered"] == [*NODES, "api"]
+
+
+def test_a_new_directory_does_not_write_to_a_commit_log_until_its_owner_is_released(site, tmp_path):
+    config, new, lines = site.folder.config, Site(tmp_path / "new"), []
+    config.write_text(config.read_text().replace("# commit_log: ", f"commit_log: {site.root}/"))
+    (owner := site.root / "commit-log/gateway/owner").write_text(f"{site.root}\n")
+    backup, keys = site.back_up("second"), site.root / "keys"
+    new.root.mkdir()
+    before = site.files()
+    with pytest.raises(CommandError, match=str(owner)):
+        restore_backup(new.folder, backup, "eve", KEEP, keys_file=keys)
+    with pytest.raises(CommandError, match=str(owner)):
+        new.recover(backup=backup, keys=keys, announce=lines.append)
+    assert site.files() == before
+    assert any("certificate" in line for line in lines), "the notes about the installed keys are not lost"
+    owner.unlink()
+    assert new.recover(backup=backup, keys=keys).is_exact
 
 
 def test_a_database_of_an_unsupported_release_is_not_taken_as_damaged(site):
