@@ -109,6 +109,7 @@ def learn_logged_revocations(config: ClusterConfig, keys: Keys) -> None:
             for record in read_trust_records([log.folder], keys, unauthenticated=False):
                 if not covers(known := known_revocations(config.folder), record.revoked):
                     write_revocations(config.folder, merge([known, record.revoked]))
+                    _discard_revoked_essentials(config)
 
 
 def review_revocations(folder: ClusterFolder, keys: Keys, heads: Heads, *, is_accepted: bool) -> list[str]:
@@ -190,5 +191,11 @@ def _adopt_later_leaves(config: ClusterConfig, backup: ClusterFolder, *, with_re
             atomic_write(leaf.certificate, backup.certificate(leaf.name).read_bytes())
             if has_request:
                 atomic_write(leaf.request, request.read_bytes())
-        if leaf.name in (GATEWAY, "operator") and is_leaf_revoked(leaf):  # These two are never locked out.
+    _discard_revoked_essentials(config)
+
+
+def _discard_revoked_essentials(config: ClusterConfig) -> None:
+    """Have a revoked certificate of the gateway or the operator issued again, because the cluster needs both."""
+    for leaf in list_leaves(config):
+        if leaf.name in (GATEWAY, "operator") and is_leaf_revoked(leaf):
             leaf.certificate.unlink()

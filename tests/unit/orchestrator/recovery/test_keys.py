@@ -170,6 +170,18 @@ def test_an_old_copy_of_the_directory_learns_the_revocations_in_the_log(machines
     assert problems(machines.fill()) == {"HDFC": REVOKED}
 
 
+def test_an_old_copy_of_the_directory_replaces_a_revoked_operators_certificate(machines):
+    shutil.copytree(machines.old.root, machines.new.root, dirs_exist_ok=True)
+    shutil.rmtree(machines.new.root / "commit-log")
+    stolen = machines.old.key("operator").read_bytes()
+    machines.run("certs", "rotate", "operator", "--revoke")
+    machines.ship_log()
+    filled = machines.fill()
+    list(ensure_certificates(filled.config))
+    assert problems(filled) == {}
+    assert machines.new.key("operator").read_bytes() != stolen
+
+
 def test_a_cluster_that_lost_only_its_certificates_gets_no_new_keys_and_keeps_its_users(machines):
     machines.run("certs", "revoke", "HDFC")
     old = machines.new = machines.old
