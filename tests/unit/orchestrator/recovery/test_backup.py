@@ -288,10 +288,10 @@ def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_r
     """It would take payments that the repeated restore loses."""
     backup, _ = save(folder)
     break_restore(folder, backup, monkeypatch, restore_module, "_abandon_timeline")
-    with pytest.raises(CommandError, match="run `cluster restore` again"):
+    with pytest.raises(CommandError, match="`cluster restore` again"):
         require_databases(load_config(folder.config))
     break_restore(folder, backup, monkeypatch, Backup, "copy_databases", is_killed=False)
-    with pytest.raises(CommandError, match="run `cluster restore` again"):
+    with pytest.raises(CommandError, match="`cluster restore` again"):
         require_databases(load_config(folder.config))
     restore_backup(folder, backup)
     require_databases(load_config(folder.config))
