@@ -179,7 +179,7 @@ MUTANTS = [
     Mutant("answers no inquiry", gateway_batch, "_apply", "inquiries.append((event, coordinator.answer_inquiry(event.bank, event.attempts, recorded)))", "pass"),
     Mutant("counts only the first vote of a message", gateway_batch, "_apply", "for vote in event.votes:", "for vote in event.votes[:1]:"),
     Mutant("expires payments only in empty batches", gateway_batch, "_apply", "coordinator.expire()", "events or coordinator.expire()"),
-    Mutant("confirms every commit that a bank claims", handshake, "_has_committed", "return any(", "return True or any("),
+    Mutant("confirms every commit that a bank claims", handshake, "has_committed", "return any(", "return True or any("),
     Mutant("leaves a decision out of the chain", gateway_batch, "_commit", "chain.append(decisions, now.wall_us)", "pass"),
     Mutant("restarts the sequence at startup", gateway_batch, "begin_epoch", "last_sequence=head.last_sequence", "last_sequence=0"),
     # -- the participant
