@@ -147,6 +147,16 @@ def flip_bit(path: Path, index: str, key: bytes) -> None:
     file.xClose()
 
 
+def replace_bytes(path: Path, old: bytes, new: bytes) -> None:
+    """Replace bytes in a file that a node may have open, and give the changed pages valid checksums."""
+    file = apsw.VFSFile("", str(path), [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE, 0])
+    page_bytes = int.from_bytes(file.xRead(100, 0)[16:18])
+    for start in range(0, file.xFileSize(), page_bytes):
+        if old in (page := file.xRead(page_bytes, start)):
+            file.xWrite(bytearray(page.replace(old, new)), start)
+    file.xClose()
+
+
 def overwrite_page(path: Path, table: str) -> None:
     """Overwrite the first page of a table. No process may have the file open."""
     start, end = page_extent(path, table)

@@ -6,6 +6,9 @@ from pathlib import Path
 
 from interbank.money import format_amount
 from nodes.security.passwords import hash_password
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.pki.hmac_keys import write_hmac_key
+from tests.support.credentials import COMMIT_LOG_KEY
 
 _CONFIG = """\
 gateway: {address: localhost:1}
@@ -15,6 +18,8 @@ banks: {HDFC: {address: localhost:2}, ICICI: {address: localhost:3}, SBI: {addre
 
 def write_declarations(folder: Path, opening_minor: Mapping[str, Mapping[str, int]]) -> None:
     """Write cluster.yaml and users.json. ``opening_minor`` is by user and bank, and begins with the merchant."""
+    paths = ClusterFolder(folder)
+    write_hmac_key(paths, paths.commit_log_key, COMMIT_LOG_KEY)
     login = {"role": "customer", "password_hash": hash_password("not used for a login")}
     users = [
         {
