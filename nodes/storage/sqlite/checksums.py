@@ -92,6 +92,21 @@ def verify_pages(connection: apsw.Connection, numbers: range, in_wal: Container[
     return has_blank
 
 
+def write_checksums(path: Path, page_bytes: int) -> None:
+    """Give a checksum to every page of a file that `VACUUM INTO` has just written, and that nobody has open.
+
+    The extension computes checksums only after it has seen the file's header. SQLite writes the header at the
+    commit, so the pages that it evicted from its cache before then have none.
+    """
+    with (
+        path.open("rb") as source,
+        _open(os.path.realpath(path), apsw.SQLITE_OPEN_MAIN_DB, apsw.SQLITE_OPEN_READWRITE) as file,
+    ):
+        file.xRead(100, 0)
+        for offset in range(0, file.xFileSize(), page_bytes):
+            file.xWrite(bytearray(source.read(page_bytes)), offset)
+
+
 def verify_wal(connection: apsw.Connection, frames: int) -> set[int]:
     """Verify the first ``frames`` frames of the WAL, which must be committed, and return their page numbers."""
     pages: set[int] = set()
@@ -160,9 +175,9 @@ def _continues(previous: bytes, checksum: bytes, *parts: bytes | memoryview) -> 
 
 
 @contextmanager
-def _open(name: str, kind: int) -> Iterator[apsw.VFSFile]:
+def _open(name: str, kind: int, mode: int = apsw.SQLITE_OPEN_READONLY) -> Iterator[apsw.VFSFile]:
     """Open a file through SQLite, because closing any other descriptor would release this process's locks."""
-    file = apsw.VFSFile("", name, [kind | apsw.SQLITE_OPEN_READONLY, 0])
+    file = apsw.VFSFile("", name, [kind | mode, 0])
     try:
         yield file
     finally:

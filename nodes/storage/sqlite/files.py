@@ -19,7 +19,7 @@ from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
 from nodes.storage.errors import DamagedPage, DatabaseUnavailable
 from nodes.storage.sqlite import reader, tables
 from nodes.storage.sqlite.bank import read_journal_sums
-from nodes.storage.sqlite.checksums import CHECKSUM_BYTES, has_checksums
+from nodes.storage.sqlite.checksums import CHECKSUM_BYTES, has_checksums, write_checksums
 from nodes.storage.sqlite.database import create_private
 from nodes.storage.sqlite.integrity import check_integrity, showing_progress, verify_file
 from nodes.storage.sqlite.schema import read_schema, write_application_id
@@ -50,12 +50,14 @@ def _rewrite(connection: apsw.Connection, path: Path, target: Path) -> None:
         connection.reserve_bytes(reserve=CHECKSUM_BYTES)
         with showing_progress(connection, f"adding page checksums to {path.name}"):
             connection.execute("VACUUM INTO ?", (str(target.absolute()),))
+        write_checksums(target, connection.pragma("page_size"))
         with closing(apsw.Connection(str(target))) as copy:
             copy.pragma("locking_mode", "EXCLUSIVE")
             if schema := read_schema(copy):
                 write_application_id(copy, schema)
             copy.pragma("journal_mode", "WAL")
             copy.wal_checkpoint()
+            verify_file(copy)  # The copy is about to replace the only original.
         with target.open("rb") as file:
             fsync(file.fileno())
     except (OSError, apsw.FullError, apsw.IOError) as error:

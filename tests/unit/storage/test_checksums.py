@@ -176,3 +176,14 @@ async def test_damage_inside_a_transaction_of_the_api_is_reported_as_damage(tmp_
     with pytest.raises(CorruptDatabase, match=r"api\.db"):
         await executor.run((statement, ()))
     await executor.close()
+
+
+def test_a_file_of_1_2_that_is_larger_than_the_page_cache_gets_a_checksum_on_every_page(tmp_path):
+    old = released_database(tmp_path, "api")
+    with closing(apsw.Connection(str(old.path))) as connection:
+        connection.execute("CREATE TABLE item (content); INSERT INTO item VALUES (randomblob(40000000))")
+    rows = dump(old.path)
+    old.upgrade()
+    old.check_pages()
+    assert not lacks_checksums(old.path)
+    assert dump(old.path) == rows
