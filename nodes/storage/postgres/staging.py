@@ -17,7 +17,10 @@ _FOREIGN_OWNER = """
 SELECT format('GRANT %s TO %I', nspowner::regrole, current_user) FROM pg_namespace
 WHERE nspname = current_setting('search_path') AND NOT pg_has_role(nspowner, 'USAGE')
 """
-_HAS_TABLES = "SELECT true FROM pg_tables WHERE schemaname = current_setting('search_path') LIMIT 1"
+_HAS_OBJECTS = """
+SELECT true FROM pg_depend JOIN pg_namespace ON refclassid = 'pg_namespace'::regclass AND refobjid = oid
+WHERE nspname = current_setting('search_path') AND deptype = 'n' LIMIT 1
+"""
 _REVOKE_LEASE = """
 UPDATE lease SET holder = '', renewals = renewals + 1 WHERE renewals = {renewals};
 IF NOT FOUND THEN RAISE 'a replica has taken the lease: stop all replicas first'; END IF;
@@ -56,7 +59,7 @@ async def read_renewals(connection: Connection) -> int | None:
 
 async def replace_schema(connection: Connection, name: str, staged: str, renewals: int | None) -> str | None:
     """Atomically rename ``staged`` to ``name``. Return the new name of the old schema, unless that was empty."""
-    kept = f"{name}_before_{time.time_ns() // 1_000_000}" if await connection.value(_HAS_TABLES) else None
+    kept = f"{name}_before_{time.time_ns() // 1_000_000}" if await connection.value(_HAS_OBJECTS) else None
     revoke = "" if renewals is None else _REVOKE_LEASE.format(renewals=renewals)
     retire = f"ALTER SCHEMA {name} RENAME TO {kept}" if kept else f"DROP SCHEMA IF EXISTS {name}"
     swap = f"DO $$ BEGIN {revoke} {retire}; ALTER SCHEMA {staged} RENAME TO {name}; END $$"

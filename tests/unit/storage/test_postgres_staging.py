@@ -86,3 +86,13 @@ async def test_a_damaged_database_is_reported_and_is_kept_when_it_is_replaced(po
         database.check_pages()
     assert await replace(database, source, "gateway")
     database.check_pages()
+
+
+@pytest.mark.parametrize("statement", ["DROP TABLE", "TRUNCATE"])
+async def test_a_database_is_replaced_after_losing_all_of_its_tables(postgres, location, tmp_path, statement):
+    database, source = database_at(location), released_database(tmp_path, "HDFC")
+    await replace(database, source)
+    tables = ", ".join({"node", *table_names("HDFC")})
+    postgres.sql(f"SET session_replication_role = replica; {statement} {tables} CASCADE", location)
+    await replace(database, source)
+    assert database.has_payments()
