@@ -110,6 +110,11 @@ class AdminClient(Connection):
         """Tell the gateway that a backup has been completed."""
         self._call(lambda: self._operator.RecordBackup, operator_pb2.RecordBackupRequest())
 
+    def readmit_bank(self, bank: str, actor: str, reason: str) -> operator_pb2.ReadmitBankResponse:
+        """Have the gateway accept a bank's rebuilt ledger, unless its totals differ. It is safe to repeat."""
+        request = operator_pb2.ReadmitBankRequest(bank=bank, actor=actor, reason=reason)
+        return self._call(lambda: self._operator.ReadmitBank, request, timeout=deadlines.slow_call_s)
+
     def collect_totals(self) -> operator_pb2.CollectTotalsResponse:
         """Return the totals of every bank's ledger."""
         request = operator_pb2.CollectTotalsRequest()

@@ -703,14 +703,17 @@ class CompareHeadsRequest(google.protobuf.message.Message):
 
     NUMBER_FIELD_NUMBER: builtins.int
     COMMITTED_FIELD_NUMBER: builtins.int
+    DESCRIBE_LEDGER_FIELD_NUMBER: builtins.int
     number: builtins.int
     """The entry number in the gateway's newest checkpoint of the bank's hash chain. It is 0 if the gateway has no
     checkpoint.
     """
+    describe_ledger: builtins.bool
+    """If true, the response includes `ledger` and `in_doubt`, which the gateway needs in order to readmit the bank."""
     @property
     def committed(self) -> Global___TransactionKey:
         """The newest committed transaction that involves the bank, according to the gateway. It is not set if there has
-        been none recently.
+        been none.
         """
 
     def __init__(
@@ -718,9 +721,10 @@ class CompareHeadsRequest(google.protobuf.message.Message):
         *,
         number: builtins.int = ...,
         committed: Global___TransactionKey | None = ...,
+        describe_ledger: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["committed", b"committed"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["committed", b"committed", "number", b"number"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["committed", b"committed", "describe_ledger", b"describe_ledger", "number", b"number"]) -> None: ...
 
 Global___CompareHeadsRequest: typing_extensions.TypeAlias = CompareHeadsRequest
 
@@ -735,6 +739,8 @@ class CompareHeadsResponse(google.protobuf.message.Message):
     KNOWS_COMMITTED_FIELD_NUMBER: builtins.int
     POSTED_FIELD_NUMBER: builtins.int
     TIME_FIELD_NUMBER: builtins.int
+    LEDGER_FIELD_NUMBER: builtins.int
+    IN_DOUBT_FIELD_NUMBER: builtins.int
     knows_committed: builtins.bool
     """True if the bank has posted, or still has a hold for, the transaction in the request's `committed` field."""
     @property
@@ -757,6 +763,14 @@ class CompareHeadsResponse(google.protobuf.message.Message):
         does not connect to a bank that omits it.
         """
 
+    @property
+    def ledger(self) -> Global___BankSnapshot:
+        """The current chain head and totals of the bank. It is set only if the request set `describe_ledger`."""
+
+    @property
+    def in_doubt(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
+        """The attempts for which the bank has a hold. It is set only if the request set `describe_ledger`."""
+
     def __init__(
         self,
         *,
@@ -765,9 +779,11 @@ class CompareHeadsResponse(google.protobuf.message.Message):
         knows_committed: builtins.bool = ...,
         posted: Global___TransactionKey | None = ...,
         time: interbank.v1.clock_pb2.GetTimeResponse | None = ...,
+        ledger: Global___BankSnapshot | None = ...,
+        in_doubt: collections.abc.Iterable[Global___TransactionKey] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["entry", b"entry", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entry", b"entry", "knows_committed", b"knows_committed", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["entry", b"entry", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["entry", b"entry", "in_doubt", b"in_doubt", "knows_committed", b"knows_committed", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> None: ...
 
 Global___CompareHeadsResponse: typing_extensions.TypeAlias = CompareHeadsResponse
 

@@ -1119,6 +1119,58 @@ class ResolveInDoubtResponse(google.protobuf.message.Message):
 Global___ResolveInDoubtResponse: typing_extensions.TypeAlias = ResolveInDoubtResponse
 
 @typing.final
+class ReadmitBankRequest(google.protobuf.message.Message):
+    """The request message of `ReadmitBank`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BANK_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    """The name of the bank. Required."""
+    actor: builtins.str
+    """The user name of the person who vouches for the rebuilt ledger. Required."""
+    reason: builtins.str
+    """The reason for the recovery, which every audit lists: one line of 1 to 200 characters. Required."""
+    def __init__(
+        self,
+        *,
+        bank: builtins.str = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "reason", b"reason"]) -> None: ...
+
+Global___ReadmitBankRequest: typing_extensions.TypeAlias = ReadmitBankRequest
+
+@typing.final
+class ReadmitBankResponse(google.protobuf.message.Message):
+    """The response message of `ReadmitBank`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WAS_REFUSED_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
+    was_refused: builtins.bool
+    """True if this call recorded a recovery. It is false if the gateway already accepted the bank's ledger."""
+    address: builtins.str
+    """The address at which the gateway is connected to the bank, as `host:port`."""
+    has_own_ledger: builtins.bool
+    """True if the bank keeps its own ledger, which must be reconciled after a recovery."""
+    def __init__(
+        self,
+        *,
+        was_refused: builtins.bool = ...,
+        address: builtins.str = ...,
+        has_own_ledger: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "has_own_ledger", b"has_own_ledger", "was_refused", b"was_refused"]) -> None: ...
+
+Global___ReadmitBankResponse: typing_extensions.TypeAlias = ReadmitBankResponse
+
+@typing.final
 class CollectInDoubtRequest(google.protobuf.message.Message):
     """The request message of `CollectInDoubt`."""
 

@@ -137,6 +137,11 @@ class OperatorServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_operator__pb2.ResolveInDoubtRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_operator__pb2.ResolveInDoubtResponse.FromString,
                 _registered_method=True)
+        self.ReadmitBank = channel.unary_unary(
+                '/interbank.v1.OperatorService/ReadmitBank',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.ReadmitBankRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.ReadmitBankResponse.FromString,
+                _registered_method=True)
         self.CollectInDoubt = channel.unary_unary(
                 '/interbank.v1.OperatorService/CollectInDoubt',
                 request_serializer=interbank_dot_v1_dot_operator__pb2.CollectInDoubtRequest.SerializeToString,
@@ -247,6 +252,22 @@ class OperatorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadmitBank(self, request, context):
+        """Accepts the rebuilt ledger of a bank that the gateway refuses, after comparing its totals and holds with the
+        gateway's records. The gateway records the recovery and the bank's new chain head, and responds once the bank
+        is connected. If the gateway does not refuse the bank, the call succeeds and changes nothing.
+
+        Errors:
+
+        - `FAILED_PRECONDITION`: the ledger differs from the gateway's records. The message names the differences.
+        - `INVALID_ARGUMENT`: `actor` or `reason` is malformed.
+        - `NOT_FOUND`: the bank does not exist.
+        - `UNAVAILABLE`: the bank does not respond, or its last transactions are still in flight.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CollectInDoubt(self, request, context):
         """Lists the in-doubt transactions of all banks, oldest first, together with the gateway's status for each one.
         """
@@ -338,6 +359,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.ResolveInDoubt,
                     request_deserializer=interbank_dot_v1_dot_operator__pb2.ResolveInDoubtRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_operator__pb2.ResolveInDoubtResponse.SerializeToString,
+            ),
+            'ReadmitBank': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadmitBank,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.ReadmitBankRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.ReadmitBankResponse.SerializeToString,
             ),
             'CollectInDoubt': grpc.unary_unary_rpc_method_handler(
                     servicer.CollectInDoubt,
@@ -512,6 +538,33 @@ class OperatorService(object):
             '/interbank.v1.OperatorService/ResolveInDoubt',
             interbank_dot_v1_dot_operator__pb2.ResolveInDoubtRequest.SerializeToString,
             interbank_dot_v1_dot_operator__pb2.ResolveInDoubtResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadmitBank(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.OperatorService/ReadmitBank',
+            interbank_dot_v1_dot_operator__pb2.ReadmitBankRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.ReadmitBankResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -170,6 +170,22 @@ _OperatorServiceResolveInDoubtType = typing_extensions.TypeVar(
     ],
 )
 
+_OperatorServiceReadmitBankType = typing_extensions.TypeVar(
+    '_OperatorServiceReadmitBankType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.ReadmitBankRequest,
+        interbank.v1.operator_pb2.ReadmitBankResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.ReadmitBankRequest,
+        interbank.v1.operator_pb2.ReadmitBankResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.ReadmitBankRequest,
+        interbank.v1.operator_pb2.ReadmitBankResponse,
+    ],
+)
+
 _OperatorServiceCollectInDoubtType = typing_extensions.TypeVar(
     '_OperatorServiceCollectInDoubtType',
     grpc.UnaryUnaryMultiCallable[
@@ -282,7 +298,7 @@ _OperatorServiceAuthorizeChaosType = typing_extensions.TypeVar(
     ],
 )
 
-class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceCollectInDoubtType, _OperatorServiceRetryInDoubtType, _OperatorServiceSearchAuditLogType, _OperatorServiceCollectTotalsType, _OperatorServiceRecordBackupType, _OperatorServiceAuthorizeOverviewType, _OperatorServiceAuthorizeChaosType]):
+class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceReadmitBankType, _OperatorServiceCollectInDoubtType, _OperatorServiceRetryInDoubtType, _OperatorServiceSearchAuditLogType, _OperatorServiceCollectTotalsType, _OperatorServiceRecordBackupType, _OperatorServiceAuthorizeOverviewType, _OperatorServiceAuthorizeChaosType]):
     """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
     it.
     """
@@ -308,6 +324,10 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.ResolveInDoubtRequest,
             interbank.v1.operator_pb2.ResolveInDoubtResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.ReadmitBankRequest,
+            interbank.v1.operator_pb2.ReadmitBankResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.CollectInDoubtRequest,
@@ -360,6 +380,10 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.ResolveInDoubtRequest,
             interbank.v1.operator_pb2.ResolveInDoubtResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.ReadmitBankRequest,
+            interbank.v1.operator_pb2.ReadmitBankResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.CollectInDoubtRequest,
@@ -444,6 +468,19 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     - `UNAVAILABLE`: one of the transaction's banks is unavailable.
     """
 
+    ReadmitBank: _OperatorServiceReadmitBankType
+    """Accepts the rebuilt ledger of a bank that the gateway refuses, after comparing its totals and holds with the
+    gateway's records. The gateway records the recovery and the bank's new chain head, and responds once the bank
+    is connected. If the gateway does not refuse the bank, the call succeeds and changes nothing.
+
+    Errors:
+
+    - `FAILED_PRECONDITION`: the ledger differs from the gateway's records. The message names the differences.
+    - `INVALID_ARGUMENT`: `actor` or `reason` is malformed.
+    - `NOT_FOUND`: the bank does not exist.
+    - `UNAVAILABLE`: the bank does not respond, or its last transactions are still in flight.
+    """
+
     CollectInDoubt: _OperatorServiceCollectInDoubtType
     """Lists the in-doubt transactions of all banks, oldest first, together with the gateway's status for each one."""
 
@@ -505,6 +542,10 @@ OperatorServiceAsyncStub: typing_extensions.TypeAlias = OperatorServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.ResolveInDoubtRequest,
         interbank.v1.operator_pb2.ResolveInDoubtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.ReadmitBankRequest,
+        interbank.v1.operator_pb2.ReadmitBankResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.CollectInDoubtRequest,
@@ -617,6 +658,24 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
           contradicts a bank's records, or the change is waiting for a second operator (see `ProposalService`).
         - `NOT_FOUND`: the bank does not exist, or the transaction is not in doubt there.
         - `UNAVAILABLE`: one of the transaction's banks is unavailable.
+        """
+
+    @abc.abstractmethod
+    def ReadmitBank(
+        self,
+        request: interbank.v1.operator_pb2.ReadmitBankRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.operator_pb2.ReadmitBankResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.ReadmitBankResponse]]:
+        """Accepts the rebuilt ledger of a bank that the gateway refuses, after comparing its totals and holds with the
+        gateway's records. The gateway records the recovery and the bank's new chain head, and responds once the bank
+        is connected. If the gateway does not refuse the bank, the call succeeds and changes nothing.
+
+        Errors:
+
+        - `FAILED_PRECONDITION`: the ledger differs from the gateway's records. The message names the differences.
+        - `INVALID_ARGUMENT`: `actor` or `reason` is malformed.
+        - `NOT_FOUND`: the bank does not exist.
+        - `UNAVAILABLE`: the bank does not respond, or its last transactions are still in flight.
         """
 
     @abc.abstractmethod
