@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from interbank.names import fold_node, fold_user, match_name
+from interbank.names import fold_bank, fold_node, fold_user, match_name
 from orchestrator.cli.options import (
     DURATION,
     FILE,
@@ -26,18 +26,20 @@ from orchestrator.cli.options import (
     output_option,
     report_option,
     require_folder,
+    require_here,
     require_password,
     scratch_option,
 )
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
-from orchestrator.output.errors import FAILED, OK
+from orchestrator.output.errors import FAILED, OK, CommandError
 from orchestrator.output.formats import pluralize
 from orchestrator.proxy.faults import ANY, SHIFT_UNITS_S, FaultKind
 from orchestrator.supervisor.control import (
     RESPONSE_TIMEOUT_S,
     SupervisorNotRunning,
     fetch_nodes,
+    fetch_supervisor,
     find_process,
     send_command,
     stream_command,
@@ -64,9 +66,9 @@ _duration_option = click.option(
 def chaos() -> None:
     """Inject faults into nodes and the network between them.
 
-    You can kill and pause the nodes of any cluster. Network faults, wrong clocks and crashes at failpoints require
-    `profile: test` in cluster.yaml. `cluster chaos run` injects a whole series of faults into a temporary cluster,
-    and then checks that its records are correct.
+    You can kill and pause the nodes of any cluster. Network faults, wrong clocks, crashes at failpoints and wiped
+    databases require `profile: test` in cluster.yaml. `cluster chaos run` injects a whole series of faults into a
+    temporary cluster, and then checks that its records are correct.
 
     \b
     Examples:
@@ -167,6 +169,42 @@ def resume(*, node: str, output: str, folder: ClusterFolder) -> None:
         print_result(output, f"{node} continues", node=node, done="resumed")
     else:
         print_result(output, f"{node} was not paused", node=node, done="nothing")
+
+
+@chaos.command()
+@click.argument("bank", type=fold_bank, shell_complete=complete_node)
+@output_option
+@folder_option
+@click.pass_context
+def wipe(ctx: click.Context, *, bank: str, output: str, folder: ClusterFolder) -> None:
+    """Destroy a bank's database, as if its disk had been lost.
+
+    The command kills all processes of BANK, deletes its database permanently, and starts the bank again. The
+    gateway then refuses the bank until you run `cluster recover BANK`. This command requires `profile: test` in
+    cluster.yaml.
+
+    \b
+    Examples:
+      cluster chaos wipe HDFC
+    """
+    from nodes.storage import database_at
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.supervisor.maintenance import bank_stopped
+
+    config, supervisor = load_config(folder.config), fetch_supervisor(folder.control_socket)
+    if not (config.is_test and supervisor["is_test"]):
+        raise CommandError("only a cluster that was started with `profile: test` can have a database wiped")
+    require_here(ctx, folder, "to wipe one of")
+    if bank not in config.local_banks:
+        raise CommandError(
+            f"no bank {bank[:40]!r} runs on this host; local banks: {', '.join(config.local_banks)}"
+        )
+    if supervisor["settings"].get(f"banks.{bank}", {}).get("database") != config.banks[bank].database:
+        raise CommandError(f"{bank} is not running on the database in cluster.yaml: undo your edit of that file")
+    with bank_stopped(config, bank, kill=True):
+        database_at(config.database(bank)).destroy()
+    message = f"{bank} has lost its database; bring it back with `cluster recover {bank} --reason WHY`"
+    print_result(output, message, node=bank, done="wiped")
 
 
 def _parse_shift(text: str) -> float:

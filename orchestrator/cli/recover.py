@@ -10,17 +10,28 @@ from interbank.names import fold_bank, is_user_name
 from interbank.sanitize import escape_unprintable
 from orchestrator.cli.backup import access_notes, delivery_note, uncertain_access_option
 from orchestrator.cli.keys import keys_option
-from orchestrator.cli.options import FILE, bank_files_option, by_option, choose_folder, output_option, require_here
-from orchestrator.config.paths import API, COMMIT_LOG
+from orchestrator.cli.options import (
+    FILE,
+    bank_files_option,
+    by_option,
+    choose_folder,
+    complete_node,
+    output_option,
+    require_folder,
+    require_here,
+)
+from orchestrator.config.paths import API, COMMIT_LOG, ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.formats import pluralize
 from orchestrator.proxy.addresses import GATEWAY
 
 if TYPE_CHECKING:
+    from orchestrator.recovery.recover import RecoveryOptions
     from orchestrator.recovery.roll_forward import RecoveryResult
 
 
-@click.command(context_settings={"allow_extra_args": True})
+@click.command()
+@click.argument("bank", type=fold_bank, shell_complete=complete_node, required=False)
 @click.option(
     "--reason",
     help="The reason for the recovery. It is recorded permanently, and every later audit shows it. It is required,"
@@ -72,6 +83,7 @@ if TYPE_CHECKING:
 def recover(
     ctx: click.Context,
     *,
+    bank: str | None,
     reason: str | None,
     backup: Path | None,
     keys_file: Path | None,
@@ -86,11 +98,17 @@ def recover(
     output: str,
     file: Path,
 ) -> None:
-    """Recover every database that is missing, stale or damaged.
+    """Recover one bank, or every database that is missing, stale or damaged.
 
-    The cluster must be stopped. The command examines each database, prints its plan, and rolls a copy of each
-    affected database forward from the gateway's commit log. It replaces nothing until the result has passed an
-    audit, and it keeps the databases that it replaces. If it is interrupted, run it again.
+    With BANK, the gateway must be running, and the other banks keep paying. The command stops that bank, rolls its
+    newest copy forward from the gateway's decisions, starts the bank, and readmits it. A bank that runs elsewhere
+    is only readmitted, after `start --recover` has rebuilt its ledger on its own host.
+
+    Without BANK, the cluster must be stopped. The command examines each database, prints its plan, and rolls a
+    copy of each affected database forward from the gateway's commit log. It replaces nothing until the result has
+    passed an audit.
+
+    In both cases, the command keeps the databases that it replaces. If it is interrupted, run it again.
 
     If the commit log is intact, no payment is lost and no revoked access becomes valid again. If the log is
     damaged, incomplete, missing or a copy, the command reports how far it can be trusted, and replaces nothing
@@ -101,6 +119,7 @@ def recover(
 
     \b
     Examples:
+      cluster recover HDFC --reason "disk lost"
       cluster recover --reason "disk lost"
       cluster recover --reason "machine lost" --backup /mnt/backups --keys cluster.keys
       cluster recover --rehearse --keys cluster.keys
@@ -111,11 +130,10 @@ def recover(
     from orchestrator.recovery.access import AccessChoice
     from orchestrator.recovery.recover import RecoveryOptions, recover_cluster, rehearse
 
-    if ctx.args:
-        raise click.UsageError(
-            f"omit {ctx.args[0]!r}: this command finds out which databases to recover. To specify a backup, pass"
-            " --backup DIR"
-        )
+    if bank is not None and any(
+        (choice, unauthenticated, dry_run, is_rehearsal, bank_files, own_ledger, built_in_ledger)
+    ):
+        raise click.UsageError("with BANK, only --reason, --by, --backup and --keys apply: omit the other options")
     reason = reason or ("rehearsal" if is_rehearsal or dry_run else "")
     if not is_valid_justification(reason):
         raise click.UsageError(f"--reason must be given, as one line of 1 to {JUSTIFICATION_MAX} characters")
@@ -135,6 +153,9 @@ def recover(
         dry_run=dry_run,
         announce=lambda line: click.echo(escape_unprintable(line), err=True),
     )
+    if bank is not None:
+        _recover_bank(ctx, require_folder(file), bank, options, output)
+        return
     folder = choose_folder(ctx, file, may_be_new=bool(keys_file or unauthenticated or Path(COMMIT_LOG).is_dir()))
     if not is_rehearsal:
         require_here(ctx, folder, "on a new machine, pass --backup and --keys; to recover")
@@ -150,6 +171,31 @@ def recover(
     if not (is_rehearsal or dry_run):
         lines += _next_steps(result, options.bank_files)
     print_result(output, "\n".join(lines), **fields, recovered=result.recovered, is_exact=result.is_exact)
+
+
+def _recover_bank(
+    ctx: click.Context, folder: ClusterFolder, bank: str, options: "RecoveryOptions", output: str
+) -> None:
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.recovery.online import recover_bank
+
+    config = load_config(folder.config)
+    if bank not in config.banks:
+        raise click.UsageError(
+            f"there is no bank {bank[:40]!r}; known banks: {', '.join(config.banks)}. To recover any other"
+            " database, stop the cluster and omit the name. To specify a backup, pass --backup DIR"
+        )
+    require_here(ctx, folder, "to recover one of")
+    response = recover_bank(config, bank, options)
+    message = f"{bank} needs no readmission: the gateway already accepts its ledger."
+    if response.was_refused:
+        message = f"Readmitted {bank}: its totals agree with the gateway's records."
+    if response.has_own_ledger:
+        message += f"\nAfter a rebuild, {bank} declines payments until you run `cluster reconcile {bank} --correct"
+        message += " --reason WHY`."
+    print_result(
+        output, message, bank=bank, was_readmitted=response.was_refused, has_own_ledger=response.has_own_ledger
+    )
 
 
 def _summary(result: "RecoveryResult", *, is_rehearsal: bool, dry_run: bool) -> Iterator[str]:

@@ -262,6 +262,10 @@ class ClusterFolder:
         """Return the directory in which a process stores the certificates and revocations that it receives."""
         return self.state / f"{member}.certs"
 
+    def maintenance_lock(self, bank: str) -> Path:
+        """Return the path of the lock that a command holds while it keeps one bank stopped."""
+        return self.state / f"{bank}.maintenance.lock"
+
     def database_marker(self, node: str) -> Path:
         """Return the path of the file that records which PostgreSQL database a node last used."""
         return self.state / f"{node}.url"

@@ -4,13 +4,15 @@ The steps are ordered so that an interruption never leaves the node with two usa
 built and audited in a staging area, and then moved into place atomically. Next, the SQLite file is renamed.
 Finally, cluster.yaml is updated. `cluster up` refuses to start the cluster as long as the file and cluster.yaml
 disagree.
+
+The copy has the same hash chain as the file, so it can be verified without the other nodes' databases, and a bank
+needs no readmission.
 """
 
 import asyncio
 import json
 import stat
-from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
@@ -18,84 +20,108 @@ from zoneinfo import ZoneInfo
 import yaml
 
 from interbank.sanitize import decode_text
-from nodes.audit.checks import AuditReport, audit
+from nodes.audit.checks import audit, check_journal
+from nodes.audit.reconcile import summarize_findings
 from nodes.common.location import Location, PostgresLocation
 from nodes.common.platform import fsync_directory
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
+from nodes.core.records import BankRecords
 from nodes.storage import database_at
-from nodes.storage.copy import clone_node
+from nodes.storage.copy import clone_node, read_node
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import RECENT_COMMIT, UNCHAINED
-from nodes.storage.interface import Database
+from nodes.storage.interface import Database, Store
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import API, require_certificates
-from orchestrator.ops.audit import bank_databases
+from orchestrator.ops.audit import refuse_stale_files
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import ensure_cluster_id
 from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.recovery.backup import require_clean
 from orchestrator.recovery.restore import stopped
 from orchestrator.supervisor import postgres
+from orchestrator.supervisor.control import is_responding
+from orchestrator.supervisor.maintenance import bank_stopped, wait_for_bank
 
 
 class MigrationResult(NamedTuple):
-    """The audit report of the copy, the SQLite file's new path, and the lines still to add to cluster.yaml."""
+    """The SQLite file's new path, the lines still to add to cluster.yaml, and whether the cluster kept running."""
 
-    report: AuditReport | None
-    """None for the HTTP API, whose database contains no money and is not audited."""
     previous_file: Path
     settings_to_add: list[str]
+    is_online: bool
 
 
-def migrate_node(
-    config: ClusterConfig, node: str, url: str, password_file: Path | None, bank_files: Mapping[str, Path]
-) -> MigrationResult:
+def migrate_node(config: ClusterConfig, node: str, url: str, password_file: Path | None) -> MigrationResult:
     """Move ``node`` to the empty database at ``url``, which may be `SUPERVISED`.
 
-    ``bank_files`` are databases copied from remote banks. Raises `CommandError` and `DatabaseError`.
+    The cluster must be stopped unless ``node`` is a bank. Raises `CommandError` and `DatabaseError`.
     """
-    folder = config.folder
+    folder, file = config.folder, config.folder.database(node)
+    if node in config.remote_banks or (config.deployment and node in config.banks):
+        raise CommandError(
+            f"{node} runs elsewhere: set its `database` in cluster.yaml, and export it again. On its host, stop"
+            f" the bank, run its command once with `--recover --backup FILE`, where FILE is its {file.name}, and"
+            f" start the bank. Then run `cluster recover {node} --reason WHY` here"
+        )
+    refuse_stale_files(config)
     require_certificates(folder)
-    with stopped(folder), postgres.running(config):
-        # cluster.yaml may already name the databases to which nodes are about to move.
-        own = API if node == API else GATEWAY
-        locations = {own: path if (path := folder.database(own)).exists() else config.database(own)}
-        if node != API:
-            files = {name: path for name in config.local_banks if (path := folder.database(name)).exists()}
-            locations |= bank_databases(config, {**files, **bank_files})
-        file = locations[node]
-        if not isinstance(file, Path):
-            raise CommandError(f"{node} has no SQLite file to move: its database is {file}")
+    is_online = node in config.banks and is_responding(folder.control_socket)
+    previous, marker = file.with_name(f"{file.name}.migrated"), folder.database_marker(node)
+    with nullcontext() if is_online else stopped(folder), postgres.running(config):
         ensure_cluster_id(folder)
-        location = _target(config, node, url, password_file)
-        target = database_at(location)
+        target = database_at(_target(config, node, url, password_file))
         target.check(node)
-        if target.exists():
+        if file.exists() and target.exists():
             raise CommandError(
                 f"{target} is not empty: choose another database, or drop this database and create it again"
             )
-        with target.staging() as staged:
-            if node == API:
-                asyncio.run(copy_webhooks(database_at(file), staged))
-                report = None
-            else:
-                asyncio.run(clone_node(database_at(file), staged, node, ZoneInfo(config.time_zone)))
-                report = _audit({name: database_at(each) for name, each in locations.items()} | {node: staged})
-                require_clean(report, f"{node} was not moved, because the databases are inconsistent")
-                asyncio.run(_finish_copy(node, database_at(file), staged))
-            target.replace_with(staged)
-        atomic_write(folder.database_marker(node), f"{target}\n".encode())
-        previous = file.rename(file.with_name(f"{file.name}.migrated"))
-        fsync_directory(file.parent)
-        settings = {} if config.stores[node].database else {"database": url}
-        if password_file and not config.stores[node].password_file:
-            path = password_file.absolute()
-            settings["password_file"] = str(path.relative_to(folder.root) if folder.root in path.parents else path)
-        lines = [f"{key}: {json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()]
-        return MigrationResult(report, previous, [] if _add_settings(folder.config, node, lines) else lines)
+        is_resumed = previous.exists() and marker.exists() and marker.read_text() == f"{target}\n"
+        if not (file.exists() or (is_resumed and target.exists())):
+            raise CommandError(f"{node} has no SQLite file to move: {file} does not exist")
+        with bank_stopped(config, node) if is_online else nullcontext():
+            if file.exists():
+                _copy(node, database_at(file), target, ZoneInfo(config.time_zone))
+                atomic_write(marker, f"{target}\n".encode())
+                file.rename(previous)
+                fsync_directory(file.parent)
+            to_add = _configure(config, node, url, password_file)
+    if is_online and not to_add:
+        wait_for_bank(config, node)
+    return MigrationResult(previous, to_add, is_online)
+
+
+def _copy(node: str, source: Database, target: Database, time_zone: ZoneInfo) -> None:
+    with target.staging() as staged:
+        if node == API:
+            asyncio.run(copy_webhooks(source, staged))
+        else:
+            asyncio.run(clone_node(source, staged, node, time_zone))
+            with read_node(staged, node) as records:
+                findings = (
+                    list(check_journal(records))
+                    if isinstance(records, BankRecords)
+                    else audit(records, []).findings
+                )
+            if findings:
+                raise CommandError(
+                    f"{node} was not moved: its copy is inconsistent: {summarize_findings(findings)}"
+                )
+            asyncio.run(_finish_copy(node, source, staged))
+        target.replace_with(staged)
+
+
+def _configure(config: ClusterConfig, node: str, url: str, password_file: Path | None) -> list[str]:
+    """Write the new database to cluster.yaml, and return any lines that the operator must add instead."""
+    folder = config.folder
+    settings = {} if config.stores[node].database else {"database": url}
+    if password_file and not config.stores[node].password_file:
+        path = password_file.absolute()
+        settings["password_file"] = str(path.relative_to(folder.root) if folder.root in path.parents else path)
+    lines = [f"{key}: {json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()]
+    return [] if _add_settings(folder.config, node, lines) else lines
 
 
 def _target(config: ClusterConfig, node: str, url: str, password_file: Path | None) -> Location:
@@ -125,19 +151,20 @@ async def _finish_copy(node: str, source: Database, staged: Database) -> None:
     """
     if node != GATEWAY:
         async with await source.open_bank(node) as file, await staged.open_bank(node) as copy:
+            await _require_same_head(node, file, copy)
             await copy.commit(LedgerChanges(outbox=await file.outbox()), ChainPage())
         return
     async with await source.open_gateway() as old, await staged.open_gateway() as new:
+        await _require_same_head(node, old, new)
         async for change in old.tables.snapshot([*UNCHAINED, RECENT_COMMIT]):
             await new.commit(GatewayChanges(rows=[change]))
         for bank, address in (await old.banks()).items():
             await new.save_bank(bank, address)
 
 
-def _audit(databases: Mapping[str, Database]) -> AuditReport:
-    with ExitStack() as stack:
-        banks = [stack.enter_context(each.read_bank(name)) for name, each in databases.items() if name != GATEWAY]
-        return audit(stack.enter_context(databases[GATEWAY].read_gateway()), banks)
+async def _require_same_head(node: str, source: Store, copy: Store) -> None:
+    if await source.chain_head() != await copy.chain_head():
+        raise CommandError(f"{node} was not moved, because its copy lacks the newest records: repeat this command")
 
 
 def _add_settings(path: Path, node: str, lines: list[str]) -> bool:

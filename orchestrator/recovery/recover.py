@@ -68,7 +68,7 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
             bank for bank in config.remote_banks if not (bank in options.bank_files or config.banks[bank].database)
         ]
         locations = {node: location for node, location in locations.items() if node not in remote}
-        _require_one_store(folder, locations)
+        require_one_store(folder, locations)
         with postgres.running(config):
             result = _recover(locations, folder.outbox, replace(order, remote_banks=remote))
         if not options.dry_run:
@@ -161,7 +161,7 @@ def _fill(
     return fill_directory(folder, newest, keys, unauthenticated=unauthenticated, into=into, keeps_databases=True)
 
 
-def _require_one_store(folder: ClusterFolder, locations: Mapping[str, Location]) -> None:
+def require_one_store(folder: ClusterFolder, locations: Mapping[str, Location]) -> None:
     """Keep a database from being taken as lost only because cluster.yaml names the wrong kind of store."""
     for node, location in locations.items():
         file, marker = folder.database(node), folder.database_marker(node)

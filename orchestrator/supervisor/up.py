@@ -54,7 +54,7 @@ from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.example_ledger import ensure_example_ledgers
 from orchestrator.supervisor.node_status import NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
-from orchestrator.supervisor.planner import addable_banks, make_plan
+from orchestrator.supervisor.planner import addable_banks, cluster_settings, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
 from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.preflight import (
@@ -359,7 +359,10 @@ def _update_running_cluster(config: ClusterConfig, apply: Apply) -> None:
         is_reachable = any(node.role == "gateway" and node.is_responding for node in nodes)
         applied = apply(new_banks) if is_reachable else None
         for spec in specs:
-            send_command(socket, {"do": "add", "spec": asdict(spec)})
+            settings = {
+                key: value for key, value in cluster_settings(config).items() if key == f"banks.{spec.node}"
+            }
+            send_command(socket, {"do": "add", "spec": asdict(spec), "settings": settings})
         if new_banks:
             _notify(f"added to the running cluster: {', '.join(new_banks)}")
         # Apply again after a rejection too, which may have kept the gateway from serving since it started.

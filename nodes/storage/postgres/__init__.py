@@ -137,6 +137,11 @@ class PostgresDatabase(Database):
                 with suppress(DatabaseError):
                     block_on(connection.execute(drop, prepare=False))
 
+    def destroy(self) -> None:
+        with self._connect() as connection:
+            connection.timeout_s = schema.LONG_TIMEOUT_S
+            block_on(connection.execute(f"DROP SCHEMA IF EXISTS {self._schema} CASCADE", prepare=False))
+
     def replace_with(self, staged: Self) -> str | None:
         with self._connect() as connection:
             renewals = block_on(staging.read_renewals(connection))

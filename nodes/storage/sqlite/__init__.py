@@ -21,7 +21,8 @@ from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage.interface import Database
 from nodes.storage.sqlite import files, reader
 from nodes.storage.sqlite.bank import SqliteBankStore, has_payments
-from nodes.storage.sqlite.checksums import lacks_checksums
+from nodes.storage.sqlite.checksums import damage_marker, lacks_checksums
+from nodes.storage.sqlite.database import wal_path
 from nodes.storage.sqlite.executor import SqliteExecutor
 from nodes.storage.sqlite.gateway import SqliteGatewayStore, unknown_banks
 from nodes.storage.sqlite.schema import migrate
@@ -80,6 +81,10 @@ class SqliteDatabase(Database):
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with staging_path(self.path) as path:
             yield type(self)(path)
+
+    def destroy(self) -> None:
+        for path in (wal_path(self.path), self.path, damage_marker(self.path)):
+            path.unlink(missing_ok=True)
 
     def replace_with(self, staged: Self) -> str | None:
         previous = swap_in(staged.path, self.path)

@@ -121,6 +121,21 @@ def test_a_copy_that_fails_the_audit_changes_nothing(folder, database, migrate, 
     assert not database_at(database).exists()
 
 
+def test_a_migration_that_was_killed_before_it_updated_cluster_yaml_is_repeated(folder, database, migrate):
+    migrate("HDFC")
+    folder.config.write_text(CONFIG)
+    assert migrate("HDFC").code == 0
+    assert load_config(folder.config).database("HDFC") == database
+
+
+@pytest.mark.parametrize("node", ["gateway", "HDFC"])
+def test_a_migration_needs_no_file_of_a_remote_bank(folder, migrate, node):
+    edit(folder.config, "'localhost:9002'", "'localhost:9002', runs: elsewhere")
+    folder.database("ICICI").unlink()
+    assert "--recover --backup" in migrate("ICICI").stderr
+    assert migrate(node).code == 0
+
+
 def test_a_password_in_the_url_is_refused_and_not_shown(folder, run):
     code, stdout, stderr = run("migrate", "HDFC", "--to", "postgresql://node:hunter2@localhost/db")
     assert (code, "hunter2" in stdout + stderr) == (2, False)
