@@ -22,12 +22,14 @@ from msgspec.structs import replace
 
 from interbank.names import parse_time_zone
 from nodes.bank.batch import BankState, load_state
+from nodes.bank.roll_forward import OpeningAccounts, open_all_accounts
 from nodes.common.errors import ConfigError
 from nodes.common.process import exit_with_parent
 from nodes.common.progress import Progress
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.records import GATEWAY
 from nodes.core.registry import DeclaredUser
+from nodes.core.replay import RecoveryError, replay
 from nodes.core.settlement import Window
 from nodes.gateway.batch import GatewayState, begin_epoch
 from nodes.gateway.logs.commit_log import CommitLog
@@ -42,8 +44,6 @@ from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.hmac_keys import require_hmac_key
-from orchestrator.recovery.bank import OpeningAccounts, open_all_accounts
-from orchestrator.recovery.rules import RecoveryError, replay
 from orchestrator.supervisor import postgres
 
 _COMMIT_SIZE = 20_000

@@ -15,9 +15,10 @@ roll_forward    runs the stages: survey, roll forward, audit, record and swap
 survey          finds out which databases are missing, stale or damaged
 copies          stages a backup's copy of a database, or the node's own
 gateway         replays the commit log, and infers any missing decisions from the surviving ledgers
-bank            applies the gateway's decisions, which `bank_history` selects, to a copy of a ledger
-rules           derives one node's records from the other nodes' records, without any I/O
+rules           derives the gateway's records from the banks' records, without any I/O
 clients         takes the HTTP API's database and the shell's outbox from a backup
+
+`nodes.bank.roll_forward` applies the gateway's decisions to a copy of a ledger.
 
 The commands share these modules:
 

@@ -43,6 +43,7 @@ from nodes.core.registry import (
     secure,
     stamp,
 )
+from nodes.core.replay import RecoveryError
 from nodes.core.roles import Role
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
@@ -50,7 +51,6 @@ from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import USERS_NOTE, RegistryWrites
 from orchestrator.recovery.replay import TrustedLog
-from orchestrator.recovery.rules import RecoveryError
 
 _ENDINGS = (GATEWAY_ONLY & FOLLOWUPS) | MANDATE_ENDINGS
 _NAMES_SHOWN = 20

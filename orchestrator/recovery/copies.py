@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.core.hash_chain import genesis_head
 from nodes.core.records import GATEWAY
+from nodes.core.replay import RecoveryError
 from nodes.storage import SqliteDatabase
 from nodes.storage.copy import copy_node, read_node
 from nodes.storage.interface import Database
 from orchestrator.recovery.manifest import Backup
-from orchestrator.recovery.rules import RecoveryError
 
 Copy = Backup | Database | None
 """A backup, the node's own database, or None for an empty database."""

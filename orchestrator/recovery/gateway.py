@@ -38,6 +38,7 @@ from nodes.core.records import (
     encode_checkpoints,
 )
 from nodes.core.registry import DeclaredUser
+from nodes.core.replay import RecoveryError
 from nodes.core.settlement import Window, Windows
 from nodes.core.validation import ProtocolError, format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
@@ -71,7 +72,6 @@ from orchestrator.recovery.replay import (
 )
 from orchestrator.recovery.rules import (
     RebuiltRecords,
-    RecoveryError,
     rebuild_decisions,
     recover_windows,
     settle_again,

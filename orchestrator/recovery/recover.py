@@ -17,6 +17,7 @@ from nodes.common.location import Location
 from nodes.core.providers import STAFF
 from nodes.core.records import GATEWAY
 from nodes.core.registry import RegistryChange
+from nodes.core.replay import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from orchestrator.config.cluster_yaml import ClusterConfig
@@ -31,7 +32,6 @@ from orchestrator.recovery.manifest import OUTBOX, Backup, find_backups
 from orchestrator.recovery.replay import Heads
 from orchestrator.recovery.restore import read_declared, stopped
 from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
-from orchestrator.recovery.rules import RecoveryError
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
 

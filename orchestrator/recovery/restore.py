@@ -30,6 +30,7 @@ from nodes.core.models import Kind
 from nodes.core.outbox import detach
 from nodes.core.records import GatewayRecords, LogPosition
 from nodes.core.registry import DeclaredUser, check_users
+from nodes.core.replay import RecoveryError
 from nodes.storage import database_at
 from nodes.storage.commit_log import HeadFile, LogDamaged
 from nodes.storage.copy import copy_node, read_node
@@ -66,7 +67,6 @@ from orchestrator.recovery.replay import (
     examine_logs,
     next_timeline,
 )
-from orchestrator.recovery.rules import RecoveryError
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
 

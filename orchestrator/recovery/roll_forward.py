@@ -14,15 +14,16 @@ from msgspec import Struct
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
+from nodes.bank.roll_forward import RolledLedger, roll_forward
 from nodes.core.records import GATEWAY, RECORDS_LOST, Recovery, encode_checkpoints
 from nodes.core.registry import RegistryChange
+from nodes.core.replay import RecoveryError
 from nodes.gateway.logs.commit_log import CommitLog
+from nodes.recovery.bank_history import BankHistory
 from nodes.storage.commit_log import find_timeline
 from nodes.storage.errors import NotInChain
 from nodes.storage.interface import Database, GatewayStore
 from orchestrator.recovery.access import list_operators, outdate_users_file
-from orchestrator.recovery.bank import RolledLedger, roll_forward
-from orchestrator.recovery.bank_history import BankHistory
 from orchestrator.recovery.copies import (
     OWN,
     AlteredDatabase,
@@ -41,7 +42,6 @@ from orchestrator.recovery.gateway import (
     replay_history,
 )
 from orchestrator.recovery.manifest import Backup, BackupError
-from orchestrator.recovery.rules import RecoveryError
 from orchestrator.recovery.survey import (
     Ledger,
     State,

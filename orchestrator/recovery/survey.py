@@ -9,21 +9,21 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from nodes.bank.roll_forward import explain_staleness
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import AttemptKey
 from nodes.core.records import GATEWAY, LogPosition
+from nodes.core.replay import RecoveryError
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint, has_committed
+from nodes.recovery.bank_history import BankHistory
 from nodes.storage.commit_log import Fault
 from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase
 from nodes.storage.interface import Database, GatewayStore
-from orchestrator.recovery.bank import explain_staleness
-from orchestrator.recovery.bank_history import BankHistory
 from orchestrator.recovery.copies import EMPTY, OWN, UnusableBackup, read_checkpoint
 from orchestrator.recovery.manifest import Backup
 from orchestrator.recovery.replay import Heads, TrustedLog, examine_logs
-from orchestrator.recovery.rules import RecoveryError
 
 
 class State(StrEnum):

@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from nodes.bank.roll_forward import RolledLedger
 from nodes.common.location import LogLocation
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
@@ -17,7 +18,6 @@ from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
 from orchestrator.recovery.access import AccessChoice
-from orchestrator.recovery.bank import RolledLedger
 from orchestrator.recovery.gateway import GatewayRecoveryResult
 from orchestrator.recovery.replay import Heads
 from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases

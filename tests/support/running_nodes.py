@@ -24,13 +24,13 @@ from interbank.v1 import admin_pb2, operator_pb2, operator_pb2_grpc, payment_pb2
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.remote import read_snapshot
 from nodes.bank.batch import load_state
+from nodes.bank.roll_forward import OpeningAccounts, open_all_accounts
 from nodes.common.location import Location
 from nodes.core.registry import Bank
 from nodes.core.roles import Role
 from nodes.storage import database_at
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import AdminClient
-from orchestrator.recovery.bank import OpeningAccounts, open_all_accounts
 from orchestrator.waiting import poll
 from tests.support.credentials import Authority, make_token_key
 from tests.support.registry import ACTOR, banks_request, declare, seed_registry, users_request

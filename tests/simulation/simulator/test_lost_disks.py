@@ -8,15 +8,15 @@ from uuid import UUID
 import pytest
 
 from nodes.bank.batch import load_state
+from nodes.bank.roll_forward import complete_until, explain_staleness, roll_forward
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected, begin_epoch
+from nodes.recovery.bank_history import BankHistory
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from orchestrator.recovery.access import AccessChoice
-from orchestrator.recovery.bank import complete_until, explain_staleness, roll_forward
-from orchestrator.recovery.bank_history import BankHistory
 from tests.simulation.simulator import checkout_rules, rules
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk

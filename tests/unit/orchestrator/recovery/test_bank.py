@@ -11,12 +11,12 @@ from nodes.core.coordinator import Request
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
 from nodes.core.models import BY_OPERATOR, THE_BANK, DecisionMessage, Kind, Prepare, Reason, Transaction
+from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.storage import database_at
 from nodes.storage.errors import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
-from orchestrator.recovery.rules import RecoveryError
 from tests.support import stored_records
 from tests.support.databases import alter, flip_bit, rehash_chain
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
@@ -537,7 +537,7 @@ def test_a_forged_index_that_only_a_check_of_the_whole_file_finds_is_not_used(cl
 
 
 def test_accounts_that_a_copy_has_opened_since_must_be_in_the_registry(cluster, monkeypatch):
-    monkeypatch.setattr("orchestrator.recovery.bank.RECORDS_PAGE", 1)
+    monkeypatch.setattr("nodes.bank.roll_forward.RECORDS_PAGE", 1)
     put_back_old_copy(cluster)
     open_accounts(cluster, carol=70)
     assert_refused(

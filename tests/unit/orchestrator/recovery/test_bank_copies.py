@@ -6,11 +6,11 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
+from nodes.bank.roll_forward import complete_until, explain_staleness, roll_forward
 from nodes.core.models import DecisionMessage, Outcome
+from nodes.recovery.bank_history import BankHistory
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from orchestrator.ops.audit import CheckpointMismatch, audit_files
-from orchestrator.recovery.bank import complete_until, explain_staleness, roll_forward
-from orchestrator.recovery.bank_history import BankHistory
 from tests.support.checkout import write_checkout_history
 from tests.support.databases import alter, rehash_chain
 from tests.support.every_kind import write_history
@@ -49,7 +49,7 @@ def test_a_copy_from_before_any_batch_rolls_forward_to_the_original(tmp_path, mo
         return send(cluster, bank, *messages)
 
     monkeypatch.setattr(InProcessCluster, "send", copy_and_send)
-    monkeypatch.setattr("orchestrator.recovery.bank_history.RECORDS_PAGE", 7)
+    monkeypatch.setattr("nodes.recovery.bank_history.RECORDS_PAGE", 7)
     write(tmp_path)
     declare_in_file(tmp_path / "gateway.db", OPENING)
     assert next(numbers) > 20

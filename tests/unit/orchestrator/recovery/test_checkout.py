@@ -7,9 +7,9 @@ from nodes.core import mandates
 from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
+from nodes.core.replay import RecoveryError
 from nodes.storage import database_at
 from orchestrator.recovery.access import AccessChoice, LaterChanges
-from orchestrator.recovery.rules import RecoveryError
 from tests.support.checkout import (
     approval,
     assert_checkout_behaves_like,

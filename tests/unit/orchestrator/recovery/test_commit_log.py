@@ -20,6 +20,7 @@ from nodes.core.models import Contradiction, Reason
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.records import RegisteredFile
 from nodes.core.registry import RegistryChange, StoredPassword, new_user, stamp
+from nodes.core.replay import RecoveryError
 from nodes.core.roles import Scope
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.storage import commit_log
@@ -29,7 +30,6 @@ from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.telemetry.archives import Archiver, list_archives
 from orchestrator.recovery.access import AccessChoice, ChoiceNeeded
-from orchestrator.recovery.rules import RecoveryError
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import close, payment, settle

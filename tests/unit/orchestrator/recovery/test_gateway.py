@@ -12,12 +12,12 @@ from nodes.core.heuristic import Resolution
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import AttemptKey, Contradiction, DecisionMessage, Outcome, Prepare, Reason, Transaction
 from nodes.core.records import ClientReceipt, StoredPassword
+from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import begin_epoch
 from nodes.storage.errors import DatabaseError
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.registry_tables import RegistryWrites
-from orchestrator.recovery.rules import RecoveryError
 from tests.support.databases import alter, rehash_chain
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 from tests.support.recovery import commit_resolution, open_store, rebuild_gateway

@@ -20,7 +20,8 @@ from nodes.core.models import (
 )
 from nodes.core.participant import Participant
 from nodes.core.records import BankRecords, Chain
-from orchestrator.recovery.rules import RecoveryError, rebuild_decisions, replay, trace_journals
+from nodes.core.replay import RecoveryError, replay
+from orchestrator.recovery.rules import rebuild_decisions, trace_journals
 
 ID = bytes(15) + b"a"
 KEY = ID, "alice"

@@ -8,7 +8,7 @@ replaced by another recovery. The copy can therefore lack only:
     - the decisions on its holds, and
     - the decisions after its newest checkpoint that is still part of the gateway's chain (`complete_until`).
 
-Those decisions pass through the bank's own rules again (`orchestrator.recovery.rules.replay`), with their original
+Those decisions pass through the bank's own rules again (`nodes.core.replay`), with their original
 times. Accounts that release 1.0 opened without a transaction receive the opening balances in the registry.
 
 For a bank with its own ledger, only the node's net flows are rolled forward. No transfer is ordered, because that
@@ -32,11 +32,11 @@ from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.outbox import detach
 from nodes.core.participant import Participant
 from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_PAGE
+from nodes.core.replay import RecoveryError, replay
 from nodes.core.validation import format_payment_id
+from nodes.recovery.bank_history import BankHistory
 from nodes.storage.copy import pages
 from nodes.storage.interface import BankStore
-from orchestrator.recovery.bank_history import BankHistory
-from orchestrator.recovery.rules import RecoveryError, replay
 
 
 class OpeningAccounts(NamedTuple):

@@ -1,0 +1,1 @@
+"""What the gateway and a bank share in order to rebuild a ledger (`nodes.bank.roll_forward`)."""
