@@ -39,6 +39,7 @@ _NETWORK_COMMANDS = (
     "account",
     "settlement",
     "backup",
+    "recover BANK",
     "certs",
 )
 """These commands need only the operator's certificate and the nodes' addresses."""

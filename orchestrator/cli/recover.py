@@ -8,7 +8,7 @@ import click
 
 from interbank.names import fold_bank, is_user_name
 from interbank.sanitize import escape_unprintable
-from orchestrator.cli.backup import access_notes, delivery_note, uncertain_access_option
+from orchestrator.cli.backup import access_notes, uncertain_access_option
 from orchestrator.cli.keys import keys_option
 from orchestrator.cli.options import (
     FILE,
@@ -220,7 +220,7 @@ def _next_steps(result: "RecoveryResult", bank_files: Mapping[str, Path]) -> Ite
     for bank, rolled in result.banks.items():
         yield from rolled.next_steps(bank)
         if bank in bank_files:
-            yield delivery_note(bank, bank_files[bank])
+            yield f"After `cluster up`, run `./start --recover` on the host of {bank}, and then readmit the bank."
     if API in result.recovered:
         yield "Any webhook endpoints that were created after the backup are lost."
         if result.disabled_webhooks:
