@@ -25,9 +25,12 @@ class Host:
         cluster.run("export", "SBI", "export")
         shutil.copytree(cluster.folder / "export", self.folder, dirs_exist_ok=True)
 
-    def start(self):
+    def start(self, *options):
         self.bank = subprocess.Popen(
-            [self.folder / "start"], cwd="/", env={**os.environ, "PYTHON": sys.executable}, stderr=subprocess.PIPE
+            [self.folder / "start", *options],
+            cwd="/",
+            env={**os.environ, "PYTHON": sys.executable},
+            stderr=subprocess.PIPE,
         )
 
     def stop(self):
@@ -122,6 +125,21 @@ def test_the_bank_can_restart_after_a_ca_rotation(cluster, host):
     host.start()
     wait_until(lambda: is_ready(cluster), "SBI is ready")
     assert "Paid" in cluster.shell("charlie", "pay bob@HDFC 10 from SBI")
+
+
+def test_the_bank_recovers_on_its_host_and_is_readmitted_from_an_operator_directory(cluster, host, tmp_path):
+    cluster.run("export", "operator", str(tmp_path))
+    readmit = "recover", "SBI", "--reason", "disk lost", "--file", str(tmp_path / "cluster.yaml")
+    host.stop()
+    shutil.rmtree(host.folder / "state")
+    assert "start --recover" in cluster.run(*readmit, expect=1).stderr
+    host.start("--recover")
+    _, errors = host.bank.communicate(timeout=DEADLINE_S)
+    assert host.bank.returncode == 0, errors
+    wait_until(lambda: not cluster.nodes()["SBI"].is_responding)
+    host.start()
+    wait_until(lambda: cluster.nodes()["SBI"].is_responding)
+    assert cluster.report(*readmit)["was_readmitted"]
 
 
 def test_a_file_audit_can_include_the_database_copied_from_the_other_host(cluster, host):
