@@ -98,12 +98,15 @@ class AdminClient(Connection):
         """Return the first page of the decisions that relate to the payment IDs in the request."""
         return self._call(lambda: self._audit.FindRecords, request, timeout=deadlines.slow_call_s)
 
-    def take_snapshot(self, *, retain_state: bool = False) -> operator_pb2.CreateSnapshotResponse:
-        """Take a consistent snapshot of all nodes. Raises `interbank.Unavailable` while a bank is unavailable.
+    def take_snapshot(
+        self, *, retain_state: bool = False, allow_absent: bool = False
+    ) -> operator_pb2.CreateSnapshotResponse:
+        """Take a consistent snapshot of the nodes.
 
-        With ``retain_state``, banks keep their accounts and holds for `read_state`.
+        With ``retain_state``, banks keep their accounts and holds for `read_state`. Without ``allow_absent``, an
+        unavailable bank raises `interbank.Unavailable`.
         """
-        request = operator_pb2.CreateSnapshotRequest(retain_state=retain_state)
+        request = operator_pb2.CreateSnapshotRequest(retain_state=retain_state, allow_absent=allow_absent)
         return self._call(lambda: self._operator.CreateSnapshot, request, timeout=deadlines.slow_call_s)
 
     def record_backup(self) -> None:

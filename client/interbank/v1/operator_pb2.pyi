@@ -1398,16 +1398,20 @@ class CreateSnapshotRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     RETAIN_STATE_FIELD_NUMBER: builtins.int
+    ALLOW_ABSENT_FIELD_NUMBER: builtins.int
     retain_state: builtins.bool
     """If true, the banks retain their accounts and holds as of the snapshot, so that `AuditService.ReadSnapshot` can
     read them. This option requires the operator's certificate.
     """
+    allow_absent: builtins.bool
+    """If true, the snapshot leaves out the banks that are unavailable, and lists them in `absent_banks`."""
     def __init__(
         self,
         *,
         retain_state: builtins.bool = ...,
+        allow_absent: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["retain_state", b"retain_state"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_absent", b"allow_absent", "retain_state", b"retain_state"]) -> None: ...
 
 Global___CreateSnapshotRequest: typing_extensions.TypeAlias = CreateSnapshotRequest
 
@@ -1417,10 +1421,27 @@ class CreateSnapshotResponse(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class AbsentBanksEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
     EPOCH_FIELD_NUMBER: builtins.int
     HEAD_FIELD_NUMBER: builtins.int
     BANKS_FIELD_NUMBER: builtins.int
+    ABSENT_BANKS_FIELD_NUMBER: builtins.int
     snapshot_number: builtins.int
     """The number of the snapshot, to pass to `AuditService.ReadSnapshot`."""
     epoch: builtins.int
@@ -1433,6 +1454,10 @@ class CreateSnapshotResponse(google.protobuf.message.Message):
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.BankSnapshot]:
         """A summary of each bank's ledger at the snapshot."""
 
+    @property
+    def absent_banks(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """Maps the name of each bank that the snapshot leaves out to the reason. Retired banks are not listed."""
+
     def __init__(
         self,
         *,
@@ -1440,9 +1465,10 @@ class CreateSnapshotResponse(google.protobuf.message.Message):
         epoch: builtins.int = ...,
         head: interbank.v1.bank_pb2.ChainHead | None = ...,
         banks: collections.abc.Iterable[interbank.v1.bank_pb2.BankSnapshot] | None = ...,
+        absent_banks: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["banks", b"banks", "epoch", b"epoch", "head", b"head", "snapshot_number", b"snapshot_number"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["absent_banks", b"absent_banks", "banks", b"banks", "epoch", b"epoch", "head", b"head", "snapshot_number", b"snapshot_number"]) -> None: ...
 
 Global___CreateSnapshotResponse: typing_extensions.TypeAlias = CreateSnapshotResponse
 

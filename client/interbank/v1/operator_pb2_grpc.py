@@ -220,7 +220,7 @@ class OperatorServiceServicer(object):
 
         Errors:
 
-        - `UNAVAILABLE`: a bank is unavailable.
+        - `UNAVAILABLE`: a bank is unavailable, and `allow_absent` is not set.
         - `PERMISSION_DENIED`: `retain_state` is set, but the call does not use the operator's certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -445,7 +445,7 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
 
     Errors:
 
-    - `UNAVAILABLE`: a bank is unavailable.
+    - `UNAVAILABLE`: a bank is unavailable, and `allow_absent` is not set.
     - `PERMISSION_DENIED`: `retain_state` is set, but the call does not use the operator's certificate.
     """
 
@@ -627,7 +627,7 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
 
         Errors:
 
-        - `UNAVAILABLE`: a bank is unavailable.
+        - `UNAVAILABLE`: a bank is unavailable, and `allow_absent` is not set.
         - `PERMISSION_DENIED`: `retain_state` is set, but the call does not use the operator's certificate.
         """
 

@@ -1,7 +1,7 @@
-"""The snapshot barrier: a message to every bank that marks the same point in the sequence of decisions.
+"""The snapshot barrier: a message to each connected bank that marks the same point in the sequence of decisions.
 
 This state machine uses no clock and no networking, so the simulator can run it too. `snapshots`
-starts snapshots, and aborts them if they time out. The engine calls `SnapshotBarrier.send_barrier` after each
+starts snapshots, and limits the wait for a bank. The engine calls `SnapshotBarrier.send_barrier` after each
 batch, and forwards the banks' responses and inquiries to it.
 """
 
@@ -24,7 +24,7 @@ class SnapshotBarrier:
     """Tracks one snapshot at a time.
 
     ``number`` identifies the newest barrier. ``head`` is the head of the gateway's hash chain at the time that
-    barrier was sent.
+    barrier was sent. ``absent`` maps each bank that the snapshot leaves out to the reason.
     """
 
     def __init__(
@@ -32,6 +32,7 @@ class SnapshotBarrier:
     ) -> None:
         self.number = 0
         self.head = chain.head
+        self.absent: dict[str, str] = {}
         self._coordinator = coordinator
         self._chain = chain
         self._connections = connections
@@ -49,7 +50,7 @@ class SnapshotBarrier:
         """Start a snapshot at the next `send_barrier`. ``on_done`` is called when it succeeds or fails."""
         assert self._on_done is None, "one snapshot at a time"
         self.number += 1
-        self._on_done, self._responses = on_done, {}
+        self._on_done, self._responses, self.absent = on_done, {}, {}
         self._retain_state = retain_state
 
     def abort(self) -> None:
@@ -60,17 +61,22 @@ class SnapshotBarrier:
         """Send the barrier if a snapshot is waiting for it. Call this between batches."""
         if self._on_done is None or self._responses:
             return
-        # Banks that have yet to register count too: the other ledgers do not balance without theirs.
-        missing = sorted(bank for bank, is_connected in self._coordinator.connected.items() if not is_connected)
-        if missing or not self._connections:
-            verb = "is" if len(missing) == 1 else "are"
-            self._finish([], f"{', '.join(missing)} {verb} unavailable" if missing else "there is no bank")
+        connected = self._coordinator.connected  # This includes the banks that have yet to register.
+        if not connected:
+            self._finish([], "there is no bank")
             return
         self.head = self._chain.head
-        self._responses = dict.fromkeys(self._connections)
+        self._responses = {bank: None for bank in self._connections if connected.get(bank)}
+        self.absent = {bank: "it is unavailable" for bank in connected if bank not in self._responses}
         barrier = Barrier(self.number, self._retain_state)
-        for connection in self._connections.values():
-            connection.send(Batch([], [], self.head, barrier))
+        for bank in self._responses:
+            self._connections[bank].send(Batch([], [], self.head, barrier))
+        self._finish_if_complete()
+
+    def skip_pending(self, reason: str) -> None:
+        """Finish the snapshot without the banks that have not acknowledged its barrier."""
+        for bank in self.pending_banks:
+            self._leave_out(bank, reason)
 
     def answer_inquiry(self, send_answer: Callable[[], None]) -> None:
         """Send the answer to a bank's inquiry now or, if a snapshot is in progress, after that snapshot.
@@ -84,9 +90,9 @@ class SnapshotBarrier:
             self._deferred.append(send_answer)
 
     def bank_disconnected(self, bank: str) -> None:
-        """Fail the snapshot if the barrier was lost with the stream to ``bank``."""
+        """Leave ``bank`` out of the snapshot if the barrier was lost with its stream."""
         if bank in self.pending_banks:
-            self._finish([], f"{bank} disconnected")
+            self._leave_out(bank, "it has disconnected")
 
     def acknowledge(self, bank: str, snapshot: pb.BankSnapshot) -> None:
         """Record a bank's state at the barrier. Raises `nodes.core.validation.ProtocolError`."""
@@ -94,6 +100,14 @@ class SnapshotBarrier:
         if snapshot.number != self.number or bank not in self._responses:
             return
         self._responses[bank] = snapshot
+        self._finish_if_complete()
+
+    def _leave_out(self, bank: str, reason: str) -> None:
+        del self._responses[bank]
+        self.absent[bank] = reason
+        self._finish_if_complete()
+
+    def _finish_if_complete(self) -> None:
         if all(response is not None for response in self._responses.values()):
             self._finish([response for _, response in sorted(self._responses.items()) if response is not None], "")
 

@@ -5,14 +5,16 @@ sent to every bank between two batches therefore marks the same point in the seq
 Payments do not wait for a snapshot. `nodes.gateway.banks.barrier` contains the state machine, and this module adds
 timeouts and retries.
 
+A bank that is not connected, or does not acknowledge the barrier in time, is *absent*. The snapshot of the other
+banks is still consistent, because banks exchange no messages with each other.
+
 Source: Chandy and Lamport, Distributed Snapshots (1985).
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
-
-from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
@@ -33,11 +35,13 @@ class SnapshotUnavailable(Exception):
 
 
 class Snapshot(NamedTuple):
-    """The gateway's chain head and each bank's state at one barrier."""
+    """The gateway's chain head and the banks' states at one barrier."""
 
     number: int
     head: ChainHead
     banks: list[pb.BankSnapshot]
+    absent: Mapping[str, str] = {}
+    """Maps each bank that is not in ``banks`` to the reason."""
 
     @property
     def positions(self) -> Positions:
@@ -66,15 +70,16 @@ class SnapshotManager(SnapshotBarrier):
         self._lock = asyncio.Lock()
 
     async def take(self, *, retain_state: bool = False) -> Snapshot:
-        """Take a snapshot, with the options of `CreateSnapshotRequest`. Raises `SnapshotUnavailable`."""
-        retrying = AsyncRetrying(
-            retry=retry_if_exception_type(SnapshotUnavailable),
-            stop=stop_after_delay(_RETRY_FOR_S),
-            wait=wait_fixed(_RETRY_INTERVAL_S),
-            reraise=True,
-        )
-        async with self._lock:
-            return await retrying(self._attempt, retain_state)
+        """Take a snapshot of the banks that respond. Raises `SnapshotUnavailable`."""
+        deadline_s = time.monotonic() + _RETRY_FOR_S
+        while True:
+            connected, is_last = self._coordinator.connected, time.monotonic() >= deadline_s
+            if is_last or (connected and all(connected.values())):
+                async with self._lock:
+                    snapshot = await self._attempt(retain_state)
+                if not snapshot.absent or time.monotonic() >= deadline_s:
+                    return snapshot
+            await asyncio.sleep(_RETRY_INTERVAL_S)
 
     async def _attempt(self, retain_state: bool) -> Snapshot:
         results: asyncio.Queue[tuple[list[pb.BankSnapshot], str]] = asyncio.Queue()
@@ -84,10 +89,12 @@ class SnapshotManager(SnapshotBarrier):
             async with asyncio.timeout(deadlines.snapshot_s):
                 banks, error = await results.get()
         except TimeoutError:
-            banks, error = [], f"{', '.join(self.pending_banks)} did not respond within {deadlines.snapshot_s:g} s"
+            reason = f"did not respond within {deadlines.snapshot_s:g} s"
+            self.skip_pending(f"it {reason}")
+            banks, error = ([], f"the gateway {reason}") if results.empty() else results.get_nowait()
         finally:
             self.abort()
         if error:
             raise SnapshotUnavailable(error)
         await self._confirm_lease()  # a successor's decisions would not respect this barrier
-        return Snapshot(self.number, self.head, banks)
+        return Snapshot(self.number, self.head, banks, dict(sorted(self.absent.items())))

@@ -119,18 +119,22 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     async def CreateSnapshot(
         self, request: pb.CreateSnapshotRequest, context: Context
     ) -> pb.CreateSnapshotResponse:
-        """Take a consistent snapshot of all ledgers."""
+        """Take a consistent snapshot of the ledgers."""
         if request.retain_state and current_caller().principal:  # It would displace that of a running backup.
             raise PermissionDenied("retain_state requires the operator's certificate")
         try:
             snapshot = await self._engine.snapshots.take(retain_state=request.retain_state)
         except SnapshotUnavailable as error:
             raise Unavailable(f"cannot take a snapshot: {error}", retry_after_s=OPERATOR_RETRY_AFTER_S) from error
+        if snapshot.absent and not request.allow_absent:
+            causes = ", ".join(f"{bank} is unavailable" for bank in snapshot.absent)
+            raise Unavailable(f"cannot take a snapshot: {causes}", retry_after_s=OPERATOR_RETRY_AFTER_S)
         return pb.CreateSnapshotResponse(
             snapshot_number=snapshot.number,
             epoch=self._engine.coordinator.epoch,
             head=head_to_proto(snapshot.head),
             banks=snapshot.banks,
+            absent_banks=snapshot.absent,
         )
 
     async def CollectTotals(self, request: pb.CollectTotalsRequest, context: Context) -> pb.CollectTotalsResponse:

@@ -380,7 +380,7 @@ class Gateway(Process):
     def _end_snapshot(self, retain_state: bool, banks: list[pb.BankSnapshot], error: str) -> None:
         self.is_snapshotting = False
         self._world.trace("snapshot", self.barrier.number, error or "taken")
-        if error:
+        if error or self.barrier.absent:
             return
         number, snapshots = (self.coordinator.epoch, self.barrier.number), self._world.observer.snapshots
         report = partial(snapshots.finish, number, self.barrier.head, banks, retain_state=retain_state)

@@ -9,7 +9,7 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.gateway.banks import snapshots
-from nodes.gateway.banks.snapshots import SnapshotManager, SnapshotUnavailable
+from nodes.gateway.banks.snapshots import SnapshotManager
 from nodes.gateway.banks.stream import Barrier
 from tests.support.timing import run_ready_tasks, until
 
@@ -96,11 +96,20 @@ async def test_a_snapshot_has_the_chain_head_at_its_barrier(gateway):
 
 
 @pytest.mark.parametrize("bank", ["HDFC", "AXIS"], ids=["disconnected", "not registered yet"])
-async def test_no_barrier_is_sent_while_a_bank_is_unavailable(gateway, no_retries, bank):
+async def test_a_snapshot_leaves_out_and_names_an_unavailable_bank(gateway, no_retries, bank):
     gateway.coordinator.connected[bank] = False
-    with pytest.raises(SnapshotUnavailable, match=f"{bank} is unavailable"):
-        await gateway.manager.take()
-    assert gateway.barriers == []
+    taking = await gateway.start()
+    gateway.acknowledge(*BANKS)
+    snapshot = await taking
+    assert (list(snapshot.absent), {state.bank for state in snapshot.banks}) == ([bank], set(BANKS) - {bank})
+
+
+async def test_a_bank_that_lost_its_barrier_cannot_acknowledge_it_on_another_stream(gateway, no_retries):
+    taking = await gateway.start()
+    gateway.manager.bank_disconnected("HDFC")
+    gateway.acknowledge(*BANKS)
+    snapshot = await taking
+    assert (list(snapshot.absent), [state.bank for state in snapshot.banks]) == (["HDFC"], ["SBI"])
 
 
 async def test_inquiries_are_deferred_during_a_snapshot_and_answered_once(gateway):
@@ -119,8 +128,7 @@ async def test_a_deferred_inquiry_is_answered_when_the_snapshot_times_out(gatewa
     monkeypatch.setattr(deadlines, "snapshot_s", 0.01)
     answers = []
     gateway.before_batch = lambda: gateway.manager.answer_inquiry(lambda: answers.append("during"))
-    with pytest.raises(SnapshotUnavailable, match=r"HDFC, SBI did not respond within 0\.01 s"):
-        await gateway.manager.take()
+    assert tuple((await gateway.manager.take()).absent) == BANKS
     assert answers == ["during"]
 
 
