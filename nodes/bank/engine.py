@@ -77,6 +77,7 @@ class BankEngine:
     ) -> None:
         self.ledger = ledger
         self._calls: set[asyncio.Task[None]] = set()
+        self._deferred_calls: list[Call] | None = None
         self.status = _status_of(state)
         """The status as of the last commit. It is safe to read at any time, even while a commit is in progress."""
         self.snapshots = SnapshotCache()
@@ -136,12 +137,21 @@ class BankEngine:
         while outbox.has_credit(account, up_to):  # noqa: ASYNC110 - brief, unless the ledger is down
             await asyncio.sleep(_CREDIT_POLL_S)
 
+    def defer_calls(self) -> None:
+        """Leave the institution's ledger alone until the gateway opens a stream. Call this before `run`.
+
+        Only the handshake shows that no recovery has replaced this database, and reconciled its outbox already.
+        """
+        self._deferred_calls = []
+
     def _start_call(self, call: Call) -> None:
         async def complete() -> None:
             assert self.ledger is not None
             self._queue.put(await self.ledger.complete(call))
 
-        if not self._is_stopping:  # Otherwise, the outbox is sent after the next start.
+        if self._deferred_calls is not None:
+            self._deferred_calls.append(call)
+        elif not self._is_stopping:  # Otherwise, the outbox is sent after the next start.
             self._calls.add(task := asyncio.create_task(complete()))
             task.add_done_callback(self._calls.discard)
 
@@ -169,6 +179,9 @@ class BankEngine:
     def open_stream(self, stream: StreamWriter) -> None:
         """Queue the first response of a new stream, which lists the in-doubt attempts."""
         self._queue.put(StreamOpened(stream))
+        deferred, self._deferred_calls = self._deferred_calls, None
+        for call in deferred or ():
+            self._start_call(call)
 
     def receive(self, request: pb.TransactRequest, stream: StreamWriter) -> None:
         """Queue a message from the gateway. ``stream`` is called with the response once it is durable.

@@ -103,6 +103,11 @@ class HashChain:
         """Buffer the chain head that a peer reported, so that a later `append` adds it to the chain."""
         self.buffered[node] = PeerCheckpoint(node, head.number, head.hash)
 
+    def replace_checkpoint(self, node: str, head: ChainHead) -> None:
+        """Buffer the head of a peer's rebuilt chain, so that the very next `append` adds it to the chain."""
+        self.add_checkpoint(node, head)
+        self._stored_at_us.pop(node, None)
+
     def append(self, records: Sequence[Record], now_us: int, actions: Sequence[str] = ()) -> None:
         """Add a chain entry for ``records`` or ``actions``, and for the buffered checkpoints that are due."""
         due = sorted([node for node in self.buffered if self._is_due(node, now_us)])

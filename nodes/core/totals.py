@@ -1,4 +1,4 @@
-"""Running totals of the decision log, which are used for limits and settlement windows.
+"""Running totals of the decision log, which are used for limits, settlement windows and readmitting a bank.
 
 The totals depend only on the decisions and the current date. The gateway stores them periodically, and at startup
 it adds the decisions that were made since. As a result, neither a restart nor the closing of a window has to read
@@ -11,7 +11,7 @@ from datetime import datetime, time, timedelta, tzinfo
 
 from msgspec import Struct
 
-from nodes.core.kinds import CLEARED, CUSTOMER_TRANSFERS, ENDINGS, GATEWAY_ONLY, SPENDING
+from nodes.core.kinds import CLEARED, CUSTOMER_TRANSFERS, ENDINGS, FROM_BANK, GATEWAY_ONLY, SPENDING, TO_BANK
 from nodes.core.models import Decision, Kind, Transaction
 
 _PAYMENT = Kind.PAYMENT
@@ -64,6 +64,23 @@ class Totals(Struct):
 
     If so, the gateway has to check for requests to expire and mandates to terminate.
     """
+    paid_in: dict[str, int] = {}
+    """The net amount that has entered each bank through committed OPENs, deposits, withdrawals and settlements."""
+    settled: dict[str, dict[str, int]] = {}
+    """The sum of the settled debts, keyed by the creditor and then by the debtor."""
+    newest: dict[str, int] = {}
+    """The sequence number of the newest commit in which each bank took part."""
+
+    def due_to(self, bank: str) -> Counter[str]:
+        """Return the net amount that ``bank`` owes each other bank, as its clearing accounts should record it."""
+        due_minor = Counter({other: flow.gross_minor for other, flow in self.flows.get(bank, {}).items()})
+        due_minor.subtract(
+            {other: flows[bank].gross_minor for other, flows in self.flows.items() if bank in flows}
+        )
+        due_minor.update(self.settled.get(bank, {}))
+        due_minor.subtract({other: debts[bank] for other, debts in self.settled.items() if bank in debts})
+        del due_minor[bank]
+        return due_minor
 
     def set_clock(self, now_us: int, time_zone: tzinfo) -> None:
         """Move to the calendar day that contains ``now_us``.
@@ -93,8 +110,10 @@ class Totals(Struct):
                 self.add(decision.transaction)
 
     def add(self, transaction: Transaction) -> None:
-        """Add a committed transaction to the totals."""
+        """Add the transaction that the decision number ``sequence`` committed."""
         kind, amount_minor = transaction.kind, transaction.amount_minor
+        if kind is _PAYMENT or kind not in GATEWAY_ONLY:
+            self.newest[transaction.payer_bank] = self.newest[transaction.payee_bank] = self.sequence
         if transaction.api_key_id:
             spender = api_key_spender(transaction.payer, transaction.api_key_id)
             self.spent[spender] = self.spent.get(spender, 0) + amount_minor
@@ -105,6 +124,7 @@ class Totals(Struct):
                 self._reserve(transaction, -amount_minor - transaction.released_minor)
             elif kind in GATEWAY_ONLY:
                 self.has_checkout = True
+            self._pay_in(transaction)
             if kind not in CLEARED:
                 return
         payer_bank, payee_bank, net_debit = transaction.payer_bank, transaction.payee_bank, self.net_debit
@@ -121,6 +141,16 @@ class Totals(Struct):
             flow = self.flows.setdefault(payer_bank, {})[payee_bank] = Flow(transaction.currency)
         flow.count += 1
         flow.gross_minor += amount_minor
+
+    def _pay_in(self, transaction: Transaction) -> None:
+        kind, payer_bank, payee_bank = transaction.kind, transaction.payer_bank, transaction.payee_bank
+        if kind in FROM_BANK:
+            self.paid_in[payer_bank] = self.paid_in.get(payer_bank, 0) + transaction.amount_minor
+        if kind in TO_BANK:
+            self.paid_in[payee_bank] = self.paid_in.get(payee_bank, 0) - transaction.amount_minor
+        if kind is Kind.SETTLEMENT:
+            debts = self.settled.setdefault(payer_bank, {})
+            debts[payee_bank] = debts.get(payee_bank, 0) + transaction.amount_minor
 
     def _reserve(self, transaction: Transaction, change_minor: int) -> None:
         if reserved_minor := self.reserved.pop(transaction.payer, 0) + change_minor:

@@ -86,14 +86,15 @@ def totals_to_row(totals: Totals) -> tuple[str, int]:
 def totals_from_rows(rows: Iterable[tuple[str, int, int]]) -> Totals:
     """Return the totals that the query `READ_TOTALS` found.
 
-    Returns empty totals if the stored totals are damaged, or cover more decisions than exist.
+    Returns empty totals if the stored totals are damaged, cover more decisions than exist, or come from release
+    1.2, which did not keep all of them.
     """
     for text, checksum, last_sequence in rows:
         try:
             totals = json.decode(text, type=Totals)
         except DecodeError:
             continue
-        if crc32(text.encode()) == checksum and totals.sequence <= last_sequence:
+        if crc32(text.encode()) == checksum and totals.sequence <= last_sequence and '"paid_in":{' in text:
             return totals
     return Totals()
 

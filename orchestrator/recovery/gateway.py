@@ -45,7 +45,7 @@ from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
 from nodes.storage import Grouping
 from nodes.storage.commit_log import Fault
-from nodes.storage.copy import pages
+from nodes.storage.copy import current_totals, pages
 from nodes.storage.errors import NotInChain
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import with_serial
@@ -330,7 +330,7 @@ async def _add_tail(
     store: GatewayStore, hash_chain: HashChain, rebuilt: RebuiltRecords, copied_epoch: int, time_zone: tzinfo
 ) -> None:
     """Append the decisions that the banks' ledgers imply."""
-    totals = await store.totals()
+    totals = await current_totals(store, time_zone)
     with Progress("writing the missing transactions", rebuilt.ended.total()) as progress:
         for decisions in progress.track(pages(rebuilt.decisions)):
             totals.replay(decisions, time_zone)

@@ -38,6 +38,7 @@ from nodes.storage.commit_log import (
     read_heads,
     read_log,
 )
+from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import CHAINED
 from nodes.storage.interface import GatewayStore
@@ -345,7 +346,7 @@ async def replay_log(log: TrustedLog, store: GatewayStore, time_zone: tzinfo) ->
     The store must be empty, or contain a copy of the database that the log continues. Changes to unchained tables
     are reapplied even if the copy already contains them, because doing so gives the same result.
     """
-    head, totals, epoch = await store.chain_head(), await store.totals(), 0
+    head, totals, epoch = await store.chain_head(), await current_totals(store, time_zone), 0
     for changes in _batches(log.commits(), head):
         await store.commit(changes)
         totals.replay(changes.decisions, time_zone)

@@ -68,7 +68,12 @@ class DivergenceCheck:
     async def challenge(self, state: GatewayState, bank: str) -> Challenge:
         """Return the challenge for the next handshake with ``bank``."""
         checkpoint = state.chain.buffered.get(bank) or await state.store.newest_checkpoint(bank)
-        return Challenge(checkpoint, await state.store.newest_committed(bank))
+        committed = await state.store.newest_committed(bank)
+        # The store searches only the recent decisions, and the others may have paid for days without this bank.
+        if not committed and (sequence := state.coordinator.totals.newest.get(bank)):
+            for decision in await state.store.read_decisions(sequence - 1, sequence):
+                committed = AttemptKey(*decision.transaction.key, decision.epoch)
+        return Challenge(checkpoint, committed)
 
     async def check(
         self, state: GatewayState, bank: str, challenge: Challenge, response: pb.CompareHeadsResponse
@@ -77,11 +82,11 @@ class DivergenceCheck:
         if self.gateway_error:
             return self.gateway_error
         self._checked.add(bank)
-        if evidence := _check_bank(challenge, response):
+        if evidence := check_bank(challenge, response):
             return (
                 f"{bank}'s database is stale or was replaced ({evidence}): restore the newest copy of the"
-                f" database or, if that copy is lost, run `cluster down` and then `cluster recover"
-                " --reason WHY`"
+                f" database or, if that copy is lost, run `cluster recover {bank} --reason WHY`, which does not"
+                " stop the other banks"
             )
         if evidence := await _check_gateway(state.store, bank, response):
             return self._report_stale_gateway(bank, evidence)
@@ -146,7 +151,7 @@ async def has_committed(store: GatewayStore, attempt: AttemptKey) -> bool:
     return any(each.commit and each.attempt == attempt for each in await store.resolutions())
 
 
-def _check_bank(challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
+def check_bank(challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
     """Describe what the gateway has recorded and the bank lacks, if anything."""
     if challenge.checkpoint:
         entry = head_from_proto(response.entry) if response.HasField("entry") else None

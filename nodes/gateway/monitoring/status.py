@@ -69,8 +69,10 @@ class GatewayStatusReporter:
 
     def _describe_conflicts(self, status: pb.GetStatusResponse) -> None:
         coordinator, connections = self.engine.coordinator, self.engine.banks.connections.values()
-        for divergence in sorted({each.divergence for each in connections if each.divergence}):
-            add_warning(status, WarningCode.DATABASE_DIVERGED, divergence)
+        is_stale = bool(self.engine.divergence.gateway_error)
+        subjects = {bank.divergence: "" if is_stale else bank.name for bank in connections if bank.divergence}
+        for divergence, subject in sorted(subjects.items()):
+            add_warning(status, WarningCode.DATABASE_DIVERGED, divergence, subject)
         # Transactions that await a heuristic decision are reported by `cluster indoubt`.
         conflicts = Counter(bank for bank in coordinator.contradicted.values() if bank is not None)
         for bank, count in sorted(conflicts.items()):

@@ -18,7 +18,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.bank_dialer import BankDialer
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import PermissionDenied, invalid_fields
+from nodes.rpc.errors import PermissionDenied, Unavailable, invalid_fields
 from nodes.telemetry.audit_log import AuditLog
 from nodes.wire.codec import decisions_to_proto
 
@@ -40,6 +40,7 @@ class BankRegistrationService(registry_pb2_grpc.RegistryServiceServicer):
         if not is_address(request.address):
             raise invalid_fields(("address", "must be host:port with a port of 1 to 65535"))
         caller = current_caller()
+        await self._refuse_stale_process(bank, request.address)
 
         async def save_address(state: GatewayState) -> None:
             if (await state.store.banks()).get(bank) != request.address:
@@ -50,6 +51,23 @@ class BankRegistrationService(registry_pb2_grpc.RegistryServiceServicer):
         failpoint("gateway.register.before-connect")
         self._banks.dial(self._calling_bank(), request.address)  # it may have been removed meanwhile
         return pb.RegisterBankResponse(epoch=self._engine.epoch)
+
+    async def _refuse_stale_process(self, bank: str, address: str) -> None:
+        """Keep a process with a former database from displacing the process that serves the bank."""
+        connection = self._engine.banks.connections.get(bank)
+        if connection is None or connection.address == address:
+            return
+        if connection.attempted.is_set() and not connection.is_connected:
+            return
+        try:
+            lacking, _ = await connection.inspect(address)
+        except ConnectionError as error:
+            raise Unavailable(str(error)) from error
+        if lacking:
+            raise PermissionDenied(
+                f"{bank} already runs at {connection.address}, and the database at {address} is stale or was"
+                f" replaced ({lacking}): stop one of the two processes"
+            )
 
     async def GetDecisions(self, request: pb.GetDecisionsRequest, context: Context) -> pb.GetDecisionsResponse:
         """Return the decisions on the calling bank's in-doubt attempts, omitting those in flight."""

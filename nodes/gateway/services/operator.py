@@ -1,14 +1,18 @@
 """The service with which operators trace and search payments, take snapshots and resolve in-doubt attempts."""
 
+import asyncio
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import count
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from interbank.deadlines import deadlines
 from interbank.names import is_user_name
 from interbank.v1 import bank_pb2, operator_pb2_grpc, payment_pb2
 from interbank.v1 import operator_pb2 as pb
 from nodes.common.clock import clock
+from nodes.common.failpoints import failpoint
 from nodes.core.coordinator import PendingAttempt
 from nodes.core.heuristic import (
     AttemptState,
@@ -21,8 +25,10 @@ from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.ledger import Hold, counterparty_bank
 from nodes.core.models import BY_OPERATOR, AttemptKey, Decision
 from nodes.core.roles import Role
+from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
 from nodes.gateway.actions.submitter import actor_of
-from nodes.gateway.banks.connection import fan_out
+from nodes.gateway.banks.connection import BankConnection, fan_out
+from nodes.gateway.banks.readmission import BankBusy, LedgerDiffers, LedgerSummary, readmit, sum_openings
 from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs.operator import validate_justification
@@ -37,9 +43,19 @@ from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.rpc.interceptors.base import current_call
 from nodes.telemetry.logs import describe
-from nodes.wire.codec import head_to_proto, hold_from_proto, key_from_proto, reference_to_proto
+from nodes.wire.codec import (
+    clearing_from_proto,
+    head_from_proto,
+    head_to_proto,
+    hold_from_proto,
+    key_from_proto,
+    keys_from_proto,
+    reference_to_proto,
+)
+from nodes.wire.validation import validate_bank_snapshot
 
 _IN_DOUBT_LISTED = 200
+_CONNECT_POLL_S = 0.02
 _CUSTOMER_FIELDS = FieldMask(
     paths=[
         "payment",
@@ -62,6 +78,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog) -> None:
         self._engine = engine
         self._audit = audit
+        self._readmitting = asyncio.Lock()
 
     async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
         """Return the gateway's and the banks' records of each transaction that matches the requested ID."""
@@ -162,6 +179,65 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         """Confirm that this replica is still the leader, like `AuthorizeOverview` but with another access rule."""
         await self._engine.confirm_lease()
         return pb.AuthorizeChaosResponse()
+
+    # -- readmission ------------------------------------------------------------
+
+    async def ReadmitBank(self, request: pb.ReadmitBankRequest, context: Context) -> pb.ReadmitBankResponse:
+        """Accept a refused bank's rebuilt ledger if it matches the gateway's totals, and connect to the bank."""
+        bank, coordinator = request.bank, self._engine.coordinator
+        if not is_user_name(request.actor):
+            raise invalid_fields(("actor", "must be a user name"))
+        validate_justification(request.reason)
+        if not self._engine.banks.is_allowed(bank):
+            raise NotFound(f"there is no bank {bank[:40]!r}")
+        if (connection := self._engine.banks.connections.get(bank)) is None:
+            raise Unavailable(f"{bank} has not registered yet", retry_after_s=OPERATOR_RETRY_AFTER_S)
+        try:
+            async with self._readmitting:
+                lacking, report = await connection.inspect(address := connection.address, describe_ledger=True)
+                if lacking:
+                    await self._readmit(request, connection, address, _ledger_from_proto(bank, report))
+            async with asyncio.timeout(deadlines.handshake_s):
+                while not coordinator.connected.get(bank):  # noqa: ASYNC110 - no event signals it
+                    await asyncio.sleep(_CONNECT_POLL_S)
+        except (ConnectionError, BankBusy, TimeoutError) as error:
+            message = str(error) or f"the gateway cannot connect to {bank}: {connection.last_error}"
+            raise Unavailable(message, retry_after_s=OPERATOR_RETRY_AFTER_S) from error
+        except (LedgerDiffers, ProtocolError) as error:
+            raise FailedPrecondition(
+                f"the ledger of {bank} at {address} was not readmitted: {error}. Stop the bank, rebuild its"
+                " ledger with `start --recover` on its host, start it, and try again"
+            ) from error
+        return pb.ReadmitBankResponse(
+            was_refused=bool(lacking), address=connection.address, has_own_ledger=report.ledger.has_own_ledger
+        )
+
+    async def _readmit(
+        self, request: pb.ReadmitBankRequest, connection: BankConnection, address: str, ledger: LedgerSummary
+    ) -> None:
+        bank, actor, reason, caller = request.bank, request.actor, request.reason, current_caller()
+        opened_minor = await self._possible_openings(bank, ledger)
+
+        async def record(state: GatewayState) -> None:
+            if state.may_lack_records:  # The bank's former chain may be the only evidence of the missing records.
+                raise BankBusy("the other banks have not confirmed that the gateway's records are complete")
+            failpoint("gateway.readmit.before-commit")
+            await readmit(state, bank, ledger, actor, reason, clock.now_us(), opened_minor=opened_minor)
+            failpoint("gateway.readmit.after-commit")
+            connection.redial(address)
+            self._audit.record(caller, "readmit", bank=bank, actor=actor, reason=reason)
+
+        await self._engine.query_at_once(record)
+
+    async def _possible_openings(self, bank: str, ledger: LedgerSummary) -> range:
+        """Read the registry only if the ledger claims money that no decision explains."""
+        paid_in_minor = sum(clearing.paid_in for clearing in ledger.clearing.values())
+        least_minor, most_minor, after = 0, 0, ""
+        has_more = paid_in_minor != self._engine.coordinator.totals.paid_in.get(bank, 0)
+        while has_more:
+            least, most, after = await self._engine.read(partial(sum_openings, bank, after))
+            least_minor, most_minor, has_more = least_minor + least, most_minor + most, bool(after)
+        return range(least_minor, most_minor + 1)
 
     # -- in-doubt attempts ------------------------------------------------------
 
@@ -271,6 +347,19 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         prepared = await find_prepared(self._engine, bank, key)
         others = filter(None, map(counterparty_bank, (prepared.debit_account, prepared.credit_account)))
         return {bank: prepared} | {other: await read_bank_record(self._engine, other, key) for other in others}
+
+
+def _ledger_from_proto(bank: str, report: bank_pb2.CompareHeadsResponse) -> LedgerSummary:
+    """Decode a bank's description of its ledger. Raises `ProtocolError`."""
+    if not report.HasField("ledger"):
+        raise ProtocolError("the bank does not report its totals, so upgrade it to release 2.0 or later")
+    validate_bank_snapshot(bank, report.ledger)
+    return LedgerSummary(
+        head_from_proto(report.ledger.head),
+        head_from_proto(report.peer_checkpoint) if report.HasField("peer_checkpoint") else None,
+        clearing_from_proto(report.ledger),
+        keys_from_proto(report.in_doubt[:IN_DOUBT_MAX]),
+    )
 
 
 def _terms(bank: str, hold: Hold) -> tuple[object, ...]:

@@ -254,6 +254,7 @@ class LocalBank:
         self.address = "localhost:1"
         self.is_connected, self.has_stale_stream = True, False
         self.divergence = self.last_error = ""
+        self.attempted = asyncio.Event()
         self.connection = apsw.Connection(":memory:")
         migrate(self.connection, "bank")
         self.connection.execute("INSERT INTO bank (name) VALUES (?)", (name,))
@@ -280,6 +281,9 @@ class LocalBank:
     def respond(self, response: bank_pb2.TransactResponse) -> None:
         """Hand a response to the gateway, as its connection would."""
         self._gateway.bank_responded(self.name, response)
+
+    async def inspect(self, _address: str, **fields: bool) -> tuple[str, bank_pb2.CompareHeadsResponse]:
+        return "", await self.service.CompareHeads(bank_pb2.CompareHeadsRequest(**fields), None)
 
     async def list_balances(self, after: str, limit: int) -> bank_pb2.ListBalancesResponse:
         return await self.service.ListBalances(bank_pb2.ListBalancesRequest(after=after, limit=limit), None)

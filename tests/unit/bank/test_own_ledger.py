@@ -332,3 +332,15 @@ async def test_reconciliation_finds_another_writer_in_suspense(node, ledger):
     ledger.balances = ledger.balances | {SUSPENSE: 7}
     [finding] = (await reconcile(node.engine, node.engine.ledger, correct=False)).findings
     assert finding.startswith("the balance of @suspense is ₹0.07")
+
+
+async def test_a_node_leaves_the_ledger_alone_until_the_gateway_has_accepted_its_database(start, ledger):
+    async with start() as node:
+        node.engine.defer_calls()
+        await node.begin(payment(10))
+        for _ in range(3):
+            await node.engine.wait_for_calls()
+            await node.engine.confirm_lease()
+        assert not ledger.applied
+        node.engine.open_stream(lambda _: None)
+        await until(lambda: ledger.applied)

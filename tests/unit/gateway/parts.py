@@ -18,6 +18,7 @@ class FakeConnection:
     """A bank that never votes, and answers queries with ``balances`` and ``transactions``."""
 
     is_distant = False
+    address = "localhost:1"
 
     def __init__(self, name):
         self.name = name

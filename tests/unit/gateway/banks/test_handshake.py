@@ -66,7 +66,7 @@ async def test_a_divergence_names_the_stale_node_the_evidence_and_the_remedy(sta
     error = await DivergenceCheck().check(state, "HDFC", CHALLENGE, response(**changes))
     assert error.startswith("its database is stale" if node == "gateway" else "HDFC's database is stale")
     assert evidence in error
-    assert "`cluster recover --reason WHY`" in error
+    assert f"`cluster recover {'' if node == 'gateway' else 'HDFC '}--reason WHY`" in error
 
 
 async def test_a_transaction_that_an_operator_committed_is_not_missing(state):

@@ -1,6 +1,6 @@
 """The banks' service: a bank acts only under its own name, and learns only of its own transactions."""
 
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +11,7 @@ from nodes.core.coordinator import Request
 from nodes.core.models import UNKNOWN_USER, AttemptKey, Reason, Transaction
 from nodes.gateway.services.bank_registration import BankRegistrationService
 from nodes.rpc.context import Caller, set_caller
-from nodes.rpc.errors import InvalidArgument, PermissionDenied
+from nodes.rpc.errors import InvalidArgument, PermissionDenied, Unavailable
 from nodes.wire.codec import key_to_proto
 
 PAYMENT = Transaction(bytes(16), "alice", "ICICI", "bob", "SBI", 1, "INR", "")
@@ -94,3 +94,18 @@ async def test_any_bank_may_inquire_about_a_recovered_decline_whose_payee_is_unk
 async def test_an_inquiry_during_a_suspended_commit_gets_the_decision_not_presumed_abort(service, gateway):
     await gateway.suspend_commit_of(PAYMENT)
     assert await gateway.after_commit(inquire(service, "SBI")) == [True]
+
+
+@pytest.mark.parametrize(
+    ("found", "error"), [(("it lacks a payment", None), PermissionDenied), (ConnectionError(), Unavailable)]
+)
+async def test_a_stale_or_unreachable_process_takes_the_address_only_of_a_bank_that_is_absent(
+    service, gateway, banks, found, error
+):
+    connection = gateway.engine.banks.connections["HDFC"] = Mock(inspect=AsyncMock(side_effect=[found]))
+    with pytest.raises(error):
+        await register(service, "HDFC", "HDFC", "localhost:2")
+    assert (await gateway.store.banks(), banks.dial.called) == ({}, False)
+    connection.is_connected = False
+    await register(service, "HDFC", "HDFC", "localhost:2")
+    banks.dial.assert_called_once_with("HDFC", "localhost:2")

@@ -1,13 +1,14 @@
 """A bank's database that is lost or an old copy is rebuilt from the gateway's decisions."""
 
 import shutil
+from datetime import UTC
 from uuid import uuid4
 
 import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
-from nodes.core.coordinator import Request
+from nodes.core.coordinator import Coordinator, Request
 from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
 from nodes.core.models import BY_OPERATOR, THE_BANK, DecisionMessage, Kind, Prepare, Reason, Transaction
@@ -15,6 +16,7 @@ from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.storage import database_at
+from nodes.storage.copy import current_totals
 from nodes.storage.errors import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.support import stored_records
@@ -94,7 +96,9 @@ def findings(cluster):
 def handshake(cluster, bank="HDFC"):
     """Return why the gateway would refuse a bank; empty if it would not."""
     with open_store(cluster.paths["gateway"]) as decisions, open_store(cluster.paths[bank]) as store:
-        gateway = GatewayState(None, HashChain(complete(decisions.chain_head())), decisions)
+        totals = complete(current_totals(decisions, UTC))
+        coordinator = Coordinator(epoch=1, last_sequence=totals.sequence, timeout_ms=0, totals=totals)
+        gateway = GatewayState(coordinator, HashChain(complete(decisions.chain_head())), decisions)
         state, divergence = complete(bank_batch.load_state(bank, store)), DivergenceCheck()
         challenge = complete(divergence.challenge(gateway, bank))
         head = complete(store.chain_entry(challenge.to_proto().number))
@@ -128,7 +132,7 @@ def test_every_balance_is_restored_and_the_gateway_accepts_the_bank_again(cluste
     lose(cluster)
     if is_old:
         put_back_old_copy(cluster)
-        assert "`cluster down` and then `cluster recover --reason WHY`" in handshake(cluster)
+        assert "`cluster recover HDFC --reason WHY`" in handshake(cluster)
     result = recover(cluster)
     assert read_accounts(cluster) == before
     assert (result.committed, result.declined, result.in_doubt) == ((4, 2, 0) if is_old else (5, 2, 0))
@@ -405,7 +409,7 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
         patched.setattr("orchestrator.recovery.roll_forward.record_recovery", die)
         with pytest.raises(KeyboardInterrupt):
             recover(cluster)
-    assert "`cluster recover --reason WHY`" in handshake(cluster)
+    assert "`cluster recover HDFC --reason WHY`" in handshake(cluster)
     recover(cluster)
     assert read_accounts(cluster) == before
     assert handshake(cluster) == ""
