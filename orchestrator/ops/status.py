@@ -244,7 +244,11 @@ def _is_in_doubt_too_long(nodes: Nodes) -> bool:
 
 def hint(nodes: Nodes) -> str:
     """Return the command that the operator most likely needs next."""
-    if any(map(_needs_recovery, nodes)):
+    if lost := {name for node in nodes for name in _find_lost_databases(node)}:
+        # If the gateway refuses every bank, its own database is the likelier fault.
+        is_only_banks = lost < {node.node for node in nodes if node.role == "bank"}
+        if is_only_banks and any(node.role == "gateway" and node.is_ready for node in nodes):
+            return f"cluster recover {min(lost)} --reason WHY"
         return f"{'' if nodes[0].state == 'DEPLOYED' else 'cluster down && '}cluster recover --reason WHY"
     return f"cluster {next(_hints(nodes))}"
 
@@ -277,10 +281,14 @@ def _hints(nodes: Nodes) -> Iterator[str]:
     yield "audit" if nodes[0].state == "DEPLOYED" else "shell"
 
 
-def _needs_recovery(node: NodeStatus) -> bool:
-    # The role matters, because a compromised bank can report any warning.
-    has_refused = node.role == "gateway" and node.has_warning(WarningCode.DATABASE_DIVERGED)
-    return has_refused or node.reason_code == ReasonCode.RECOVERY_NEEDED
+def _find_lost_databases(node: NodeStatus) -> Iterator[str]:
+    """Yield the nodes that need a recovery, according to ``node``."""
+    if node.reason_code == ReasonCode.RECOVERY_NEEDED:
+        yield node.node
+    if node.role == "gateway":  # A compromised bank can report any warning.
+        for warning in node.warnings:
+            if warning.code is WarningCode.DATABASE_DIVERGED:
+                yield warning.subject or node.node
 
 
 # Output

@@ -401,7 +401,11 @@ def restart_nodes(
     local.sort(key=lambda node: (node.role in WEB, node.role == "gateway", is_leader(node)))
     for each in [node.name for node in local if name in (None, node.node)] or [str(name)]:
         send_command(socket, {"do": "restart", "node": each})
-        yield _wait_for_restart(folder, before[each], timeout_s, extends=extends)
+        # A bank that was already absent must not keep the other nodes from restarting.
+        if name or before[each].role != "bank" or before[each].is_ready:
+            yield _wait_for_restart(folder, before[each], timeout_s, extends=extends)
+        else:
+            _notify(f"{each} was not ready before its restart, and is not awaited: see `cluster status`")
     # After a restart of the gateway, the banks are ready only once they have reconnected.
     was_ready = {each for each, node in before.items() if node.is_ready}
     require_nodes(

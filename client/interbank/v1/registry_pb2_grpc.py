@@ -58,8 +58,10 @@ class RegistryServiceServicer(object):
 
         Errors:
 
-        - `PERMISSION_DENIED`: `name` differs from the name in the caller's certificate.
+        - `PERMISSION_DENIED`: `name` differs from the name in the caller's certificate, or the bank is connected at
+        another address and the process at the new address has a stale database.
         - `INVALID_ARGUMENT`: the address is malformed.
+        - `UNAVAILABLE`: the bank is connected at another address, and nothing responds at the new address.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

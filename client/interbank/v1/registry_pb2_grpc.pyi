@@ -91,8 +91,10 @@ class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _Regi
 
     Errors:
 
-    - `PERMISSION_DENIED`: `name` differs from the name in the caller's certificate.
+    - `PERMISSION_DENIED`: `name` differs from the name in the caller's certificate, or the bank is connected at
+      another address and the process at the new address has a stale database.
     - `INVALID_ARGUMENT`: the address is malformed.
+    - `UNAVAILABLE`: the bank is connected at another address, and nothing responds at the new address.
     """
 
     GetDecisions: _RegistryServiceGetDecisionsType
@@ -131,8 +133,10 @@ class RegistryServiceServicer(metaclass=abc.ABCMeta):
 
         Errors:
 
-        - `PERMISSION_DENIED`: `name` differs from the name in the caller's certificate.
+        - `PERMISSION_DENIED`: `name` differs from the name in the caller's certificate, or the bank is connected at
+          another address and the process at the new address has a stale database.
         - `INVALID_ARGUMENT`: the address is malformed.
+        - `UNAVAILABLE`: the bank is connected at another address, and nothing responds at the new address.
         """
 
     @abc.abstractmethod

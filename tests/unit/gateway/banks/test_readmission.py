@@ -8,16 +8,16 @@ import pytest
 from msgspec import json, to_builtins
 
 from nodes.bank.batch import load_state
+from nodes.bank.roll_forward import roll_forward
 from nodes.core.coordinator import Request
 from nodes.core.models import BY_OPERATOR, THE_BANK, AttemptKey, Consent, Kind, Transaction
 from nodes.core.settlement import Clearing, clearing_of
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.readmission import BankBusy, LedgerDiffers, LedgerSummary, readmit, sum_openings
 from nodes.gateway.batch import Begin, close_window
+from nodes.recovery.bank_history import BankHistory
 from nodes.storage import database_at
 from nodes.storage.copy import current_totals
-from orchestrator.recovery.bank import roll_forward
-from orchestrator.recovery.bank_history import BankHistory
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import declare_accounts
 

@@ -306,6 +306,13 @@ def test_a_node_that_exited_or_was_refused_because_of_its_database_needs_a_recov
     assert hint([node("gateway"), node(**diverged)]) != recover
 
 
+def test_one_bank_is_recovered_without_stopping_the_others():
+    recover, refusing = "cluster recover SBI --reason WHY", node("gateway", **warned("database_diverged", "SBI"))
+    exited = node("SBI", state="FATAL", reason_code="recovery_needed")
+    assert hint([node("gateway"), node("HDFC"), exited]) == recover
+    assert hint([refusing, node("HDFC"), node("SBI", is_ready=False)]) == recover
+
+
 def replica(number, *, leads=False, **fields):
     place = {"is_leader": leads, "leader_address": ""}
     return replace(node("gateway", replica=place, **fields), name=f"gateway-{number}")
