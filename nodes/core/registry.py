@@ -219,6 +219,8 @@ class RegistryChange(Record, frozen=True):
     """The complete new list of OpenID Connect providers. It is set together with ``banks``."""
     second_approver: bool = False
     """Whether operators at the console need a second approver from now on. It is set together with ``banks``."""
+    retired: tuple[str, ...] = ()
+    """The names of all banks that have left the cluster for good. It is set together with ``banks``."""
 
     @property
     def action(self) -> str:
@@ -293,6 +295,11 @@ def decode_changes(texts: Iterable[str]) -> tuple[list[RegistryChange], list[str
         except DecodeError as error:
             errors.append(f"a stored change to the registry cannot be read: {error}")
     return changes, errors
+
+
+def retired_banks(changes: Iterable[RegistryChange]) -> set[str]:
+    """Return the names of the banks that any of the changes lists as retired."""
+    return {bank for change in changes for bank in change.retired}
 
 
 def check_users(changes: Iterable[RegistryChange], rows: Iterable[UserRow]) -> Iterator[str]:
@@ -642,6 +649,16 @@ def describe_change(old: User | None, new: User) -> str:
     status = [] if old.is_enabled == new.is_enabled else ["enabled" if new.is_enabled else "disabled"]
     keys = *describe_passkeys(old.passkeys, new.passkeys), *describe_keys(old.api_keys, new.api_keys)
     return ", ".join([*status, *(f"{name} changed" for name in changed), *keys])
+
+
+def retire_bank(settings: RegistryChange, bank: str) -> RegistryChange:
+    """Return ``settings`` with ``bank`` retired, and without the bank's login provider."""
+    return replace(
+        settings,
+        banks=tuple(other for other in settings.banks or () if other.name != bank),
+        providers=tuple(provider for provider in settings.providers if provider.name != bank),
+        retired=(*settings.retired, bank),
+    )
 
 
 def describe_banks(old: Mapping[str, Bank], new: Mapping[str, Bank]) -> dict[str, str]:

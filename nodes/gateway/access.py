@@ -87,6 +87,7 @@ class Access:
         Call this in an engine query.
         """
         await self.registry.load(state.store.registry)
+        self._coordinator.retired.update(self.registry.retired)
         if not self._has_enrolled:
             self._coordinator.enrolled, self._has_enrolled = await state.store.registry.read_enrolled(), True
         self._loss = await self.registry.explain_loss(state)

@@ -853,7 +853,13 @@ class ClusterConfig(_Section):
 
     A bank's name consists of 1 to 32 letters and digits, with single hyphens between them, such as `HDFC` or
     `KOTAK-811`. Names are case-insensitive, and the names of other parts of the cluster, such as `GATEWAY` and
-    `API`, are reserved. A bank cannot be renamed, and it cannot be removed once it has taken part in a payment.
+    `API`, are reserved. A bank cannot be renamed. Once it has taken part in a payment, it can leave only through
+    `cluster retire`.
+    """
+    retired_banks: tuple[BankName, ...] = ()
+    """The banks that have left the cluster, such as `[SBI]`. `cluster retire` maintains this list; adding a name
+    by hand does not retire a bank. The section of a listed bank under `banks` and its accounts in users.json are
+    ignored, and you can delete them. The default is `[]`.
     """
     bank_firewall: BankFirewallConfig = BankFirewallConfig()
     """The settings of the firewall scripts that `cluster export` writes for the banks, such as
@@ -1203,13 +1209,16 @@ def load_config(path: Path) -> ClusterConfig:
         except ValidationError as error:
             _report_validation_errors(document, error)
         else:
+            banks = {name: bank for name, bank in config.banks.items() if name not in config.retired_banks}
+            if config.banks and not banks:
+                document.report(("retired_banks",), "lists every bank, but a cluster needs at least one")
             if config.require_staff_passkeys and not config.passkey_hosts:
                 advice = "give `console` an address or a public_url with a host name, such as localhost"
                 document.report(("require_staff_passkeys",), f"needs a console at which passkeys work: {advice}")
     if document.issues:
         raise ConfigError.from_issues(path.name, sorted(document.issues, key=lambda issue: issue.line))
     scale_deadlines(config.gateway.payment_timeout)
-    return config.model_copy(update={"users": path.parent / config.users})
+    return config.model_copy(update={"users": path.parent / config.users, "banks": banks})
 
 
 def _report_validation_errors(document: YamlDocument, errors: ValidationError) -> None:

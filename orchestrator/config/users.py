@@ -46,6 +46,15 @@ def parse_declared(config: ClusterConfig, text: str) -> tuple[DeclaredUser, ...]
     """Do the same as `read_users`, but parse ``text`` instead of reading the file."""
     name = config.users.name
     users = parse_users(text, config.currency, file=name)
+    if retired := config.retired_banks:
+        users = tuple(
+            replace(
+                user,
+                accounts={bank: minor for bank, minor in user.accounts.items() if bank not in retired},
+                ibans={bank: iban for bank, iban in user.ibans.items() if bank not in retired},
+            )
+            for user in users
+        )
     examples = config.example_ledgers
     outside = {name for name, bank in config.banks.items() if bank.ledger} - examples.keys()
     problems: dict[str, str] = {}

@@ -152,7 +152,7 @@ def _require_same_cluster(config: ClusterConfig, original: ClusterConfig) -> Non
     if (config.name, config.currency) != (
         original.name,
         original.currency,
-    ) or original.banks.keys() - config.banks:
+    ) or original.banks.keys() - {*config.banks, *config.retired_banks}:
         raise CommandError(
             f"{config.folder.config} does not describe the cluster in the backup, which has the name"
             f" {original.name}, the currency {original.currency} and the banks {', '.join(original.banks)}:"

@@ -183,6 +183,16 @@ def _edited_at_us(path: Path) -> int:
 
 def _require_current_settings(config: ClusterConfig, applied: RegistryChange, *, is_from_backup: bool) -> None:
     """Reject an old cluster.yaml that would drop a bank or the second approver, or readmit a bank or provider."""
+    if names := ", ".join(bank.name for bank in applied.banks or () if bank.name in config.retired_banks):
+        raise CommandError(
+            f"the surviving history ends before the retirement of {names}: move {names} from `retired_banks` to"
+            f" `banks` in {config.folder.config_name}, repeat this command, and then run `cluster retire` again"
+        )
+    if names := ", ".join(bank for bank in applied.retired if bank in config.banks):
+        raise CommandError(
+            f"{config.folder.config_name} is older than the retirement of {names}: write `retired_banks:"
+            f" [{', '.join(applied.retired)}]` into it, and repeat this command"
+        )
     if not is_from_backup and _edited_at_us(config.folder.config) >= applied.at_us:
         return
     providers = {STAFF: config.staff_oidc, **{name: bank.oidc for name, bank in config.banks.items()}}

@@ -14,7 +14,7 @@ class Membership:
         self._admitted: Set[str] = frozenset()
 
     def admit(self, banks: Set[str]) -> None:
-        """Replace the set of banks that may register. A bank that is removed must no longer be connected.
+        """Replace the set of banks that may register. A removed bank must be disconnected or retired.
 
         An admitted bank that has not registered yet is reported as unavailable rather than unknown, so clients
         retry.

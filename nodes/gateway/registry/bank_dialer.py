@@ -63,7 +63,7 @@ class BankDialer:
         register again first. This protects a cluster that has been copied: the copy's stored address still points
         to the original cluster's bank, which must not serve both gateways.
         """
-        for name in await store.forget_banks(banks):
+        for name in await store.forget_banks(banks, self._engine.coordinator.retired):
             self._log.info("bank_removed", bank=name)
         stored = await store.banks()
         for name in self._tasks.keys() - banks.keys():

@@ -43,6 +43,7 @@ class LiveRegistry:
         self.refuses_demo_passwords = refuses_demo_passwords
         """Whether a password that is the user's name followed by 123 is rejected, even if it matches the hash."""
         self.banks: Mapping[str, Bank] = {}
+        self.retired: tuple[str, ...] = ()
         self.providers: Mapping[str, Provider] = {}
         self.second_approver = False
         self.currency = ""
@@ -59,7 +60,7 @@ class LiveRegistry:
         if change := await reader.newest_banks():
             self.banks, self.currency = {bank.name: bank for bank in change.banks or ()}, change.currency
             self.providers = {provider.name: provider for provider in change.providers}
-            self.second_approver = change.second_approver
+            self.second_approver, self.retired = change.second_approver, change.retired
             self.is_open = not self._start_id or bool(await reader.note(start_note(self._start_id)))
             self.audit.mark_served()
 
