@@ -131,6 +131,11 @@ class AdminClient(Connection):
         """Replace the list of admitted banks. This is the last step of an apply."""
         return self._call(lambda: self._admin.ApplyBanks, request, timeout=deadlines.slow_call_s)
 
+    def retire_bank(self, request: admin_pb2.RetireBankRequest) -> admin_pb2.RetireBankResponse:
+        """Retire a bank, unless the response lists obstacles."""
+        # The gateway may wait for the bank twice, and for the terminations of its mandates in between.
+        return self._call(lambda: self._admin.RetireBank, request, timeout=4 * deadlines.slow_call_s)
+
     def check_provider(
         self, request: admin_pb2.CheckProviderRequest, duration_s: float
     ) -> admin_pb2.CheckProviderResponse:

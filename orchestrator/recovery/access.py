@@ -9,6 +9,7 @@ If part of the history is missing, there is no way to know what was revoked duri
 revoking all of it and accepting the risk.
 """
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from enum import StrEnum
@@ -40,11 +41,14 @@ from nodes.core.registry import (
     digest_password,
     import_user,
     reconcile,
+    retire_bank,
     secure,
     stamp,
 )
 from nodes.core.replay import RecoveryError
 from nodes.core.roles import Role
+from nodes.gateway.batch import begin_epoch
+from nodes.gateway.registry.retirement import find_obligations
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.interface import GatewayStore
@@ -276,6 +280,28 @@ async def carry_over(
         if passwords := {user: stored for user, stored in page if user not in known}:
             await store.commit(GatewayChanges(registry=RegistryWrites(passwords=passwords)))
     return changed
+
+
+async def keep_retired(store: GatewayStore, banks: Iterable[str], actor: str) -> None:
+    """Retire those of ``banks`` that are not yet retired in the restored ``store``.
+
+    Raises `RecoveryError` if such a bank has debts or authorizations in ``store``, which could then never end.
+    """
+    settings = await store.registry.newest_banks()
+    if not settings or not (missing := [bank for bank in banks if bank not in settings.retired]):
+        return
+    state = await begin_epoch(store, timeout_ms=0)
+    for bank in missing:
+        if await find_obligations(lambda function: asyncio.ensure_future(function(state)), bank):
+            raise RecoveryError(
+                f"{bank} is retired, but has unsettled debts or open authorizations in this backup, so nothing was"
+                f" changed: restore a newer backup, or move {bank} from `retired_banks` to `banks` in cluster.yaml"
+                " and retire it again after the restore"
+            )
+        settings = retire_bank(settings, bank)
+    change = replace(settings, actor=actor, reason="restored", at_us=_now_us())
+    await store_registry_change(store, state.chain, change)
+    await store.forget_banks(await store.banks(), missing)
 
 
 async def was_users_file_applied_after(store: GatewayStore, at_us: int) -> bool:

@@ -52,6 +52,7 @@ from orchestrator.recovery.access import (
     LaterChanges,
     UncertainAccess,
     carry_over,
+    keep_retired,
     list_operators,
     prepare_new_timeline,
     review_uncertain_access,
@@ -80,6 +81,8 @@ class RestorePlan(NamedTuple):
     """Whether the whole history since the backup is known. Otherwise, ``payments`` is a lower bound."""
     operators: Sequence[str] | None = None
     """The operators of the restored cluster, if they may come from unauthenticated files."""
+    returning_banks: Sequence[str] = ()
+    """The banks that were retired after the backup, but that cluster.yaml lists as members."""
 
     def describe(self) -> str:
         """Return the plan as a few lines of text."""
@@ -90,6 +93,10 @@ class RestorePlan(NamedTuple):
             f"This restore discards {count} and any other transactions made after the backup.\n"
             "To keep them, run `cluster recover` instead."
         )
+        for bank in self.returning_banks:
+            text += (
+                f"\n{bank} was retired after the backup, and returns with it: run `cluster retire {bank}` again."
+            )
         if self.operators is not None:
             text += (
                 "\nThe backup has passed a full audit, but unauthenticated files may be forged. Check that you"
@@ -193,7 +200,7 @@ def restore_backup(  # noqa: PLR0913 - one for each option
 
 
 def _require_banks(config: ClusterConfig, backup: Backup) -> None:
-    if missing := [node for node in backup.nodes if node not in config.nodes]:
+    if missing := [node for node in backup.nodes if node not in (*config.nodes, *config.retired_banks)]:
         raise CommandError(
             f"the backup contains databases for {', '.join(missing)}, which {config.folder.config_name} does not"
             " list: add the missing banks to that file"
@@ -287,6 +294,9 @@ async def _restore_access(
         position, payments, cause = await _read_later_changes(store, later, replaced, heads)
         plan, uncertain = RestorePlan(payments, is_complete=not cause), None
         changed = await carry_over(store, later, actor, declared if staged.is_users_file_old else None)
+        await keep_retired(store, staged.config.retired_banks, actor)
+        retired = later.settings.retired if later.settings else ()
+        plan = plan._replace(returning_banks=[bank for bank in retired if bank in staged.config.banks])
         if cause:
             cause = cause if choice else f"{plan.describe()}\n{cause}"
             uncertain = await review_uncertain_access(store, cause, choice, actor, declared)

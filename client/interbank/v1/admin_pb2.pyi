@@ -1214,3 +1214,87 @@ class MatchUsersResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["users", b"users"]) -> None: ...
 
 Global___MatchUsersResponse: typing_extensions.TypeAlias = MatchUsersResponse
+
+@typing.final
+class RetireBankRequest(google.protobuf.message.Message):
+    """The request message of `RetireBank`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BANK_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    DRY_RUN_FIELD_NUMBER: builtins.int
+    LEAVE_BALANCES_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    """The name of the bank, in upper case. Required."""
+    actor: builtins.str
+    """The name of the person who retires the bank. Required."""
+    reason: builtins.str
+    """The reason for the retirement, which is recorded permanently. Required."""
+    dry_run: builtins.bool
+    """If true, the call only reports the obstacles, and changes nothing."""
+    leave_balances: builtins.bool
+    """If true, the bank is retired even if its accounts are not empty, or if it cannot report their balances."""
+    def __init__(
+        self,
+        *,
+        bank: builtins.str = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+        dry_run: builtins.bool = ...,
+        leave_balances: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "dry_run", b"dry_run", "leave_balances", b"leave_balances", "reason", b"reason"]) -> None: ...
+
+Global___RetireBankRequest: typing_extensions.TypeAlias = RetireBankRequest
+
+@typing.final
+class RetireBankResponse(google.protobuf.message.Message):
+    """The response message of `RetireBank`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    OBSTACLES_FIELD_NUMBER: builtins.int
+    MANDATES_FIELD_NUMBER: builtins.int
+    PAYMENT_REQUESTS_FIELD_NUMBER: builtins.int
+    mandates: builtins.int
+    """The number of active mandates that the retirement has revoked, or would revoke."""
+    payment_requests: builtins.int
+    """The number of open payment requests that the retirement has cancelled, or would cancel."""
+    @property
+    def obstacles(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RetirementObstacle]:
+        """Everything that prevents the retirement. If the list is empty and this is not a dry run, the bank is retired."""
+
+    def __init__(
+        self,
+        *,
+        obstacles: collections.abc.Iterable[Global___RetirementObstacle] | None = ...,
+        mandates: builtins.int = ...,
+        payment_requests: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["mandates", b"mandates", "obstacles", b"obstacles", "payment_requests", b"payment_requests"]) -> None: ...
+
+Global___RetireBankResponse: typing_extensions.TypeAlias = RetireBankResponse
+
+@typing.final
+class RetirementObstacle(google.protobuf.message.Message):
+    """A reason why a bank cannot be retired yet."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: builtins.int
+    TEXT_FIELD_NUMBER: builtins.int
+    code: builtins.str
+    """A stable identifier for the kind of obstacle, such as `debts` or `authorizations`."""
+    text: builtins.str
+    """A human-readable description of the obstacle and its remedy."""
+    def __init__(
+        self,
+        *,
+        code: builtins.str = ...,
+        text: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "text", b"text"]) -> None: ...
+
+Global___RetirementObstacle: typing_extensions.TypeAlias = RetirementObstacle

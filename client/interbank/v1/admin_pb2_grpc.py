@@ -53,6 +53,11 @@ class AdminServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_admin__pb2.ApplyBanksRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_admin__pb2.ApplyBanksResponse.FromString,
                 _registered_method=True)
+        self.RetireBank = channel.unary_unary(
+                '/interbank.v1.AdminService/RetireBank',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.RetireBankRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.RetireBankResponse.FromString,
+                _registered_method=True)
         self.CheckProvider = channel.unary_unary(
                 '/interbank.v1.AdminService/CheckProvider',
                 request_serializer=interbank_dot_v1_dot_admin__pb2.CheckProviderRequest.SerializeToString,
@@ -130,6 +135,20 @@ class AdminServiceServicer(object):
         - `INVALID_ARGUMENT`: a bank or a provider is invalid.
         - `FAILED_PRECONDITION`: the configuration conflicts with the gateway's state, for example because the
         currency differs or no users have been applied yet.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RetireBank(self, request, context):
+        """Removes a bank from the cluster for good, unless the response lists obstacles. The call also revokes the
+        mandates and cancels the payment requests that use an account at the bank. If the bank is already retired, the
+        call succeeds and changes nothing.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `NOT_FOUND`: there is no such bank.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -236,6 +255,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=interbank_dot_v1_dot_admin__pb2.ApplyBanksRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_admin__pb2.ApplyBanksResponse.SerializeToString,
             ),
+            'RetireBank': grpc.unary_unary_rpc_method_handler(
+                    servicer.RetireBank,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.RetireBankRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.RetireBankResponse.SerializeToString,
+            ),
             'CheckProvider': grpc.unary_unary_rpc_method_handler(
                     servicer.CheckProvider,
                     request_deserializer=interbank_dot_v1_dot_admin__pb2.CheckProviderRequest.FromString,
@@ -340,6 +364,33 @@ class AdminService(object):
             '/interbank.v1.AdminService/ApplyBanks',
             interbank_dot_v1_dot_admin__pb2.ApplyBanksRequest.SerializeToString,
             interbank_dot_v1_dot_admin__pb2.ApplyBanksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RetireBank(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/RetireBank',
+            interbank_dot_v1_dot_admin__pb2.RetireBankRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.RetireBankResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -57,6 +57,22 @@ _AdminServiceApplyBanksType = typing_extensions.TypeVar(
     ],
 )
 
+_AdminServiceRetireBankType = typing_extensions.TypeVar(
+    '_AdminServiceRetireBankType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.RetireBankRequest,
+        interbank.v1.admin_pb2.RetireBankResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.RetireBankRequest,
+        interbank.v1.admin_pb2.RetireBankResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.RetireBankRequest,
+        interbank.v1.admin_pb2.RetireBankResponse,
+    ],
+)
+
 _AdminServiceCheckProviderType = typing_extensions.TypeVar(
     '_AdminServiceCheckProviderType',
     grpc.UnaryUnaryMultiCallable[
@@ -185,7 +201,7 @@ _AdminServiceMatchUsersType = typing_extensions.TypeVar(
     ],
 )
 
-class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceCheckProviderType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
+class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceRetireBankType, _AdminServiceCheckProviderType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
     """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
@@ -206,6 +222,10 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ApplyBanksRequest,
             interbank.v1.admin_pb2.ApplyBanksResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.RetireBankRequest,
+            interbank.v1.admin_pb2.RetireBankResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.CheckProviderRequest,
@@ -250,6 +270,10 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ApplyBanksRequest,
             interbank.v1.admin_pb2.ApplyBanksResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.RetireBankRequest,
+            interbank.v1.admin_pb2.RetireBankResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.CheckProviderRequest,
@@ -305,6 +329,17 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     - `INVALID_ARGUMENT`: a bank or a provider is invalid.
     - `FAILED_PRECONDITION`: the configuration conflicts with the gateway's state, for example because the
       currency differs or no users have been applied yet.
+    """
+
+    RetireBank: _AdminServiceRetireBankType
+    """Removes a bank from the cluster for good, unless the response lists obstacles. The call also revokes the
+    mandates and cancels the payment requests that use an account at the bank. If the bank is already retired, the
+    call succeeds and changes nothing.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `NOT_FOUND`: there is no such bank.
     """
 
     CheckProvider: _AdminServiceCheckProviderType
@@ -379,6 +414,10 @@ AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.ApplyBanksRequest,
         interbank.v1.admin_pb2.ApplyBanksResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.RetireBankRequest,
+        interbank.v1.admin_pb2.RetireBankResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.CheckProviderRequest,
@@ -456,6 +495,22 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: a bank or a provider is invalid.
         - `FAILED_PRECONDITION`: the configuration conflicts with the gateway's state, for example because the
           currency differs or no users have been applied yet.
+        """
+
+    @abc.abstractmethod
+    def RetireBank(
+        self,
+        request: interbank.v1.admin_pb2.RetireBankRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.RetireBankResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.RetireBankResponse]]:
+        """Removes a bank from the cluster for good, unless the response lists obstacles. The call also revokes the
+        mandates and cancels the payment requests that use an account at the bank. If the bank is already retired, the
+        call succeeds and changes nothing.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `NOT_FOUND`: there is no such bank.
         """
 
     @abc.abstractmethod

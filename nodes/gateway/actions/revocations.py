@@ -42,7 +42,7 @@ class Revoker:
 
     async def revoke_mandate(self, granted: Decision, why: tuple[str, str]) -> checkout_pb2.Mandate:
         """Revoke a mandate if it has not been revoked yet, and return it."""
-        await self._end(mandates.revocation_of(granted.transaction, BY_OPERATOR, clock.now_us()), why)
+        await self.end(mandates.revocation_of(granted.transaction, BY_OPERATOR, clock.now_us()), why)
         [mandate] = await self._engine.query(lambda state: describe_mandates(state.store, [granted], BY_OPERATOR))
         return mandate
 
@@ -65,12 +65,13 @@ class Revoker:
             requests, found, after = await self._engine.query(partial(_read_open, user, after))
             if requests and self._engine.divergence.gateway_error:  # they may have been paid
                 raise Unavailable("the gateway's records are incomplete", retry_after_s=RETRY_AFTER_S)
-            endings = (self._end(cancellation_of(request, clock.now_us()), why) for request in requests)
+            endings = (self.end(cancellation_of(request, clock.now_us()), why) for request in requests)
             cancelled += sum(await asyncio.gather(*endings))
             authorizations += found
         return cancelled, authorizations
 
-    async def _end(self, ending: Transaction, why: tuple[str, str]) -> bool:
+    async def end(self, ending: Transaction, why: tuple[str, str]) -> bool:
+        """Submit a revocation or a cancellation. Return False if its mandate or request had already ended."""
         actor, reason = why
         return await self._submitter.end(replace(ending, other_initiator=BY_OPERATOR, actor=actor, memo=reason))
 

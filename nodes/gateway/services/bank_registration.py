@@ -88,8 +88,6 @@ def calling_bank(registry: LiveRegistry, banks: Membership) -> str:
     bank = current_caller().identity.name
     registry.require_open()
     if not banks.is_allowed(bank):
-        if bank in registry.retired:
-            raise PermissionDenied(f"{bank} has been retired from this cluster: stop its node")
         raise PermissionDenied(
             f"{bank} is not among the banks of this cluster; to admit a new bank,"
             " add it to cluster.yaml and run `cluster apply`"

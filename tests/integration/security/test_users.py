@@ -16,6 +16,7 @@ WHY = {"actor": "priya", "reason": "why"}
 REQUESTS = {
     "ApplyUsers": users_request([]),
     "ApplyBanks": banks_request({}),
+    "RetireBank": pb.RetireBankRequest(bank="HDFC", **WHY),
     "CheckProvider": pb.CheckProviderRequest(),
     "AddUser": pb.AddUserRequest(name="mallory", role=Role.OPERATOR, password_hash=cached_hash("x"), **WHY),
     "ChangeUser": pb.ChangeUserRequest(name="eve", role=Role.OPERATOR, **WHY),
@@ -25,7 +26,7 @@ REQUESTS = {
     "RevokeUserMandate": pb.RevokeUserMandateRequest(user="bob", **WHY),
 }
 ALLOWED = {
-    ("console", "dave"): REQUESTS.keys() - {"ApplyUsers", "ApplyBanks", "CheckProvider"},
+    ("console", "dave"): REQUESTS.keys() - {"ApplyUsers", "ApplyBanks", "RetireBank", "CheckProvider"},
     ("console", "eve"): {"ListUsers", "ListUserMandates"},
 }
 

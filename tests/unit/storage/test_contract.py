@@ -407,6 +407,8 @@ async def test_a_removed_bank_is_forgotten_unless_it_took_part_in_a_payment(gate
     assert gateway.database.unknown_banks_with_payments(["HDFC"]) == ["ICICI"]
     assert await (await gateway.restart()).forget_banks(["AXIS"]) == ["SBI"]
     assert list(await (await gateway.restart()).banks()) == ["AXIS", "HDFC", "ICICI"]
+    assert await (await gateway.restart()).forget_banks(["AXIS"], retired=["ICICI", "SBI"]) == ["ICICI"]
+    assert list(await (await gateway.restart()).banks()) == ["AXIS", "HDFC"]
 
 
 async def test_an_open_is_neither_in_a_history_nor_a_payment_of_its_bank(gateway):
