@@ -301,7 +301,6 @@ async def keep_retired(store: GatewayStore, banks: Iterable[str], actor: str) ->
         settings = retire_bank(settings, bank)
     change = replace(settings, actor=actor, reason="restored", at_us=_now_us())
     await store_registry_change(store, state.chain, change)
-    await store.forget_banks(await store.banks(), missing)
 
 
 async def was_users_file_applied_after(store: GatewayStore, at_us: int) -> bool:
