@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.failpoints import failpoint
-from nodes.core.hash_chain import ChainHead, HashChain
+from nodes.core.hash_chain import ChainHead, HashChain, newer_proof
 from nodes.core.ledger import Entry, Hold, Ledger
 from nodes.core.mandates import end_key
 from nodes.core.models import (
@@ -57,6 +57,8 @@ class BankState(Struct):
     snapshots: list[AccountsSnapshot] = []
     voters: dict[AttemptKey, StreamWriter | None] = {}
     """For each attempt that is waiting for the institution's ledger, the stream on which to send its vote."""
+    proof: bytes = b""
+    """The newest proof of the gateway's chain head. It is stored with each entry of the bank's own chain."""
 
     @property
     def own_ledger(self) -> OwnLedgerParticipant | None:
@@ -88,6 +90,8 @@ class Received(Struct):
     retain_state: bool = False
     head: ChainHead | None = None
     """The gateway's chain head."""
+    proof: bytes = b""
+    """The gateway's proof of a chain head that covers ``decisions`` and ``head``."""
 
 
 class Query(Struct):
@@ -142,12 +146,13 @@ async def load_state(bank: str, store: BankStore, generation: str = "") -> BankS
         {name for hold in holds for name in (hold.debit_account, hold.credit_account)}
     )
     ledger = Ledger([*await store.own_accounts(), *held], holds, head.last_sequence)
+    proof = await store.gateway_proof()
     if not generation:
-        return BankState(Participant(bank, ledger), HashChain(head), store)
+        return BankState(Participant(bank, ledger), HashChain(head), store, proof=proof)
     # Look for accounts instead of journal entries, because a bank that has only ever declined transactions has not
     # moved any money.
     outbox = Outbox(await store.outbox(), generation, has_journal=bool(await store.read_accounts("", 1)))
-    return BankState(OwnLedgerParticipant(bank, ledger, outbox), HashChain(head), store)
+    return BankState(OwnLedgerParticipant(bank, ledger, outbox), HashChain(head), store, proof=proof)
 
 
 async def process_batch(
@@ -180,6 +185,7 @@ async def process_batch(
         for message in messages:
             if message.head:
                 state.chain.add_checkpoint(GATEWAY, message.head)
+            state.proof = newer_proof(state.proof, message.proof)
         is_fenced = await commit(state, now_us)
         if messages and messages[-1].snapshot_number:
             responses[-1].snapshot, is_fenced = await _take_snapshot(state, messages[-1]), False
@@ -206,6 +212,7 @@ async def commit(state: BankState, now_us: int) -> bool:
         return False
     if changes.entries:
         state.chain.append(changes.entries, now_us)
+        changes = replace(changes, proof=state.proof)
     for snapshot in state.snapshots:
         await snapshot.preserve(account.name for account in changes.accounts)
     state.snapshots = [snapshot for snapshot in state.snapshots if not snapshot.is_expired]

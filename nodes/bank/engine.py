@@ -106,7 +106,7 @@ class BankEngine:
                 task.cancel()
         if state.chain.buffered:
             state.chain.flush_checkpoints()
-            await state.store.commit(LedgerChanges(), state.chain.take_changes())
+            await state.store.commit(LedgerChanges(proof=state.proof), state.chain.take_changes())
         await state.store.close()
 
     def stop(self) -> None:
@@ -207,15 +207,16 @@ class BankEngine:
             snapshot_number=request.snapshot_number,
             retain_state=request.retain_state,
             head=head_from_proto(request.head) if request.HasField("head") else None,
+            proof=request.proof,
         )
         self._queue.put(event)
 
-    def receive_decisions(self, decisions: pb.Decisions) -> None:
-        """Queue the gateway's answer to an inquiry.
+    def receive_decisions(self, decisions: pb.Decisions, proof: bytes = b"") -> None:
+        """Queue the gateway's answer to an inquiry, and the proof of its chain head.
 
         Raises `nodes.core.validation.ProtocolError` if the answer is invalid.
         """
-        self._queue.put(Received([], [], decisions_from_proto(decisions), stream=None))
+        self._queue.put(Received([], [], decisions_from_proto(decisions), stream=None, proof=proof))
 
     def _send(self, response: Response) -> None:
         for contradiction in response.contradictions:

@@ -24,6 +24,7 @@ remove a field, or to change a default, add a new encoding version.
 Source: Haber and Stornetta, How to Time-Stamp a Digital Document (1991).
 """
 
+import struct
 from collections.abc import Sequence
 from hashlib import sha256
 
@@ -35,6 +36,10 @@ from nodes.core.models import Record
 HASH_BYTES = 32
 
 ENCODING_VERSION = 1
+
+PROOF_FIELDS = struct.Struct(">QQQ32s")
+"""The start of a proof (`nodes.gateway.banks.head_proofs`): a generation's two numbers, an entry and its hash."""
+_PROOF_GENERATION, _PROOF_ENTRY = slice(0, 16), slice(16, 24)
 
 _CHECKPOINT_INTERVAL_US = 5_000_000
 """The minimum interval between two stored checkpoints of the same peer."""
@@ -176,6 +181,14 @@ def check_entry(previous: ChainHead, entry: ChainHead, content: EntryContent) ->
     except (OverflowError, TypeError, ValueError):  # A tampered record can contain any value.
         is_intact = False
     return None if is_intact else f"{covered} were altered (chain entry {entry.number})"
+
+
+def newer_proof(kept: bytes, received: bytes) -> bytes:
+    """Return the proof that a bank keeps. A message from an old stream or from an inquiry can arrive late."""
+    is_late = (
+        received[_PROOF_GENERATION] == kept[_PROOF_GENERATION] and received[_PROOF_ENTRY] < kept[_PROOF_ENTRY]
+    )
+    return kept if is_late or not received else received
 
 
 def check_checkpoint(checkpoint: PeerCheckpoint, entry: ChainHead | None, peer: str) -> str | None:

@@ -181,6 +181,8 @@ class LedgerChanges(Record, frozen=True):
     entries: Sequence[Entry] = ()
     outbox: Mapping[str, str | None] = {}
     """The values to write to the outbox (`nodes.core.outbox`), by key. A value of None deletes the key."""
+    proof: bytes = b""
+    """The proof of the gateway's chain head that replaces the stored proof, unless it is empty."""
 
     def __bool__(self) -> bool:
         return bool(self.accounts or self.holds or self.released or self.entries or self.outbox)

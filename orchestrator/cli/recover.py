@@ -50,7 +50,8 @@ if TYPE_CHECKING:
     "--unauthenticated",
     is_flag=True,
     help="Accept a backup or a commit log whose HMAC cannot be checked, because release 1.2 wrote it or the keys"
-    " are lost. The command then runs a full audit and lists the operators. Check that list with --dry-run first.",
+    " are lost. Also believe a bank's ledger that claims a later history without proof."
+    " The command then runs a full audit and lists the operators. Check that list with --dry-run first.",
 )
 @click.option("--dry-run", is_flag=True, help="Build and audit the new databases, but replace nothing.")
 @click.option(

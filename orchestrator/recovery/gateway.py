@@ -8,7 +8,8 @@ shows any later history. If it is not exact, three more things happen:
     - The operator decides what to do about access that may have been revoked (`orchestrator.recovery.access`).
     - All sessions are deleted, and a new timeline begins.
 
-A commit log never overrules a bank's ledger.
+A commit log never overrules a bank's ledger. If the log's end is confirmed and no bank proves otherwise, the
+operator must either remove or vouch for a ledger that claims a later history.
 """
 
 import pickle
@@ -77,7 +78,7 @@ from orchestrator.recovery.rules import (
     settle_again,
     trace_journals,
 )
-from orchestrator.recovery.survey import Ledger, abandoned, examine_authentic_logs
+from orchestrator.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
 
 
 class GatewayRecovery(Struct, frozen=True, kw_only=True):
@@ -206,6 +207,10 @@ async def complete_history(
     with ExitStack() as stack:
         ledgers = [_read_verified(bank, ledger.database, audited, stack) for bank, ledger in current.items()]
         unknown = [await _without_known(store, ledger, stack) for ledger in ledgers]
+        doubt = start.explain_doubt(order.heads)
+        proven = await find_proven_loss(store, order.heads, start.position, current)
+        if not (doubt or proven or order.heads.admits_unauthenticated):
+            await _refuse_claims(store, unknown, current)
         rebuilt = await _infer_tail(store, unknown, absent, stack.enter_context(closing(Grouping())))
         seen = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
         later_at_banks = await _find_later_at_banks(store, seen, rebuilt, (await store.tables.position()).epoch)
@@ -220,7 +225,7 @@ async def complete_history(
         recovery = Recovery(entry, head.number, order.actor, order.reason, now_us, superseded)
         bank_heads = {bank: ledger.head for bank, ledger in current.items() if ledger.head.number}
         await record_recovery(store, recovery, bank_heads)
-        return await _finish(store, start, rebuilt, start.explain_doubt(order.heads) or later_at_banks, order)
+        return await _finish(store, start, rebuilt, doubt or later_at_banks or proven, order)
 
 
 async def _without_known(store: GatewayStore, ledger: BankRecords, stack: ExitStack) -> BankRecords:
@@ -238,6 +243,27 @@ async def _without_known(store: GatewayStore, ledger: BankRecords, stack: ExitSt
     known = await store.load_decisions({hold.key for hold in ledger.holds})
     holds = [hold for hold in ledger.holds if hold.key not in known]
     return replace(ledger, entries=lambda: pages(_unpickle(kept)), holds=holds, count=count + len(holds))
+
+
+async def _refuse_claims(
+    store: GatewayStore, unknown: Sequence[BankRecords], current: Mapping[str, Ledger]
+) -> None:
+    """Raise `RecoveryError` if any result of `_without_known` implies that ``store`` is incomplete."""
+    epoch, recoveries, claimants = (await store.tables.position()).epoch, await store.recoveries(), []
+    for ledger in unknown:
+        checkpoint, entries = _newest_checkpoint(ledger), chain.from_iterable(ledger.entries())
+        if (
+            any(entry.outcome is Outcome.COMMITTED or entry.epoch > epoch for entry in entries)
+            or any(hold.epoch > epoch for hold in ledger.holds)
+            or (checkpoint and await check_gateway_checkpoint(store, recoveries, ledger.name, checkpoint))
+        ):
+            claimants.append(f"{ledger.name} ({current[ledger.name].database})")
+    if claimants:
+        raise RecoveryError(
+            "nothing was changed. The commit log is complete, but these ledgers claim a later history without"
+            f" proof: {', '.join(claimants)}. Move them away and repeat this command, which then rebuilds them. If"
+            " you trust them, for example because their banks run release 1.2, pass --unauthenticated instead"
+        )
 
 
 async def _infer_tail(

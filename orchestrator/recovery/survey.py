@@ -17,6 +17,7 @@ from nodes.core.records import GATEWAY, LogPosition
 from nodes.core.replay import RecoveryError
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint, has_committed
+from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.recovery.bank_history import BankHistory
 from nodes.storage.commit_log import Fault
 from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase
@@ -66,6 +67,7 @@ class Ledger(Struct, frozen=True):
     checkpoint: PeerCheckpoint | None
     posted: AttemptKey | None
     holds: Sequence[Hold]
+    proof: bytes
 
 
 async def find_loss(node: str, database: Database) -> Step | None:
@@ -89,7 +91,8 @@ async def read_ledger(bank: str, database: Database) -> Ledger:
     """Summarize a database for which `find_loss` has returned None."""
     async with await database.open_bank(bank) as store:
         head, checkpoint = await store.chain_head(), await store.newest_checkpoint(GATEWAY)
-        return Ledger(database, head, checkpoint, await store.newest_posted(), await store.holds())
+        posted, holds = await store.newest_posted(), await store.holds()
+        return Ledger(database, head, checkpoint, posted, holds, await store.gateway_proof())
 
 
 async def survey_gateway(
@@ -104,12 +107,13 @@ async def survey_gateway(
         known = {entry for entry in heads.entries if await store.tables.has_entry(entry)}
         has_backup = backup and await store.tables.has_entry(backup.manifest.heads[GATEWAY])
         at_banks = [await _find_later_at_bank(store, bank, ledger) for bank, ledger in ledgers.items()]
+        proven = await find_proven_loss(store, heads, position, ledgers)
     if position.timeline > heads.timeline > 0 and not (known or has_backup) and all(at_banks):
         raise RecoveryError(
             f"{database} belongs to another cluster, because neither the commit log nor a backup nor a bank"
             " confirms any of its history: move it away, and repeat this command"
         )
-    evidence = [heads.find_later(position, known)]
+    evidence = [heads.find_later(position, known), proven]
     evidence += [
         f"the commit log in {log.folder} contains later commits"
         for log in examine_authentic_logs(heads, position)
@@ -139,6 +143,17 @@ def abandoned(backup: Backup) -> UnusableBackup:
         f"the cluster's history does not continue the backup {backup.path}, which belongs to another cluster or to"
         " a timeline that a restore or a recovery has abandoned; to return to that backup, use `cluster restore`"
     )
+
+
+async def find_proven_loss(
+    store: GatewayStore, heads: Heads, position: LogPosition, ledgers: Mapping[str, Ledger]
+) -> str:
+    """Name a bank that proves that ``store``, which ends at ``position``, lacks a chain entry, if any does."""
+    proofs = await HeadProofs.load(heads.key, store, position.timeline)
+    for bank, ledger in ledgers.items():
+        if await proofs.find_loss(store, bank, ledger.proof):
+            return f"{bank} has proof of a chain entry that is not part of the known history"
+    return ""
 
 
 async def _find_later_at_bank(store: GatewayStore, bank: str, ledger: Ledger) -> str:

@@ -17,9 +17,11 @@ from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Consent, Transaction
 from nodes.core.records import ClientReceipt
 from nodes.gateway import batch as gateway_batch
+from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.sqlite.database import copy_database
+from tests.support.credentials import COMMIT_LOG_KEY
 
 BANKS = ("HDFC", "ICICI", "SBI")
 OPENING_MINOR = 1000
@@ -116,7 +118,8 @@ class InProcessCluster:
 
     def send(self, bank, prepares, decisions):
         """Run one batch of a bank, with every prepare authorized, and return its votes."""
-        event = bank_batch.Received(prepares, [True] * len(prepares), decisions, None, 1)
+        proof = complete(HeadProofs.load(COMMIT_LOG_KEY, self.gateway.store)).issue(self.gateway.chain.head)
+        event = bank_batch.Received(prepares, [True] * len(prepares), decisions, None, 1, proof=proof)
         now_us = self.now_us - self.clock_lag_us[bank]
         responses = []
         complete(bank_batch.process_batch(self.banks[bank], [event], now_us, responses.append))

@@ -131,6 +131,7 @@ class TransactRequest(google.protobuf.message.Message):
     SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
     RETAIN_STATE_FIELD_NUMBER: builtins.int
     TOKEN_KEYS_FIELD_NUMBER: builtins.int
+    PROOF_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     """The gateway's current epoch, which applies to every prepare request in this message."""
     number: builtins.int
@@ -144,6 +145,10 @@ class TransactRequest(google.protobuf.message.Message):
     retain_state: builtins.bool
     """If true, the bank retains its accounts and holds as of the snapshot, so that `AuditService.ReadSnapshot` can
     read them. It applies only to a snapshot barrier.
+    """
+    proof: builtins.bytes
+    """A chain head of the gateway that covers `decisions` and `head`, authenticated with an HMAC that only the gateway
+    can compute. The bank stores its newest proof, and returns it in `CompareHeadsResponse.proof`.
     """
     @property
     def prepares(self) -> Global___Prepares:
@@ -177,9 +182,10 @@ class TransactRequest(google.protobuf.message.Message):
         snapshot_number: builtins.int = ...,
         retain_state: builtins.bool = ...,
         token_keys: collections.abc.Iterable[builtins.str] | None = ...,
+        proof: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["decisions", b"decisions", "head", b"head", "prepares", b"prepares"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "epoch", b"epoch", "head", b"head", "number", b"number", "prepares", b"prepares", "retain_state", b"retain_state", "snapshot_number", b"snapshot_number", "token_keys", b"token_keys"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "epoch", b"epoch", "head", b"head", "number", b"number", "prepares", b"prepares", "proof", b"proof", "retain_state", b"retain_state", "snapshot_number", b"snapshot_number", "token_keys", b"token_keys"]) -> None: ...
 
 Global___TransactRequest: typing_extensions.TypeAlias = TransactRequest
 
@@ -739,10 +745,15 @@ class CompareHeadsResponse(google.protobuf.message.Message):
     KNOWS_COMMITTED_FIELD_NUMBER: builtins.int
     POSTED_FIELD_NUMBER: builtins.int
     TIME_FIELD_NUMBER: builtins.int
+    PROOF_FIELD_NUMBER: builtins.int
     LEDGER_FIELD_NUMBER: builtins.int
     IN_DOUBT_FIELD_NUMBER: builtins.int
     knows_committed: builtins.bool
     """True if the bank has posted, or still has a hold for, the transaction in the request's `committed` field."""
+    proof: builtins.bytes
+    """The newest proof of a chain head that the bank has received from the gateway, if any. A gateway that lacks this
+    chain entry stops. If only `peer_checkpoint` or `posted` is unknown to the gateway, it refuses only this bank.
+    """
     @property
     def entry(self) -> Global___ChainHead:
         """The entry of the bank's hash chain that has the requested number. It is not set if the chain does not contain
@@ -779,11 +790,12 @@ class CompareHeadsResponse(google.protobuf.message.Message):
         knows_committed: builtins.bool = ...,
         posted: Global___TransactionKey | None = ...,
         time: interbank.v1.clock_pb2.GetTimeResponse | None = ...,
+        proof: builtins.bytes = ...,
         ledger: Global___BankSnapshot | None = ...,
         in_doubt: collections.abc.Iterable[Global___TransactionKey] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["entry", b"entry", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entry", b"entry", "in_doubt", b"in_doubt", "knows_committed", b"knows_committed", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["entry", b"entry", "in_doubt", b"in_doubt", "knows_committed", b"knows_committed", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "proof", b"proof", "time", b"time"]) -> None: ...
 
 Global___CompareHeadsResponse: typing_extensions.TypeAlias = CompareHeadsResponse
 

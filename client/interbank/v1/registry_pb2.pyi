@@ -88,6 +88,9 @@ class GetDecisionsResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     DECISIONS_FIELD_NUMBER: builtins.int
+    PROOF_FIELD_NUMBER: builtins.int
+    proof: builtins.bytes
+    """The proof of a chain head of the gateway that covers `decisions`, as in `TransactRequest.proof`."""
     @property
     def decisions(self) -> interbank.v1.bank_pb2.Decisions:
         """The decision on each requested attempt that has been decided. Attempts that are still in flight are omitted,
@@ -98,8 +101,9 @@ class GetDecisionsResponse(google.protobuf.message.Message):
         self,
         *,
         decisions: interbank.v1.bank_pb2.Decisions | None = ...,
+        proof: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["decisions", b"decisions"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decisions", b"decisions"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "proof", b"proof"]) -> None: ...
 
 Global___GetDecisionsResponse: typing_extensions.TypeAlias = GetDecisionsResponse

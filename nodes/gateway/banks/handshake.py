@@ -4,15 +4,17 @@ A database that was truncated, recreated or restored from an old copy is missing
 recorded. That is either the peer's newest checkpoint of the node's hash chain, or the newest transaction between
 the two nodes. The gateway does not connect to a bank with a stale database until the database is repaired.
 
-If two banks report that the gateway's own database is stale, the gateway disconnects from all banks, because any
-further decisions would be lost when the correct database is restored. A single report is not enough, or else one
-compromised bank could stop all transactions. However, the gateway suspends presumed abort while any bank reports a
-stale database, and until all banks have been checked. A missing decision may have been a commit, so the banks keep
-their holds in the meantime.
+If a bank proves that the gateway's own database is stale (`nodes.gateway.banks.head_proofs`), the gateway
+disconnects from all banks, because any further decisions would be lost when the correct database is restored. A
+bank that claims this without a proof is refused, and the other banks continue as if it were down.
+
+The gateway suspends presumed abort until all banks have been checked, and once its database has proved stale. A
+missing decision may have been a commit, so the banks keep their holds in the meantime.
 """
 
+import secrets
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
@@ -20,11 +22,10 @@ from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
 from nodes.core.models import AttemptKey, Record
 from nodes.core.records import Recovery, last_gateway_recovery
 from nodes.core.validation import format_payment_id
+from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.batch import GatewayState
 from nodes.storage.interface import GatewayStore
 from nodes.wire.codec import head_from_proto, key_to_proto, keys_from_proto
-
-_QUORUM = 2
 
 
 class StaleDatabaseError(ConnectionError):
@@ -54,15 +55,17 @@ class DivergenceCheck:
     """Compares the banks' handshake responses with the gateway's records.
 
     Run `challenge` and `check` as engine queries, between batches. When `gateway_error` is set, ``on_stale`` is
-    called with its value.
+    called with its value. Without ``proofs``, only the proofs that this instance has issued are valid.
     """
 
-    def __init__(self, on_stale: Callable[[str], None] = lambda _: None) -> None:
+    def __init__(self, on_stale: Callable[[str], None] = lambda _: None, proofs: HeadProofs | None = None) -> None:
+        self.proofs = proofs or HeadProofs(secrets.token_bytes())
         self.gateway_error = ""
-        """The error message, once two banks have reported that the gateway's database is stale."""
+        """The error message, once a bank has proved that the gateway's database is stale."""
         self._on_stale = on_stale
         self._checked: set[str] = set()
         self._reporters: set[str] = set()
+        """The banks that claim, without a proof, to have records that the gateway lacks."""
         self._grace_ends_at_s = time.monotonic() + deadlines.startup_grace_s
 
     async def challenge(self, state: GatewayState, bank: str) -> Challenge:
@@ -81,6 +84,8 @@ class DivergenceCheck:
         """Return why the gateway must not connect to ``bank``, or an empty string. Raises `ProtocolError`."""
         if self.gateway_error:
             return self.gateway_error
+        if evidence := await self.proofs.find_loss(state.store, bank, response.proof):
+            return self._stop_gateway(evidence)
         self._checked.add(bank)
         if evidence := check_bank(challenge, response):
             return (
@@ -89,28 +94,32 @@ class DivergenceCheck:
                 " stop the other banks"
             )
         if evidence := await _check_gateway(state.store, bank, response):
-            return self._report_stale_gateway(bank, evidence)
+            self._reporters.add(bank)
+            return (
+                f"{bank} claims without proof that the gateway has lost records ({evidence}), so only {bank} is"
+                f" refused: move that bank's database away and run `cluster recover {bank} --reason WHY` or, if"
+                " the gateway's database really was replaced, run `cluster down` and then"
+                " `cluster recover --reason WHY`"
+            )
         self._reporters.discard(bank)
         return ""
 
-    def may_lack_records(self, banks: Iterable[str]) -> bool:
+    def may_lack_records(self, banks: Collection[str]) -> bool:
         """Return whether the gateway's database may be stale.
 
-        This is true if a bank reports that it is stale, or if a bank has not been checked yet during the start-up
-        grace period.
+        This is true if a bank has proved it, or if a bank has not been checked yet during the start-up grace
+        period. It is also true if all ``banks`` claim it, because believing them then harms no other bank.
         """
         is_waiting = time.monotonic() < self._grace_ends_at_s and not self._checked.issuperset(banks)
-        return is_waiting or bool(self._reporters)
+        is_unanimous = bool(self._reporters) and self._reporters.issuperset(banks)
+        return is_waiting or is_unanimous or bool(self.gateway_error)
 
-    def _report_stale_gateway(self, bank: str, evidence: str) -> str:
+    def _stop_gateway(self, evidence: str) -> str:
         error = (
             f"its database is stale or was replaced ({evidence}): run `cluster down` and then `cluster recover"
             " --reason WHY` or, if no payment has been made since the newest copy of the database,"
             " restore that copy"
         )
-        self._reporters.add(bank)
-        if len(self._reporters) < _QUORUM:
-            return f"{error}; only {bank} reports this, so the problem may be at that bank instead"
         self.gateway_error = error
         self._on_stale(error)
         return error

@@ -135,7 +135,7 @@ class BankStream:
     """One stream on its own channel. Call `open` and then `run`, which closes the channel when it finishes.
 
     ``on_response`` receives every response after the opening message. ``token_keys`` returns the public keys that
-    verify tokens, in PEM format.
+    verify tokens, in PEM format. ``prove`` returns the proof of a chain head.
     """
 
     def __init__(
@@ -144,12 +144,14 @@ class BankStream:
         on_response: Callable[[pb.TransactResponse], None],
         token_keys: Callable[[], Sequence[str]],
         epoch: int = 0,
+        prove: Callable[[ChainHead], bytes] = lambda _: b"",
     ) -> None:
         self._channel = channel
         self._stub = bank_pb2_grpc.BankServiceStub(channel)
         self._call = self._stub.Transact(metadata=[(EPOCH_KEY, str(epoch))])
         self._on_response = on_response
         self._token_keys = token_keys
+        self._prove = prove
         self._window = InFlightWindow()
         self._queue: list[Batch] = []
         self._queued_items = 0
@@ -263,6 +265,7 @@ class BankStream:
         """Pack the whole queue into requests, and add them to the window."""
         requests = coalesce(self._queue)
         for request in requests:
+            request.proof = self._prove(self._queue[-1].head)
             self._window.add(request)
         self._queue, self._queued_items, self._is_due = [], 0, False
         self._dequeue_count += 1

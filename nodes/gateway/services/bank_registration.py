@@ -77,7 +77,7 @@ class BankRegistrationService(registry_pb2_grpc.RegistryServiceServicer):
         attempts = keys_from_request(request.transactions)
         await self._engine.query(lambda state: _require_participant(state, bank, attempts))
         decisions = await self._engine.inquire(bank, attempts)
-        return pb.GetDecisionsResponse(decisions=decisions_to_proto(decisions))
+        return pb.GetDecisionsResponse(decisions=decisions_to_proto(decisions), proof=self._engine.prove_head())
 
 
 def calling_bank(registry: LiveRegistry, banks: Membership) -> str:

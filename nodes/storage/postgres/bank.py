@@ -33,6 +33,10 @@ _STORE_IN_OUTBOX = """
 INSERT INTO outbox SELECT batch.* FROM fence, unnest(?::text[], ?::text[]) AS batch
 ON CONFLICT (key) DO UPDATE SET record = excluded.record
 """
+_STORE_PROOF = """
+INSERT INTO gateway_proof SELECT 1, decode(?::text, 'hex') FROM fence
+ON CONFLICT (id) DO UPDATE SET proof = excluded.proof
+"""
 _NEWEST_POSTED = """
 SELECT payment_id, payer, epoch FROM journal
 WHERE sequence > (SELECT max(sequence) FROM journal) - 10000 AND outcome = 2 AND length(payment_id) > 0
@@ -86,6 +90,7 @@ class PostgresBankStore(PostgresStore, BankStore):
             JOURNAL.insert(changes.entries),
             ACCOUNT.insert(changes.accounts, _UPDATE_SUMS),
             *(_change_outbox(changes.outbox) if changes.outbox else ()),
+            (_STORE_PROOF, [changes.proof.hex()]) if changes.proof else None,
         )
         if changes.entries:
             self._newest_id = max(self._newest_id, *map(_PAYMENT_ID, changes.entries))
@@ -125,6 +130,10 @@ class PostgresBankStore(PostgresStore, BankStore):
 
     async def holds(self) -> list[Hold]:
         return oldest_first((await read_holds(self._connection))[0])
+
+    async def gateway_proof(self) -> bytes:
+        rows = await self._connection.execute("SELECT proof FROM gateway_proof WHERE id = 1")
+        return bytes(rows[0][0]) if rows else b""
 
     async def outbox(self) -> dict[str, str]:
         return dict(await self._connection.execute("SELECT key, record FROM outbox"))

@@ -1,5 +1,8 @@
 """A gateway with a stale database does not presume abort, because it may lack the decision to commit."""
 
+import shutil
+import signal
+
 import pytest
 
 from tests.support.in_process_cluster import InProcessCluster
@@ -31,3 +34,30 @@ def test_a_committed_payment_is_not_aborted_where_it_is_still_held(tmp_path, has
         wait_until(has_inquired, "an inquiry")
         wait_until(lambda: "HDFC" in nodes.status("gateway").gateway.diverged_banks, "the report of HDFC")
         assert nodes.status("ICICI").bank.in_doubt == 1
+
+
+@pytest.mark.slow
+def test_one_bank_stops_a_gateway_that_lacks_only_its_last_payment(tmp_path):
+    database, copy = tmp_path / "gateway.db", tmp_path / "copy.db"
+    with RunningNodes(tmp_path) as nodes:
+        del nodes.banks["SBI"]
+        nodes.start("gateway", "HDFC", "ICICI")
+        nodes.kill("gateway", signal.SIGTERM)
+        nodes.processes["gateway"].wait()
+        shutil.copy(database, copy)
+        nodes.start("gateway")
+        with nodes.client() as alice:
+            alice.pay("bob@HDFC", 1)
+        nodes.totals()  # The banks have now posted the payment.
+        nodes.kill("HDFC")
+        nodes.kill("ICICI")
+        nodes.kill("gateway", signal.SIGTERM)
+        nodes.processes["gateway"].wait()
+        copy.replace(database)
+        for path in list(tmp_path.glob("*commit-log*")):
+            if path.suffix != ".key":
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+        nodes.spawn("HDFC")
+        nodes.spawn("gateway")
+        wait_until(lambda: "HDFC" in nodes.status("gateway").gateway.diverged_banks, "the proof of HDFC")
+        assert any(warning.startswith("its database is stale") for warning in nodes.status("gateway").warnings)

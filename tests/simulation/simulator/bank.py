@@ -17,6 +17,7 @@ from nodes.core import consent
 from nodes.core.ledger import Account
 from nodes.core.models import AttemptKey, Prepare
 from nodes.gateway.banks.handshake import Challenge
+from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.simulation.simulator.network import GATEWAY, USERS, Message
@@ -43,6 +44,9 @@ class Stream(NamedTuple):
     """The writer of a real stream."""
 
 
+PROOFS = HeadProofs(b"the key of every simulated gateway")
+
+
 async def compare(state: BankState, asked: Challenge) -> pb.CompareHeadsResponse:
     """Answer the gateway's divergence check, as `BankService.CompareHeads` does."""
     entry = await state.store.chain_entry(asked.checkpoint.number) if asked.checkpoint else None
@@ -53,6 +57,7 @@ async def compare(state: BankState, asked: Challenge) -> pb.CompareHeadsResponse
         peer_checkpoint=pb.ChainHead(number=checkpoint.number, hash=checkpoint.hash) if checkpoint else None,
         knows_committed=asked.committed is None or await bank_batch.knows_committed(state, asked.committed),
         posted=key_to_proto(posted) if posted else None,
+        proof=state.proof,
     )
 
 
@@ -116,13 +121,17 @@ class Bank(Process):
         """Receive a message on the gateway's stream, and check the consent in its prepares."""
         epoch, batch = message.body
         consented = list(map(_has_consent, batch.prepares))
+        proof = PROOFS.issue(batch.head) if batch.head else b""  # A real stream adds it when it sends the batch.
         self.inbox.append(
-            Received(batch.prepares, consented, batch.decisions, self._stream(epoch), 1, head=batch.head)
+            Received(
+                batch.prepares, consented, batch.decisions, self._stream(epoch), 1, head=batch.head, proof=proof
+            )
         )
 
     def receive_decisions(self, message: Message) -> None:
         """Receive the response to an inquiry."""
-        self.inbox.append(Received([], [], message.body, None))
+        decisions, proof = message.body
+        self.inbox.append(Received([], [], decisions, None, proof=proof))
 
     def lose_stream(self) -> None:
         """Record that the stream is gone. Responses to earlier messages on it go nowhere."""

@@ -36,7 +36,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.wire.codec import head_from_proto
-from tests.simulation.simulator.bank import compare
+from tests.simulation.simulator.bank import PROOFS, compare
 from tests.simulation.simulator.clocks import ClockChecks
 from tests.simulation.simulator.network import API_KEY_LIMITS_MINOR, BANKS, CALLERS, CUSTOMERS, GATEWAY, Message
 from tests.simulation.simulator.oracle import require
@@ -87,7 +87,7 @@ class Engine(PaymentEngine):
 
     def __init__(self, gateway: "Gateway", world: "World") -> None:
         counters: Any = SimpleNamespace(committed=0, declined=0)
-        super().__init__(gateway.state, counters, record=_record_nothing, report=lambda _: None)
+        super().__init__(gateway.state, counters, record=_record_nothing, report=lambda _: None, proofs=PROOFS)
         self.clock = world.clocks.start(GATEWAY)
         self._queue = cast(Any, gateway)
         self._gateway, self._world = gateway, world
@@ -461,7 +461,7 @@ class Gateway(Process):
             self._output.inquiry_answers.append((bank, decisions))
             return
         self.inquiring -= 1
-        self._world.network.send(GATEWAY, bank, "receive_decisions", decisions)
+        self._world.network.send(GATEWAY, bank, "receive_decisions", (decisions, self.engine.prove_head()))
 
 
 def list_answers(result: gateway_batch.BatchResult) -> list[tuple[Call, Answer]]:

@@ -13,7 +13,7 @@ The kind of a message is the name of the receiver's method that handles it (`Wor
     receive_response    a bank     gateway    epoch, chain head, votes, contradictions
   outside the stream:
     inquire             a bank     gateway    in-doubt transactions
-    receive_decisions   gateway    a bank     their decisions
+    receive_decisions   gateway    a bank     their decisions, and the proof of its chain head
 
 Where the streams are real, their messages have the same kinds, and the body is a `Frame` (streams.py).
 """

@@ -156,7 +156,13 @@ class StreamConnection(BankConnection):
         self._world.loop.run_ready()
 
     async def _use(self, call: Any) -> None:
-        stream = BankStream(call, partial(self._engine.bank_responded, self.name), self._token_keys, self._epoch)
+        stream = BankStream(
+            call,
+            partial(self._engine.bank_responded, self.name),
+            self._token_keys,
+            self._epoch,
+            self._engine.divergence.proofs.issue,
+        )
         opened = stream, await stream.open()
         if self.is_connected:
             self._replacement = opened

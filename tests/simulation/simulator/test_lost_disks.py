@@ -18,7 +18,7 @@ from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from orchestrator.recovery.access import AccessChoice
 from tests.simulation.simulator import checkout_rules, rules
-from tests.simulation.simulator.bank import compare
+from tests.simulation.simulator.bank import PROOFS, compare
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS, GATEWAY, NODES, USERS
 from tests.simulation.simulator.observer import Observer
@@ -204,7 +204,7 @@ def test_a_gateway_with_a_stale_database_aborts_nothing_that_a_bank_has_posted(t
         _, copies = _run_and_crash(seed, tmp_path)
         gateway = complete(begin_epoch(SqliteGatewayStore(Disk(copies[GATEWAY]).connection), timeout_ms=1))
         disks = {name: Disk((tmp_path / f"{name}.db").read_bytes()) for name in BANKS}
-        divergence, held = DivergenceCheck(), {}
+        divergence, held = DivergenceCheck(proofs=PROOFS), {}
         for name, disk in disks.items():
             bank = complete(load_state(name, SqliteBankStore(disk.connection)))
             asked = complete(divergence.challenge(gateway, name))

@@ -30,6 +30,9 @@ class FakeConnection:
         self.may_respond = asyncio.Event()
         self.may_respond.set()
 
+    def disconnect(self, reason):
+        pass
+
     def send(self, batch):
         pass
 

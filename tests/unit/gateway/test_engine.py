@@ -202,8 +202,7 @@ async def test_the_chain_head_of_a_bank_becomes_a_peer_checkpoint(gateway):
 
 
 async def test_all_streams_close_when_the_gateways_database_is_found_to_be_stale(gateway):
-    for bank in ("HDFC", "ICICI"):
-        await gateway.handshake(bank, peer_checkpoint=pb.ChainHead(number=9, hash=b"h" * 32))
+    await gateway.handshake("HDFC", proof=gateway.engine.divergence.proofs.issue(ChainHead(9, 9, b"h" * 32)))
     assert all("has a checkpoint of entry 9" in bank.disconnect_reason for bank in gateway.banks)
 
 

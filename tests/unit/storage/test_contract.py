@@ -1141,6 +1141,14 @@ async def test_a_copy_of_the_registry_has_all_records_no_notes_and_only_pending_
     assert (await registry.count_pending(), await registry.note("a")) == ({"HDFC": 1, "SBI": 1}, "")
 
 
+async def test_a_bank_keeps_the_last_proof_that_it_stored(start):
+    node = await start("HDFC")
+    assert await node.store.gateway_proof() == b""
+    for proof in (b"first", b"\0\xff", b""):
+        await node.store.commit(LedgerChanges(outbox={"a": "1"}, proof=proof), ChainPage())
+    assert await (await node.restart()).gateway_proof() == b"\0\xff"
+
+
 async def test_the_outbox_keeps_the_latest_record_of_each_key_until_it_is_deleted(start):
     node = await start("HDFC")
     await node.store.commit(

@@ -8,9 +8,12 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.models import AttemptKey, Decision, Outcome, Reason, Transaction
+from nodes.core.records import Recovery
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
+from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import with_serial
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.unit.gateway.support import store_decisions
 
@@ -18,6 +21,9 @@ HEAD = ChainHead(3, 30, b"h" * 32)
 COMMITTED = AttemptKey(bytes(16), "alice", 1)
 CHALLENGE = Challenge(PeerCheckpoint("HDFC", HEAD.number, HEAD.hash), COMMITTED)
 NO_HISTORY = Challenge(None, None)
+KEY = b"k" * 32
+PROOF = HeadProofs(KEY, (2, 0)).issue(ChainHead(2, 2, b"h" * 32))
+"""The proof of the entry after the last one in `state`."""
 AGREES = pb.CompareHeadsResponse()
 REPORTS_STALE = pb.CompareHeadsResponse(peer_checkpoint=pb.ChainHead(number=9, hash=b"h" * 32))
 
@@ -64,7 +70,7 @@ async def test_matching_databases_pass(state):
 )
 async def test_a_divergence_names_the_stale_node_the_evidence_and_the_remedy(state, changes, node, evidence):
     error = await DivergenceCheck().check(state, "HDFC", CHALLENGE, response(**changes))
-    assert error.startswith("its database is stale" if node == "gateway" else "HDFC's database is stale")
+    assert error.startswith("HDFC claims" if node == "gateway" else "HDFC's database is stale")
     assert evidence in error
     assert f"`cluster recover {'' if node == 'gateway' else 'HDFC '}--reason WHY`" in error
 
@@ -75,27 +81,57 @@ async def test_a_transaction_that_an_operator_committed_is_not_missing(state):
     assert await DivergenceCheck().check(state, "HDFC", CHALLENGE, response(posted=key_to_proto(resolution))) == ""
 
 
-async def test_all_banks_are_rejected_once_two_report_the_gateway_stale(state):
+@pytest.mark.parametrize("number", [1, 2], ids=["rewritten", "only the last commit is missing"])
+async def test_one_proof_of_a_lost_entry_stops_the_gateway_even_if_the_bank_looks_stale_too(state, number):
     errors = []
     check = DivergenceCheck(errors.append)
-    for _ in range(2):
-        assert "only ICICI reports this" in await check.check(state, "ICICI", NO_HISTORY, REPORTS_STALE)
-    assert (await check.check(state, "SBI", NO_HISTORY, AGREES), errors) == ("", [])
-    assert await check.check(state, "AXIS", NO_HISTORY, REPORTS_STALE)
+    assert await check.check(state, "SBI", NO_HISTORY, response(proof=check.proofs.issue(state.chain.head))) == ""
+    proof = check.proofs.issue(replace(HEAD, number=number))
+    assert await check.check(state, "HDFC", CHALLENGE, response(entry=None, proof=proof))
     assert errors == [await check.check(state, "SBI", NO_HISTORY, AGREES)] == [check.gateway_error]
+    assert check.may_lack_records(["SBI"])
 
 
-async def test_a_withdrawn_report_no_longer_counts(state):
+async def test_any_number_of_banks_without_a_valid_proof_stop_only_themselves(state):
+    check = DivergenceCheck(pytest.fail, HeadProofs(KEY))
+    altered = [PROOF[:at] + bytes([PROOF[at] ^ 1]) + PROOF[at + 1 :] for at in range(len(PROOF))]
+    forgeries = [b"", PROOF[:-1], PROOF + b"x", HeadProofs(b"another key").issue(HEAD), *altered]
+    liars = {f"BANK{number}": proof for number, proof in enumerate(forgeries)}
+    for bank, proof in liars.items():
+        assert await check.check(
+            state, bank, NO_HISTORY, response(peer_checkpoint=head_to_proto(HEAD), proof=proof)
+        )
+    assert await check.check(state, "SBI", NO_HISTORY, AGREES) == ""
+    assert not check.may_lack_records([*liars, "SBI"])
+
+
+async def test_a_proof_with_a_former_key_does_not_keep_an_honest_bank_out(state):
+    former = response(proof=HeadProofs(KEY).issue(state.chain.head))
+    assert await DivergenceCheck(pytest.fail).check(state, "HDFC", CHALLENGE, former) == ""
+
+
+@pytest.mark.parametrize(
+    ("timeline", "is_recovered", "is_void"),
+    [(2, False, False), (1, True, False), (3, False, False), (7, False, True), (2, True, True), (3, True, True)],
+    ids=["old copy", "older timeline", "recreated", "restored", "exact recovery", "inexact recovery"],
+)
+async def test_only_a_later_restore_or_recovery_voids_a_proof(state, timeline, is_recovered, is_void):
+    recoveries = [Recovery(2, 1, "eve", "disk lost", 9, "[]")] * is_recovered
+    await state.store.commit(with_serial(GatewayChanges(recoveries=recoveries), timeline, 0))
+    proofs = await HeadProofs.load(KEY, state.store)
+    assert (await proofs.find_loss(state.store, "HDFC", PROOF) == "") is is_void
+    assert await proofs.find_loss(state.store, "HDFC", proofs.issue(HEAD))
+
+
+async def test_records_may_be_missing_until_all_banks_are_checked_and_while_all_claim_so(state):
     check = DivergenceCheck(pytest.fail)
-    assert await check.check(state, "ICICI", NO_HISTORY, REPORTS_STALE)
-    assert await check.check(state, "ICICI", NO_HISTORY, AGREES) == ""
-    assert await check.check(state, "AXIS", NO_HISTORY, REPORTS_STALE)
-
-
-async def test_records_may_be_missing_until_all_banks_are_checked_and_while_one_reports_so(state):
-    check = DivergenceCheck()
-    for bank, each, expected in (("AXIS", AGREES, True), ("ICICI", AGREES, False), ("ICICI", REPORTS_STALE, True)):
-        await check.check(state, bank, NO_HISTORY, each)
+    for bank, answer, expected in (
+        ("AXIS", AGREES, True),
+        ("ICICI", REPORTS_STALE, False),
+        ("AXIS", REPORTS_STALE, True),
+        ("ICICI", AGREES, False),
+    ):
+        await check.check(state, bank, NO_HISTORY, answer)
         assert check.may_lack_records(["ICICI", "AXIS"]) is expected
 
 

@@ -14,6 +14,7 @@ from interbank.v1 import payment_pb2 as pb
 from interbank.v1.account_pb2 import ListAccountsRequest
 from nodes.core.coordinator import Decided, Overloaded, Request
 from nodes.core.followups import refund_of
+from nodes.core.hash_chain import ChainHead
 from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.queries.lookup import find_original, parse_id
@@ -170,8 +171,10 @@ async def test_a_contradicted_payment_is_not_reported_as_missing(service, gatewa
 
 
 async def test_a_payment_is_not_reported_as_missing_while_the_database_may_be_stale(service, gateway):
-    for checkpoint, error in ((bank_pb2.ChainHead(number=99, hash=b"h" * 32), Unavailable), (None, NotFound)):
-        response = bank_pb2.CompareHeadsResponse(peer_checkpoint=checkpoint)
+    real = gateway.engine.divergence.proofs.issue(ChainHead(99, 0, b"h" * 32))
+    for proof, error in ((b"", NotFound), (real, Unavailable)):
+        claim = bank_pb2.ChainHead(number=99, hash=b"h" * 32)
+        response = bank_pb2.CompareHeadsResponse(peer_checkpoint=claim, proof=proof)
         await gateway.engine.divergence.check(gateway.state, "SBI", Challenge(None, None), response)
         with pytest.raises(error):
             await get_payment(service, 7)

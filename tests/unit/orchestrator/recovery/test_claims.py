@@ -1,0 +1,67 @@
+"""A recovery believes that a complete commit log lacks something only if a bank proves it."""
+
+import pytest
+
+from nodes.bank import batch as bank_batch
+from nodes.core.hash_chain import ChainHead
+from nodes.core.models import DecisionMessage, Prepare, Transaction
+from nodes.gateway.banks.head_proofs import HeadProofs
+from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.replay import Heads
+from orchestrator.recovery.rules import RecoveryError
+from tests.support.credentials import COMMIT_LOG_KEY
+from tests.support.in_process_cluster import OPENING_MINOR, complete
+from tests.support.recovery import declare_accounts, open_store, recover_files
+from tests.unit.orchestrator.recovery.test_commit_log import Logged
+
+UNKNOWN = ChainHead(99, 99, bytes(32))
+INVENTED = Transaction(bytes(16), "alice", "SBI", "bob", "SBI", 1, "INR", "")
+
+
+def post_invented_payment(nodes):
+    nodes.send("SBI", [Prepare(INVENTED, 1, None)], [])
+    nodes.send("SBI", [], [DecisionMessage(*INVENTED.key, 1, True)])
+
+
+def invent_epoch(nodes):
+    nodes.send("SBI", [Prepare(INVENTED, 9, None)], [])
+
+
+def invent_checkpoint(nodes):
+    nodes.now_us += 10_000_000
+    nodes.banks["SBI"].chain.add_checkpoint("gateway", UNKNOWN)
+    nodes.send("SBI", [], [DecisionMessage(*INVENTED.key, 1, False)])
+
+
+@pytest.mark.parametrize("is_gateway_lost", [False, True])
+@pytest.mark.parametrize("lie", [post_invented_payment, invent_epoch, invent_checkpoint])
+def test_a_false_claim_costs_only_the_ledger_that_makes_it(tmp_path, lie, is_gateway_lost):
+    cluster = Logged(tmp_path)
+    with cluster.running() as nodes:
+        declare_accounts(nodes.gateway.store, dict.fromkeys(("alice", "bob"), OPENING_MINOR), nodes.gateway.chain)
+        nodes.pay()
+        lie(nodes)
+    if is_gateway_lost:
+        cluster.database.unlink()
+    with pytest.raises(RecoveryError, match=r"SBI\.db") as raised:
+        cluster.recover(choice=AccessChoice.KEEP)
+    assert "HDFC" not in str(raised.value)
+    trusting = Heads([cluster.location], COMMIT_LOG_KEY, unauthenticated=True)
+    assert cluster.recover(heads=trusting, dry_run=True).uncertain
+
+    nodes.paths["SBI"].unlink()
+    result = recover_files(nodes.paths, cluster.location)
+    assert (result.is_exact, list(result.banks)) == (True, ["SBI"])
+
+
+def test_a_proof_outlasts_late_messages_and_a_kill_and_is_void_after_the_recovery_that_it_causes(tmp_path):
+    cluster = Logged(tmp_path)
+    with cluster.running() as nodes:
+        proof = complete(HeadProofs.load(COMMIT_LOG_KEY, nodes.gateway.store)).issue(UNKNOWN)
+        messages = [bank_batch.Received([], [], [], None, proof=value) for value in (proof, b"")]
+        complete(bank_batch.process_batch(nodes.banks["HDFC"], messages, 1, lambda _: None))
+        nodes.pay()
+    assert cluster.recover(choice=AccessChoice.KEEP).uncertain
+    with open_store(nodes.paths["HDFC"]) as store:
+        assert complete(store.gateway_proof()) == proof
+    assert cluster.recover() is None
