@@ -48,7 +48,7 @@ from nodes.core.registry import (
 from nodes.core.replay import RecoveryError
 from nodes.core.roles import Role
 from nodes.gateway.batch import begin_epoch
-from nodes.gateway.registry.retirement import find_obligations
+from nodes.gateway.services.retirement import find_obligations
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.interface import GatewayStore
