@@ -12,22 +12,25 @@ applies these rules:
     ===========  ======================================  ====================================================
     own clock    what the banks report                   result
     ===========  ======================================  ====================================================
-    unconfirmed  at least half of the banks agree        the clock is confirmed
+    unconfirmed  some banks agree, and no other time     the clock is confirmed
+                 has the support of more banks
     jumped       more banks agree with the new time      the clock is confirmed at the new time, for example
                  than with the old time                  after a laptop wakes from sleep
     jumped       anything else                           the clock is wrong; the process keeps time with its
                                                          monotonic clock
-    any other    a majority of the banks disagree, and   the clock is wrong and unconfirmed; the process uses
-                 that majority is at least two banks     the banks' time
-    confirmed    a single bank disagrees                 that bank's clock is wrong
+    any other    more banks, and at least two, agree     the clock is wrong and unconfirmed; the process uses
+                 with each other on another time         the banks' time
+    confirmed    any other disagreement                  the clocks of the disagreeing banks are wrong
     ===========  ======================================  ====================================================
 
 A bank does not count against the gateway if a jump of the bank's own clock explains the difference. If a cluster
 has only one bank, that bank alone can outvote an unconfirmed clock.
 
-Sources: CockroachDB's maximum offset; TigerBeetle's cluster clock, for the intervals and the monotonic clock.
+Sources: CockroachDB's maximum offset; TigerBeetle's cluster clock, for the intervals and the monotonic clock;
+Marzullo's algorithm, for the largest group of clocks that agree.
 """
 
+from bisect import bisect_left
 from collections.abc import Mapping
 from types import MappingProxyType
 
@@ -188,17 +191,31 @@ class ClockCheck:
 
     def _count_banks(self, differing: Mapping[str, Sample], origin_us: int) -> None:
         """Let the banks outvote or confirm a clock that has not jumped."""
-        against = sorted(
-            (bank for bank, sample in differing.items() if not self._agrees(sample, origin_us + sample.jump_us)),
-            key=lambda bank: differing[bank].origin_us,
-        )
-        support = len(self.banks) - len(against)
+        dissenting = [
+            bank for bank, sample in differing.items() if not self._agrees(sample, origin_us + sample.jump_us)
+        ]
+        support = len(self.banks) - len(dissenting)
+        against = self._largest_agreeing_group(dissenting)
         quorum = 1 if self.bank_count == 1 and self._origin_us is None else 2
         if len(against) > support and len(against) >= quorum:
             median = differing[against[len(against) // 2]]
             self._origin_us, self._outvoted_by = None, (median, tuple(sorted(against)))
         elif support and support >= len(against) + self.awaited_count:
             self._confirm(origin_us)
+
+    def _largest_agreeing_group(self, banks: list[str]) -> list[str]:
+        """Return the largest group of ``banks`` whose clocks all agree with each other, earliest clock first."""
+        if not banks:
+            return []
+        samples = sorted(((bank, self.banks[bank]) for bank in banks), key=lambda entry: entry[1].origin_us)
+        # Each sample allows an interval of origins, and the most intervals overlap where one of them starts.
+        ends_us = sorted(
+            sample.origin_us + sample.answered_at_us - sample.asked_at_us + self.max_offset_us
+            for _, sample in samples
+        )
+        starts_us = [sample.origin_us for _, sample in samples]
+        last = max(range(len(samples)), key=lambda index: index - bisect_left(ends_us, starts_us[index]))
+        return [bank for bank, sample in samples[: last + 1] if self._agrees(sample, starts_us[last])]
 
 
 def describe_offset(offset_us: int) -> str:

@@ -8,7 +8,7 @@ from nodes.core.clocks import ClockCheck, Reading, Sample, describe_offset
 
 S, HOUR, DAY = 1_000_000, 3600, 86_400
 ORIGIN_US = 1_800_000_000 * S
-NAMES = "HDFC", "ICICI", "SBI"
+NAMES = "HDFC", "ICICI", "SBI", "UCO", "YES"
 
 
 class Process:
@@ -67,11 +67,12 @@ def summarize(verdict):
         (3, (DAY, DAY, 0), "wrong"),
         (2, (DAY,), "unconfirmed HDFC"),
         (2, (-HOUR, -HOUR), "wrong"),
+        (2, (HOUR, -300), "unconfirmed HDFC ICICI"),
         (1, (DAY,), "wrong"),
         (2, (0, 2**40), "trusted ICICI"),
     ],
 )
-def test_a_gateway_that_starts_needs_half_of_the_banks_that_it_reaches(bank_count, banks, expected):
+def test_a_gateway_that_starts_needs_as_many_banks_as_support_any_other_time(bank_count, banks, expected):
     assert summarize(Process(bank_count=bank_count).hear(*banks)) == expected
 
 
@@ -108,6 +109,31 @@ def test_a_running_gateway_needs_two_banks_to_be_outvoted_and_their_agreement_to
     assert summarize(gateway.hear(*banks)) == expected
     gateway.offset_s = 0
     assert summarize(gateway.hear(*[0] * len(banks))) == "trusted"
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize(
+    ("banks", "expected"),
+    [
+        ((HOUR, -300, 0), "trusted HDFC ICICI"),
+        ((HOUR, HOUR + 31, 0), "trusted HDFC ICICI"),
+        ((HOUR, HOUR + 30, 0), "wrong"),
+        ((HOUR, HOUR, DAY, 0, 0), "trusted HDFC ICICI SBI"),
+        ((HOUR - 20, HOUR, HOUR + 20, 0, 0), "trusted HDFC ICICI SBI"),
+        ((-DAY, HOUR, HOUR, DAY, 0), "wrong"),
+    ],
+)
+def test_only_banks_that_agree_with_each_other_outvote_the_gateway(banks, expected, is_running):
+    gateway = Process(bank_count=len(banks))
+    if is_running:
+        gateway.hear(*[0] * len(banks))
+    assert summarize(gateway.hear(*banks)) == expected
+
+
+def test_an_outvoted_gateway_uses_the_time_of_the_banks_that_agree_and_names_only_them():
+    gateway = Process(DAY, bank_count=5)
+    verdict = gateway.hear(0, HOUR, 0, 2 * HOUR, 3 * HOUR)
+    assert (verdict.witnesses, verdict.offset_us, gateway.error_s) == (("HDFC", "SBI"), DAY * S, 0)
 
 
 def test_a_jump_changes_the_verdict_at_once_and_never_changes_the_time():
