@@ -7,7 +7,8 @@ difference between the running totals at its two ends. Closing a window therefor
 number of payments, and does not involve the banks.
 
 To settle a window, the operator confirms that the banks have paid each other outside the cluster. Each `Debt` of
-the window is then cancelled by one transaction. Windows are settled in order.
+the window is then cancelled by one transaction. Each pair of banks settles its debts in the order of the
+windows, independently of the other pairs. An absent bank therefore delays only its own debts.
 
 Once all banks have applied the same decisions, the amount that one bank records as owing to another equals the
 amount that the other bank records as being owed, so the positions sum to zero. If they do not, a transaction was
@@ -15,7 +16,7 @@ posted at only one of its banks.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -38,6 +39,11 @@ class Debt(Record, frozen=True):
     creditor: str
     amount_minor: int
     currency: str
+
+    @property
+    def banks(self) -> frozenset[str]:
+        """The debtor and the creditor, in no order."""
+        return frozenset((self.debtor, self.creditor))
 
     @property
     def reference(self) -> IdempotencyKey:
@@ -120,6 +126,8 @@ class Windows:
 
     def __init__(self, stored: Sequence[Window] = ()) -> None:
         self.closed: dict[int, Window] = {}
+        self.unpaid: dict[int, dict[frozenset[str], Debt]] = {}
+        """For each closed window that is not yet settled, its debts without a settlement, by `Debt.banks`."""
         self.credit_minor = Counter[str]()
         """For each bank, the sum of its net credits over the closed windows in which it is still owed money."""
         self._positions: dict[int, Counter[str]] = {}
@@ -135,16 +143,19 @@ class Windows:
                 self._counts[pair] += flow.count
                 self._gross[pair] += flow.gross_minor
             self._positions[window.number] = Counter()
+            self.unpaid[window.number] = {debt.banks: debt for debt in window.debts()}
             for debt in window.debts():
                 self._shift(debt, debt.amount_minor)
         if window.settled_at_us:
             self.credit_minor -= +self._positions.pop(window.number, Counter())
+            self.unpaid.pop(window.number, None)
         self.closed[window.number] = window
 
     def cancel(self, debt: Debt) -> None:
         """Remove a debt from the positions of its window, after its settlement has committed."""
         if debt.window in self._positions:
             self._shift(debt, -debt.amount_minor)
+            self.unpaid[debt.window].pop(debt.banks, None)
 
     def _shift(self, debt: Debt, amount_minor: int) -> None:
         positions = self._positions[debt.window]
@@ -176,9 +187,14 @@ class Windows:
         """Return the number of the window, closed or open, that contains the decision numbered ``sequence``."""
         return 1 + next((window.number for window in reversed(self.closed.values()) if window.until < sequence), 0)
 
-    def next_to_settle(self) -> Window | None:
-        """Return the oldest closed window that is not yet settled, or None."""
-        return next((window for window in self.closed.values() if not window.settled_at_us), None)
+    def due_window(self, debt: Debt) -> int:
+        """Return the number of the window that the two banks of an unpaid ``debt`` must settle next."""
+        return min(number for number, debts in self.unpaid.items() if debt.banks in debts)
+
+    def settled_debts(self, window: Window) -> list[Debt]:
+        """Return the debts of a window whose settlements have committed."""
+        unpaid = self.unpaid.get(window.number, {})
+        return [debt for debt in window.debts() if window.closed_at_us and debt.banks not in unpaid]
 
 
 def _pairs(flows: Flows) -> Iterator[tuple[tuple[str, str], Flow]]:
@@ -220,19 +236,28 @@ def clearing_of(accounts: Iterable[Account]) -> dict[str, Clearing]:
     return {currency: Clearing(paid_in[currency], debts) for currency, debts in due_to.items()}
 
 
-def check_positions(positions: Positions) -> list[str]:
-    """Return an error message for each pair of banks whose clearing accounts do not mirror each other."""
+def check_positions(positions: Positions, absent: Container[str] = ()) -> list[str]:
+    """Return an error message for each pair of banks whose clearing accounts do not mirror each other.
+
+    Debts to and from the ``absent`` banks, whose positions are unknown, are not checked.
+    """
+    return list(find_imbalances(positions, absent).values())
+
+
+def find_imbalances(positions: Positions, absent: Container[str]) -> dict[tuple[str, str, str], str]:
+    """Return the messages of `check_positions`, keyed by the currency and the two banks."""
     owed: dict[tuple[str, str, str], int] = {}
     for bank, currencies in positions.items():
         for currency, clearing in currencies.items():
             for other, due_minor in clearing.due_to.items():
                 pair = currency, min(bank, other), max(bank, other)
                 owed[pair] = owed.get(pair, 0) + due_minor
-    return [
-        f"{one} and {other} disagree by {format_amount(abs(gap), currency)} {currency} on what they owe each other"
+    return {
+        (currency, one, other): f"{one} and {other} disagree by {format_amount(abs(gap), currency)} {currency}"
+        " on what they owe each other"
         for (currency, one, other), gap in sorted(owed.items())
-        if gap
-    ]
+        if gap and one not in absent and other not in absent
+    }
 
 
 def sum_paid_in(positions: Positions) -> dict[str, int]:

@@ -87,10 +87,9 @@ METRICS = {
         "The largest fraction of a daily limit that any user has used, where 1 is the whole limit."
     ),
     "users_near_daily_limit": "The number of users who have used at least 80% of their daily limit.",
-    "money_conserved": "1 if the banks' ledgers balanced at the most recent balance check, otherwise 0.",
-    "money_conserved_age_seconds": (
-        "The time since the most recent check that the banks' ledgers balance, in seconds."
-    ),
+    "money_conserved": "1 if all banks' ledgers balanced at the most recent balance check, or 0 if some did not.",
+    "money_conserved_age_seconds": "The time since a balance check last read every bank's ledger, in seconds.",
+    "money_unchecked": "1 for each bank that the most recent balance check could not read.",
     "bank_connected": "1 if the bank reports that the gateway is connected to it, otherwise 0.",
     "bank_in_doubt": (
         "The number of transactions that are in doubt: the bank has voted yes, but has not received the gateway's"
@@ -188,8 +187,11 @@ def _gateway_samples(gateway: GatewayStatus) -> Iterator[Sample]:
     yield "daily_limit_used_max_ratio", {}, max(shares, default=0)
     yield "users_near_daily_limit", {}, gateway.users_near_daily_limit
     if gateway.balance_check:
-        yield "money_conserved", {}, not gateway.balance_check_failed
-        yield "money_conserved_age_seconds", {}, gateway.balance_check_age_ms / 1000
+        for name in gateway.unchecked_banks:
+            yield "money_unchecked", {"bank": name}, 1
+        if gateway.balance_check_failed or not gateway.unchecked_banks:
+            yield "money_conserved", {}, not gateway.balance_check_failed
+        yield "money_conserved_age_seconds", {}, (gateway.unchecked_for_ms or gateway.balance_check_age_ms) / 1000
 
 
 @dataclass(frozen=True)

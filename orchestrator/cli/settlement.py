@@ -9,7 +9,7 @@ import click
 
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import AUDIT_FAILED, CommandError
+from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE, CommandError
 
 if TYPE_CHECKING:
     from interbank.v1.settlement_pb2 import Window
@@ -47,7 +47,9 @@ def positions(*, output: str, folder: ClusterFolder) -> None:
     so they should sum to zero. If there are more than ten banks, use `-o wide` to see the amount between each pair
     of banks.
 
-    The exit code is 0, or 8 if the positions do not sum to zero.
+    If a bank is unavailable, the command shows the other banks' positions, which then need not sum to zero.
+
+    The exit code is 8 if two banks disagree on their debts, 9 if a bank could not be read, and otherwise 0.
 
     \b
     Examples:
@@ -62,9 +64,13 @@ def positions(*, output: str, folder: ClusterFolder) -> None:
     click.echo(
         json.dumps(result.to_json()) if output == "json" else "\n".join(result.describe(wide=output == "wide"))
     )
-    if imbalances := check_positions(result.positions):
+    if result.absent:
+        click.echo(f"Not read or checked: {', '.join(result.absent)}. See `cluster status`.", err=True)
+    if imbalances := check_positions(result.positions, result.absent):
         click.echo("\n".join(imbalances), err=True)
         sys.exit(AUDIT_FAILED)
+    if result.absent:
+        sys.exit(INCOMPLETE)
 
 
 @settlement.command()
@@ -130,12 +136,22 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
       cluster settlement close
       cluster settlement close 7 -o json
     """
-    from interbank import ClientError, retry
+    from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
+
+    from interbank import ClientError, Unavailable, retry
+    from interbank.deadlines import deadlines
 
     with _connect(folder) as gateway:
         number = number or gateway.get_window().number
+        # A gateway that has started without one of its banks closes no window until its grace period has ended.
+        retrying = Retrying(
+            retry=retry_if_exception_type(Unavailable),
+            stop=stop_after_delay(deadlines.startup_grace_s),
+            wait=wait_fixed(0.5),
+            reraise=True,
+        )
         try:
-            response = gateway.close_window(number, actor)
+            response = retrying(gateway.close_window, number, actor)
         except (ClientError, KeyboardInterrupt) as error:
             if not isinstance(error, ClientError) or retry.is_transient(error):
                 repeat = f"`cluster settlement close {number}`, which cannot close the next window"
@@ -160,8 +176,9 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
 def settle(*, number: int, reference: str, actor: str, output: str, folder: ClusterFolder) -> None:
     """Record that the banks have paid the debts of a closed settlement window outside the cluster.
 
-    WINDOW is the number of the window, as shown by `cluster settlement ls`. Windows must be settled in order.
-    Settling a window removes its debts from the banks' positions.
+    WINDOW is the number of the window, as shown by `cluster settlement ls`. Settling a window removes its debts
+    from the banks' positions. Each pair of banks settles its debts in the order of the windows. If a bank is
+    unavailable, the command settles the other banks' debts, and lists the debts that must wait.
 
     It is safe to repeat the command. If it was interrupted, it continues where it stopped.
 
@@ -177,6 +194,7 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
         response = gateway.settle_window(number, reference, actor)
     if response.remaining:
         remaining = "".join(f"\n  {describe_debt(each)}: {each.error}" for each in response.remaining)
+        _print(response.window, output, replayed=False)
         raise CommandError(
             f"window {number} is not settled yet; run the same command again to record the rest:{remaining}"
         )

@@ -71,6 +71,7 @@ class BalanceCheck(NamedTuple):
     at: float
     details: str
     has_failed: bool
+    unchecked: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -109,7 +110,8 @@ class History:
         if summary := counters.get("balance_check"):
             checked_at = leader.checked_at - counters["balance_check_age_ms"] / 1000
             details = counters.get("balance_check_details") or summary  # release 1.2 sends only the summary
-            self.balance_check = BalanceCheck(checked_at, details, counters["balance_check_failed"])
+            unchecked = tuple(counters.get("unchecked_banks", ()))
+            self.balance_check = BalanceCheck(checked_at, details, counters["balance_check_failed"], unchecked)
         if self.samples and 0 <= now - self.samples[-1].at < _SAMPLE_INTERVAL_S:
             return
         if not counters:
@@ -122,13 +124,15 @@ class History:
     def judge_ledgers(self, now: float) -> str:
         """Return the state of the latest ledger check.
 
-        The result is ``unchecked``, ``failed``, ``stale``, ``before-fault`` or ``balanced``.
+        The result is ``unchecked``, ``failed``, ``stale``, ``partial``, ``before-fault`` or ``balanced``.
         """
         check = self.balance_check
         if check is None or check.has_failed:
             return "failed" if check else "unchecked"
         if not self.gateway or self.gateway["balance_check_error"] or now - check.at > _STALE_AFTER_S:
             return "stale"
+        if check.unchecked:
+            return "partial"
         return "before-fault" if any(fault.started_at > check.at for fault in self.faults) else "balanced"
 
     def _track_faults(self, now: float) -> None:

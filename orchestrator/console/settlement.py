@@ -28,7 +28,7 @@ async def settlement(
 ) -> Response:
     """Show the net debit caps, and the settlement windows with numbers below ``before``.
 
-    The positions require a response from every bank, so they are sent later through the live stream.
+    The positions may have to wait for a slow bank, so they are sent later through the live stream.
     """
     return page(request, "settlement.html.j2", **await _read_summary(console, session, before))
 
@@ -59,14 +59,17 @@ async def _read_summary(console: StaffConsole, session: Session, before: int) ->
 
 async def _read_positions(console: StaffConsole, session: Session) -> dict[str, Any]:
     try:
-        query = operator_pb2.CreateSnapshotRequest()
+        query = operator_pb2.CreateSnapshotRequest(allow_absent=True)
         snapshot = await session.call(
             console, lambda gateway: gateway.operator.CreateSnapshot, query, deadlines.positions_s
         )
     except ClientError as error:
         return {"error": error.message}
     positions = positions_from_proto(snapshot.banks)
-    return {"positions": Settlement("", snapshot.head.last_sequence, positions).to_json()}
+    return {
+        "positions": Settlement("", snapshot.head.last_sequence, positions).to_json(),
+        "absent": sorted(snapshot.absent_banks),
+    }
 
 
 @router.get("/{number}")

@@ -237,7 +237,7 @@ class AdminClient(Connection):
         return self._call(lambda: self._settlement.CloseWindow, request)
 
     def settle_window(self, number: int, reference: str, actor: str) -> settlement_pb2.SettleWindowResponse:
-        """Mark the debts of the oldest closed window as settled. Call again until ``remaining`` is empty."""
+        """Mark the debts of a closed window as settled. Call again until ``remaining`` is empty."""
         request = settlement_pb2.SettleWindowRequest(number=number, reference=reference, actor=actor)
         return self._call(lambda: self._settlement.SettleWindow, request, timeout=deadlines.slow_call_s)
 

@@ -27,6 +27,8 @@ class Settlement(NamedTuple):
     at: str
     decisions: int
     positions: Positions
+    absent: Sequence[str] = ()
+    """The banks whose ledgers could not be read."""
 
     def describe(self, *, wide: bool = False) -> list[str]:
         """Return a table for each currency, and a line with the time.
@@ -36,7 +38,7 @@ class Settlement(NamedTuple):
         lines: list[str] = []
         for currency in sorted({currency for currencies in self.positions.values() for currency in currencies}):
             banks = sorted(bank for bank, currencies in self.positions.items() if currency in currencies)
-            others = banks if wide or len(banks) <= _BILATERAL_COLUMNS_MAX else []
+            others = sorted([*banks, *self.absent]) if wide or len(banks) <= _BILATERAL_COLUMNS_MAX else []
             rows = [["BANK", *(f"WITH {bank}" for bank in others), "NET", "CURRENCY"]]
             total_minor = 0
             for bank in banks:
@@ -59,6 +61,7 @@ class Settlement(NamedTuple):
                 "currency": currency,
                 "net_minor": -sum(clearing.due_to.values()),
                 "owed_by_minor": {other: -due_minor for other, due_minor in sorted(clearing.due_to.items())},
+                "absent_banks": list(self.absent),
             }
             for bank, currencies in sorted(self.positions.items())
             for currency, clearing in sorted(currencies.items())
@@ -66,14 +69,15 @@ class Settlement(NamedTuple):
 
 
 def current_settlement(config: ClusterConfig) -> Settlement:
-    """Return the positions of a running cluster. Raises `interbank.ClientError` while a node is unavailable."""
+    """Return the positions of a running cluster. Raises `interbank.ClientError` without the gateway."""
     with connect_gateway(config) as gateway:
         for _ in range(_ATTEMPTS):
-            snapshot = gateway.take_snapshot()
+            snapshot = gateway.take_snapshot(allow_absent=True)
             positions = positions_from_proto(snapshot.banks)
-            if not check_positions(positions):
+            if not check_positions(positions, snapshot.absent_banks):
                 break
-    return Settlement(datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), snapshot.head.last_sequence, positions)
+    at = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return Settlement(at, snapshot.head.last_sequence, positions, sorted(snapshot.absent_banks))
 
 
 # -- windows --------------------------------------------------------------------
@@ -110,7 +114,10 @@ def describe_report(window: pb.Window) -> list[str]:
         net = _signed(int(each.net_minor), each.currency)
         rows.append((each.bank, f"{each.out_count:,}", out, f"{each.in_count:,}", in_, within, net, each.currency))
     lines += render_table(rows) if window.banks else []
-    debts = [describe_debt(each, "paid" if window.settled_by else "pays") for each in window.debts]
+    debts = [
+        describe_debt(each, "paid" if window.settled_by or each in window.settled_debts else "pays")
+        for each in window.debts
+    ]
     return lines + (debts or ["No bank owes anything to another bank for this window."])
 
 
@@ -122,7 +129,9 @@ def describe_debt(debt: pb.Debt, verb: str = "pays") -> str:
 def summary_to_json(window: pb.Window) -> dict[str, object]:
     """Return the JSON summary of a window, without its report. Times are in RFC 3339 format, or None."""
     document = {
-        name: getattr(window, name) for name in window.DESCRIPTOR.fields_by_name if name not in ("banks", "debts")
+        name: getattr(window, name)
+        for name in window.DESCRIPTOR.fields_by_name
+        if name not in ("banks", "debts", "settled_debts")
     }
     times = {name: at for name, at in document.items() if isinstance(at, Timestamp)}
     return (
@@ -137,6 +146,7 @@ def report_to_json(window: pb.Window) -> dict[str, object]:
     return summary_to_json(window) | {
         "banks": [*map(_row_to_json, window.banks)],
         "debts": [*map(_row_to_json, window.debts)],
+        "settled_debts": [*map(_row_to_json, window.settled_debts)],
     }
 
 

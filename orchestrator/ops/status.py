@@ -179,7 +179,7 @@ def _node_warnings(node: NodeStatus, nodes: Nodes) -> Iterator[NodeWarning]:
     if node.role in WEB and not any(each.is_ready for each in (node, *others)) and not is_down(nodes):
         yield NodeWarning(WarningCode.WEB_NOT_SERVING, "is not serving; payments over gRPC are not affected")
     yield from _replica_warnings(node, others)
-    if (error := node.counters.get("balance_check_error")) and _is_balance_check_overdue(nodes):
+    if (error := _balance_check_obstacle(node.counters)) and _is_balance_check_overdue(nodes):
         text = f"cannot check whether the ledgers balance: {error}; run `cluster audit`"
         yield NodeWarning(WarningCode.BALANCE_CHECK_OVERDUE, text)
     yield from _stale_credentials(node, nodes)
@@ -216,14 +216,20 @@ def _stale_credentials(node: NodeStatus, nodes: Nodes) -> Iterator[NodeWarning]:
         yield NodeWarning(WarningCode.REVOCATIONS_OUTDATED, text)
 
 
+def _balance_check_obstacle(counters: Counters) -> str:
+    """Return why the gateway cannot check every bank's ledger, or an empty string."""
+    unchecked = ", ".join(counters.get("unchecked_banks", ()))
+    return counters.get("balance_check_error") or (f"no response from {unchecked}" if unchecked else "")
+
+
 def _is_balance_check_overdue(nodes: Nodes) -> bool:
     """Return whether the balance check has long been unable to run, although no node is down or has restarted."""
     counters = _gateway_counters(nodes)
-    if not counters.get("balance_check_error") or not all_ready(nodes):
+    if not _balance_check_obstacle(counters) or not all_ready(nodes):
         return False
     ages_s = [_uptime_s(node.started_at) for node in nodes if node.started_at and node.role not in WEB]
     if counters.get("balance_check"):
-        ages_s.append(counters["balance_check_age_ms"] / 1000)
+        ages_s.append((counters.get("unchecked_for_ms") or counters["balance_check_age_ms"]) / 1000)
     return min(ages_s, default=0) > _BALANCE_CHECK_LIMIT_S
 
 

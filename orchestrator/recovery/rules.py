@@ -145,14 +145,13 @@ def settle_again(
 
     Such a window must have been settled during the lost part of the history.
     """
-    # Windows are settled in order, so one without debts was settled if the settling of a later one has begun.
+    # A window without debts leaves no trace. It counts as settled if the settling of a later one has begun.
     reached = max([0, *(window_number(order) for order, _ in settlements), *(debt.window for debt in cancelled)])
-    settled = []
-    for window in (closed for closed in windows.closed.values() if not closed.settled_at_us):
-        if window.number > reached or not cancelled.issuperset(window.debts()):
-            break
-        settled.append(replace(window, settled_at_us=now_us, settled_by=actor))
-    return settled
+    return [
+        replace(window, settled_at_us=now_us, settled_by=actor)
+        for window in windows.closed.values()
+        if not window.settled_at_us and window.number <= reached and cancelled.issuperset(window.debts())
+    ]
 
 
 def recover_windows(
@@ -161,16 +160,19 @@ def recover_windows(
     """Return replacements for the lost windows after ``last`` that `RebuiltRecords.settlements` refer to.
 
     A replacement window covers no decisions. Its flows are the amounts that the settlements paid, so that the open
-    window is left with exactly the amounts that are still owed. A single settled window replaces all of the lost
+    window is left with exactly the amounts that are still owed. A single settled window replaces each run of lost
     windows, except that a window with an in-doubt settlement is kept separate and unsettled. Settling that window
     again completes it, however the in-doubt settlement is resolved.
     """
     lost = {each.reference: each for each, _ in settlements if window_number(each) > last.number}
     in_doubt = {window_number(each) for each, is_committed in settlements if not is_committed}
-    highest = max(set(map(window_number, lost.values())) - in_doubt, default=0)
+    replaced_by: dict[int, int] = {}
+    for is_in_doubt, run in groupby(sorted(map(window_number, lost.values())), in_doubt.__contains__):
+        numbers = list(run)
+        replaced_by |= {number: number if is_in_doubt else numbers[-1] for number in numbers}
     flows: dict[int, Flows] = {}
     for transaction in lost.values():
-        number = window_number(transaction) if window_number(transaction) in in_doubt else highest
+        number = replaced_by[window_number(transaction)]
         owed = flows.setdefault(number, {}).setdefault(transaction.payee_bank, {})
         owed.setdefault(transaction.payer_bank, Flow(transaction.currency)).gross_minor += transaction.amount_minor
     closed = Window(0, last.until, last.until, {}, last.closed_at_us, now_us, actor, is_recovered=True)

@@ -80,6 +80,8 @@ class Counters(TypedDict, total=False):
     balance_check_failed: bool
     balance_check_age_ms: int
     balance_check_error: str
+    unchecked_banks: list[str]
+    unchecked_for_ms: int
     net_debit_caps: list[_LimitUse]
     daily_limits: list[_LimitUse]
     rejections: list[_Rejections]

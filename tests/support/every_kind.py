@@ -110,7 +110,7 @@ def assert_behaves_like(history: SimpleNamespace, folder: Path) -> None:
     assert cluster.submit(expiry_of(due.transaction, DEADLINE_US)).decision.is_committed
 
     assert close(cluster).number > 2
-    while window := gateway.windows.next_to_settle():
+    for window in [gateway.windows.closed[number] for number in gateway.windows.unpaid]:
         settle(cluster, window)
     clearing = [each for name in ("HDFC", "ICICI") for each in _accounts(cluster)[name] if each.name[1].isupper()]
     assert [each.posted for each in clearing] == [0, 0]

@@ -473,6 +473,8 @@ class GatewayStatus(google.protobuf.message.Message):
     SECOND_APPROVER_FIELD_NUMBER: builtins.int
     WAITING_PROPOSALS_FIELD_NUMBER: builtins.int
     BALANCE_CHECK_DETAILS_FIELD_NUMBER: builtins.int
+    UNCHECKED_BANKS_FIELD_NUMBER: builtins.int
+    UNCHECKED_FOR_MS_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     """The gateway's current epoch. The epoch is a counter that increases each time the gateway starts or a new
     leader takes over.
@@ -517,6 +519,10 @@ class GatewayStatus(google.protobuf.message.Message):
     """The totals or the differences that the most recent balance check found, as human-readable text. Unlike
     `balance_check`, it does not include the verdict.
     """
+    unchecked_for_ms: builtins.int
+    """If `unchecked_banks` is not empty, the time since a balance check last read every bank, in milliseconds. If no
+    check has done so, this is the time since the gateway started.
+    """
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankConnectionStatus]:
         """The state of the gateway's connection to each bank."""
@@ -552,6 +558,10 @@ class GatewayStatus(google.protobuf.message.Message):
         pending when they connected.
         """
 
+    @property
+    def unchecked_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The names of the banks that the most recent balance check could not read. Its result covers only the others."""
+
     def __init__(
         self,
         *,
@@ -577,8 +587,10 @@ class GatewayStatus(google.protobuf.message.Message):
         second_approver: builtins.bool = ...,
         waiting_proposals: builtins.int = ...,
         balance_check_details: builtins.str = ...,
+        unchecked_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        unchecked_for_ms: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_details", b"balance_check_details", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_details", b"balance_check_details", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "unchecked_banks", b"unchecked_banks", "unchecked_for_ms", b"unchecked_for_ms", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
 
 Global___GatewayStatus: typing_extensions.TypeAlias = GatewayStatus
 

@@ -73,6 +73,7 @@ class Window(google.protobuf.message.Message):
     TRANSFERS_FIELD_NUMBER: builtins.int
     BANKS_FIELD_NUMBER: builtins.int
     DEBTS_FIELD_NUMBER: builtins.int
+    SETTLED_DEBTS_FIELD_NUMBER: builtins.int
     number: builtins.int
     """The number of the window. Windows are numbered consecutively, starting at 1."""
     state: Global___WindowState.ValueType
@@ -125,6 +126,12 @@ class Window(google.protobuf.message.Message):
     def debts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Debt]:
         """The net debts between pairs of banks that result from the window's transfers."""
 
+    @property
+    def settled_debts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Debt]:
+        """The items of `debts` that have been cleared in the banks' ledgers. A closed window can be partly settled, for
+        example while one bank is unavailable.
+        """
+
     def __init__(
         self,
         *,
@@ -142,9 +149,10 @@ class Window(google.protobuf.message.Message):
         transfers: builtins.int = ...,
         banks: collections.abc.Iterable[Global___WindowPosition] | None = ...,
         debts: collections.abc.Iterable[Global___Debt] | None = ...,
+        settled_debts: collections.abc.Iterable[Global___Debt] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at", "settled_at", b"settled_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "number", b"number", "opened_at", b"opened_at", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "number", b"number", "opened_at", b"opened_at", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]) -> None: ...
 
 Global___Window: typing_extensions.TypeAlias = Window
 

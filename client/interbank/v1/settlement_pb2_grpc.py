@@ -93,13 +93,15 @@ class SettlementServiceServicer(object):
 
     def SettleWindow(self, request, context):
         """Confirms that the banks have paid a window's debts outside the cluster, and clears each debt in the ledgers of
-        both banks. Windows must be settled in order.
+        both banks. Each pair of banks settles its debts in the order of the windows. A debt is returned in
+        `remaining` if one of its banks is unavailable, or if the same two banks have an unsettled debt in an earlier
+        window. The other debts are still cleared.
 
         Errors:
 
         - `NOT_FOUND`: the window does not exist yet.
-        - `FAILED_PRECONDITION`: the window is still open, an earlier window is not settled, or the change is waiting
-        for a second operator (see `ProposalService`).
+        - `FAILED_PRECONDITION`: the window is still open, or the change is waiting for a second operator (see
+        `ProposalService`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -56,6 +56,9 @@ class GatewayStatusReporter:
             gateway.balance_check, gateway.balance_check_failed = check.summary, check.has_failed
             gateway.balance_check_details = check.details
             gateway.balance_check_age_ms = int((time.monotonic() - check.at_s) * 1000)
+            if check.unchecked:
+                gateway.unchecked_banks.extend(check.unchecked)
+                gateway.unchecked_for_ms = int((time.monotonic() - self.balance_monitor.complete_at_s) * 1000)
         gateway.balance_check_error = self.balance_monitor.error
         for connection in connections:
             gateway.banks.add(

@@ -13,7 +13,7 @@ from interbank.v1 import settlement_pb2 as pb
 from interbank.v1 import settlement_pb2_grpc
 from nodes.common.clock import clock
 from nodes.core.records import GATEWAY
-from nodes.core.settlement import Debt, Window
+from nodes.core.settlement import Debt, Window, Windows
 from nodes.gateway.actions.submitter import Submitter, actor_of
 from nodes.gateway.batch import GatewayState, close_window, store_window
 from nodes.gateway.codecs.operator import validate_number_and_actor, validate_settlement
@@ -46,8 +46,11 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
 
     async def GetWindow(self, request: pb.GetWindowRequest, context: Context) -> pb.GetWindowResponse:
         """Return a settlement window with each bank's position and the debts between the banks."""
-        window = await self._engine.query(lambda state: find_window(state, request.number))
-        return pb.GetWindowResponse(window=_report(window))
+
+        async def read(state: GatewayState) -> pb.Window:
+            return _report(await find_window(state, request.number), state.windows)
+
+        return pb.GetWindowResponse(window=await self._engine.query(read))
 
     async def CloseWindow(self, request: pb.CloseWindowRequest, context: Context) -> pb.CloseWindowResponse:
         """Close a settlement window if it is still open."""
@@ -55,18 +58,18 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         request.actor = actor_of(caller, request.actor)
         validate_number_and_actor(request)
 
-        async def close(state: GatewayState) -> tuple[Window, bool]:
+        async def close(state: GatewayState) -> tuple[pb.Window, bool]:
             if (window := await find_window(state, request.number)).closed_at_us:
-                return window, True
+                return _report(window, state.windows), True
             if state.coordinator.may_lack_records:  # This window may have been closed, with another report.
                 raise Unavailable("the gateway's records may be incomplete; see `cluster status`", retry_after_s=1)
             if GATEWAY in state.coordinator.wrong_clocks:
                 raise Unavailable("the gateway's clock is not trusted; see `cluster status`", retry_after_s=1)
             log = partial(self._audit.record_closing, caller)
-            return await close_window(state, request.actor, clock.now_us(), log), False
+            return _report(await close_window(state, request.actor, clock.now_us(), log), state.windows), False
 
         window, replayed = await self._engine.query(close)
-        return pb.CloseWindowResponse(window=_report(window), replayed=replayed)
+        return pb.CloseWindowResponse(window=window, replayed=replayed)
 
     async def SettleWindow(self, request: pb.SettleWindowRequest, context: Context) -> pb.SettleWindowResponse:
         """Clear the window's remaining debts at the banks, and record the window as settled if none remains.
@@ -78,23 +81,24 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         validate_settlement(request)
         caller, actor, reference = current_caller(), request.actor, request.reference
 
-        async def settle(state: GatewayState) -> tuple[Window, bool, list[Debt]]:
+        async def settle(state: GatewayState) -> tuple[pb.Window, bool, dict[Debt, str]]:
             if (window := await find_window(state, request.number)).settled_at_us:
-                return window, True, []
-            if debts := await _remaining_debts(state, window):
-                return window, False, debts
+                return _report(window, state.windows), True, {}
+            if debts := _remaining_debts(state.windows, window):
+                return _report(window, state.windows), False, debts
             now_us = clock.now_us()
             self._audit.record(caller, "settle_window", window=window.number, actor=actor, reference=reference)
             window = replace(window, settled_at_us=now_us, settled_by=actor, reference=reference)
-            return await store_window(state, window, now_us), False, []
+            return _report(await store_window(state, window, now_us), state.windows), False, {}
 
         window, replayed, debts = await self._engine.query(settle)
-        errors = await asyncio.gather(*(self._cancel(each, request) for each in debts))
-        error_of = dict(zip(debts, errors, strict=True))
-        if debts:
+        due = [debt for debt, obstacle in debts.items() if not obstacle]
+        errors = await asyncio.gather(*(self._cancel(debt, request) for debt in due))
+        error_of = debts | dict(zip(due, errors, strict=True))
+        if due:
             window, replayed, debts = await self._engine.query(settle)
         remaining = [_debt(each, error_of[each]) for each in debts]
-        return pb.SettleWindowResponse(window=_report(window), replayed=replayed, remaining=remaining)
+        return pb.SettleWindowResponse(window=window, replayed=replayed, remaining=remaining)
 
     async def _cancel(self, debt: Debt, request: pb.SettleWindowRequest) -> str:
         """Submit the settlement of one debt, and return the reason if it failed.
@@ -112,16 +116,18 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         return decided.decision.reason.name.lower().replace("_", " ")
 
 
-async def _remaining_debts(state: GatewayState, window: Window) -> list[Debt]:
-    """Return the debts without a committed settlement. Raises `FailedPrecondition` unless the window is next."""
-    oldest = state.windows.next_to_settle()
-    if oldest is None or not window.closed_at_us:
+def _remaining_debts(windows: Windows, window: Window) -> dict[Debt, str]:
+    """Map each unpaid debt of an unsettled window to the reason why it must wait, or to an empty string.
+
+    Raises `FailedPrecondition` if the window is open.
+    """
+    if not window.closed_at_us:
         raise FailedPrecondition(f"window {window.number} is open; close it first")
-    if oldest.number != window.number:
-        raise FailedPrecondition(f"windows are settled in order; settle window {oldest.number} first")
-    debts = {debt.reference: debt for debt in window.debts()}
-    settled = await state.store.load_followups(debts) if debts else {}
-    return [debt for reference, debt in debts.items() if reference not in settled]
+    due = {debt: windows.due_window(debt) for debt in windows.unpaid[window.number].values()}
+    return {
+        debt: "" if number == window.number else f"these two banks must settle window {number} first"
+        for debt, number in due.items()
+    }
 
 
 def _summary(window: Window) -> pb.Window:
@@ -143,7 +149,7 @@ def _summary(window: Window) -> pb.Window:
     return message
 
 
-def _report(window: Window) -> pb.Window:
+def _report(window: Window, windows: Windows) -> pb.Window:
     sums = defaultdict[tuple[str, str], Counter[str]](Counter)
     for payer_bank, flows in window.flows.items():
         for payee_bank, flow in flows.items():
@@ -158,6 +164,7 @@ def _report(window: Window) -> pb.Window:
             setattr(position, f"{side}_count", each[f"{side}_count"])
             setattr(position, f"{side}_minor", str(each[side]))
     message.debts.extend(map(_debt, window.debts()))
+    message.settled_debts.extend(map(_debt, windows.settled_debts(window)))
     return message
 
 

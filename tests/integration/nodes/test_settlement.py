@@ -3,12 +3,13 @@
 import signal
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from uuid import uuid4
 
 import pytest
 
-from interbank import ClientError
+from interbank import ClientError, Unavailable
 from interbank.v1 import payment_pb2
 from interbank.v1 import settlement_pb2 as pb
 from nodes.core.registry import Bank
@@ -163,18 +164,39 @@ def test_a_gateway_killed_while_it_settles_continues_and_doubles_nothing(nodes, 
     nodes.start("gateway")
     wait_for_banks(nodes, len(BANKS))
     with nodes.admin() as again:
+        window.settled_debts.add(debtor="ICICI", creditor="HDFC", amount_minor="700", currency="INR")
         assert again.get_window(window.number) == window
         assert clearing(again) == {pair: minor for pair, minor in OWED.items() if "SBI" in pair}
         assert settle(again, window.number).window.state == pb.WINDOW_STATE_SETTLED
         assert clearing(again) == {}
 
 
-def test_without_a_bank_a_window_closes_and_settling_names_the_debts_that_remain(nodes, admin):
+def test_without_a_bank_the_others_are_checked_and_settle_every_window_even_after_a_restart(nodes, admin):
     owe(nodes)
     nodes.kill("SBI")
+    nodes.kill("gateway")
+    nodes.start("gateway")
     wait_for_banks(nodes, len(BANKS) - 1)
-    response = settle(admin, close(admin).number)
-    nodes.start("SBI")
+    with nodes.admin() as again:
+        first = again.get_window().number
+
+        def has_closed():
+            with suppress(Unavailable):
+                return again.close_window(first, "priya")
+
+        wait_until(has_closed, "the end of the grace period")
+        owe(nodes, {("HDFC", "ICICI"): 50})
+        second = close(again).number
+        assert debts(settle(again, second).remaining) == {("HDFC", "ICICI"): 50}, "each pair settles in order"
+        response = settle(again, first)
+        assert settle(again, second).window.state == pb.WINDOW_STATE_SETTLED
+        wait_until(lambda: again.status().gateway.unchecked_banks == ["SBI"], "a partial check")
+        status = again.status().gateway
+        assert not status.balance_check_failed
+        assert {cap.name: cap.used_minor for cap in status.net_debit_caps} == {"HDFC": 0, "ICICI": 3, "SBI": 17}
+        nodes.start("SBI")
+        wait_until(lambda: again.status().gateway.balance_check.startswith("OK"), "a complete check")
+    assert debts(response.window.settled_debts) == {("ICICI", "HDFC"): 700}
     assert response.window.state == pb.WINDOW_STATE_CLOSED
     assert debts(response.remaining) == {pair: minor for pair, minor in OWED.items() if "SBI" in pair}
     assert all("SBI" in debt.error for debt in response.remaining)
@@ -193,11 +215,10 @@ def test_a_refund_belongs_to_the_window_in_which_it_commits(nodes, admin):
     assert admin.get_window(first.number) == first
 
 
-def test_empty_windows_are_closed_listed_and_settled_but_only_in_order(admin):
+def test_empty_windows_are_closed_listed_and_settled(admin):
     *_, first, second = [close(admin) for _ in range(2)]
     assert (first.transfers, first.banks, first.debts, first.closed_at) == (0, [], [], second.opened_at)
     for number, message in (
-        (second.number, f"settle window {first.number} first"),
         (second.number + 1, "is open; close it first"),
         (second.number + 2, "there is no window"),
     ):

@@ -353,14 +353,18 @@ class Gateway(Process):
         self.query(close, self._world.observer.windows.append)
 
     def settle(self) -> None:
-        """Settle the oldest window: request each of its debts again under a new id, until all have committed."""
+        """Settle the closed windows: request each debt that is due, or already settled, under a new id."""
         callers = self._world.callers
 
         async def list_debts(state: GatewayState) -> list[Debt]:
-            window, now_us = state.windows.next_to_settle(), self._world.now_ms * 1000 + 1
-            debts = list(window.debts()) if window else []
-            if window and len(await state.store.load_followups([each.reference for each in debts])) == len(debts):
-                await gateway_batch.store_window(state, replace(window, settled_at_us=now_us), now_us)
+            windows, now_us = state.windows, self._world.now_ms * 1000 + 1
+            debts: list[Debt] = []
+            for number, unpaid in list(windows.unpaid.items()):
+                window = windows.closed[number]
+                debts += windows.settled_debts(window)
+                debts += [debt for debt in unpaid.values() if windows.due_window(debt) == number]
+                if not unpaid:
+                    await gateway_batch.store_window(state, replace(window, settled_at_us=now_us), now_us)
             return debts
 
         def request(debts: list[Debt]) -> None:

@@ -362,7 +362,7 @@ def i22_windows_add_up(evidence: Evidence) -> None:
             unsettled[
                 int.from_bytes(each.original_id[:8]), each.payee_bank, each.payer_bank, each.amount_minor
             ] -= 1
-    ends, settled = {0: 0}, {0}
+    ends = {0: 0}
     for window in evidence.windows:
         committed = evidence.list_committed(window.after, window.until)
         is_next = window.after == ends.get(window.number - 1) and window.until == ends.get(
@@ -378,10 +378,15 @@ def i22_windows_add_up(evidence: Evidence) -> None:
         is_due = not window.settled_at_us or not any(unsettled[key] for key in keys)
         require(is_due, "I22 a settled window has no debt left", window)
         ends[window.number] = window.until
-        if window.settled_at_us:
-            require(window.number - 1 in settled, "I22 windows are settled in order", window)
-            settled.add(window.number)
     require(not -unsettled, "I22 a settlement cancels exactly one debt, once", -unsettled)
+    # The counter lists the settled debts in the order of their settlements, and then the unsettled debts.
+    newest: dict[frozenset[str], int] = {}
+    for number, debtor, creditor, _ in unsettled:
+        pair = frozenset((debtor, creditor))
+        require(
+            number > newest.get(pair, 0), "I22 two banks settle their debts in order", (number, debtor, creditor)
+        )
+        newest[pair] = number
 
 
 def i24_accounts_exist_once_opened(evidence: Evidence) -> None:

@@ -28,6 +28,11 @@ def snapshot(hdfc_owes_icici, icici_owes_hdfc, own_ledger=""):
     return Snapshot(1, genesis_head("gateway"), banks)
 
 
+def without(whole, *absent):
+    banks = [bank for bank in whole.banks if bank.bank not in absent]
+    return whole._replace(banks=banks, absent=dict.fromkeys(absent, "it is not connected"))
+
+
 @pytest.mark.parametrize(
     ("snapshots", "summary", "error"),
     [
@@ -83,3 +88,34 @@ def test_an_opening_does_not_silence_an_alarm():
     monitor.latest = alarm = balance_monitor.BalanceCheck("FAILED", True, 0)
     monitor.discard_total()
     assert monitor.latest is alarm
+
+
+async def test_a_partial_check_names_the_absent_bank_and_counts_the_money_at_the_others():
+    snapshots = [without(snapshot(30, -30), "ICICI"), without(snapshot(0, 0), "HDFC", "ICICI"), snapshot(0, 0)]
+    monitor = BalanceMonitor(SimpleNamespace(take=AsyncMock(side_effect=snapshots)), SILENT)
+    started_at_s, check = monitor.complete_at_s, await monitor.check()
+    assert (check.summary, check.has_failed) == ("PARTIAL 9.70 INR; ICICI not checked", False)
+    with pytest.raises(SnapshotUnavailable):
+        await monitor.check()
+    assert monitor.complete_at_s == started_at_s
+    assert (await monitor.check()).at_s == monitor.complete_at_s
+
+
+async def test_an_alarm_needs_no_third_bank_and_lasts_until_both_banks_are_read_and_agree(monkeypatch):
+    monkeypatch.setattr(balance_monitor, "_ATTEMPT_INTERVAL_S", 0)
+    take = AsyncMock()
+    monitor = BalanceMonitor(SimpleNamespace(take=take), SILENT)
+    for owed, absent, has_failed in [(0, "SBI", True), (0, "ICICI", True), (0, "HDFC", True), (-30, "SBI", False)]:
+        take.return_value = without(snapshot(30, owed), absent)
+        check = await monitor.check()
+        assert (check.has_failed, check.unchecked) == (has_failed, (absent,))
+
+
+async def test_a_bank_that_never_opens_its_accounts_does_not_prevent_the_first_check(monkeypatch):
+    for interval in ("_INTERVAL_S", "_RETRY_INTERVAL_S", "_START_WAIT_MAX_S"):
+        monkeypatch.setattr(balance_monitor, interval, 0)
+    take = AsyncMock(side_effect=[snapshot(0, 0), asyncio.CancelledError])
+    monitor = BalanceMonitor(SimpleNamespace(take=take), SILENT)
+    with pytest.raises(asyncio.CancelledError):
+        await monitor.run(is_starting=lambda: True)
+    assert monitor.latest

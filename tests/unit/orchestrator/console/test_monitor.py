@@ -74,6 +74,7 @@ def test_a_pause_a_kill_and_the_restart_are_one_fault_and_the_first_start_is_non
         ([[gateway(0)], [process("gateway", "BACKOFF")]], "stale"),
         ([[gateway(0, balance_check_error="SBI is unavailable")]], "stale"),
         ([[gateway(0, balance_check_age_ms=60_000)]], "stale"),
+        ([[gateway(0, unchecked_banks=["SBI"])]], "partial"),
         ([[gateway(0), process("SBI")], [gateway(0), process("SBI", "BACKOFF")]], "before-fault"),
         ([[gateway(0)], [process("gateway", "BACKOFF")], [gateway(2, epoch=2)]], "balanced"),
     ],

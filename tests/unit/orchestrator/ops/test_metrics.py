@@ -139,6 +139,17 @@ def test_a_follower_reports_neither_payments_nor_money():
     }
 
 
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_partial_check_never_reports_that_money_is_conserved(has_failed):
+    partial = {"balance_check": "any", "unchecked_banks": ["SBI"], "unchecked_for_ms": 700_000}
+    status = GetStatusResponse(gateway=partial | {"balance_check_failed": has_failed})
+    assert [sample for sample in status_samples(status) if sample[0].startswith("money")] == [
+        ("money_unchecked", {"bank": "SBI"}, 1),
+        *[("money_conserved", {}, 0)] * has_failed,
+        ("money_conserved_age_seconds", {}, 700),
+    ]
+
+
 @pytest.mark.parametrize(("check", "expected"), [("FAILED", [0]), ("", [])])
 def test_lost_money_is_reported_and_nothing_before_the_first_check(check, expected):
     status = GetStatusResponse(gateway={"balance_check": check, "balance_check_failed": bool(check)})

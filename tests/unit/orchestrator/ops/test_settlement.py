@@ -3,11 +3,13 @@
 import json
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
-from interbank.v1 import bank_pb2
+from interbank import Unavailable
+from interbank.v1 import bank_pb2, operator_pb2, settlement_pb2
 from nodes.core.settlement import Clearing
 from orchestrator.cli.settlement import settlement
 from orchestrator.ops.settlement import Settlement
@@ -28,11 +30,11 @@ def test_an_imbalance_that_the_next_snapshot_does_not_show_is_ignored(
 ):
     snapshots = iter(owed)
 
-    def take_snapshot():
+    def take_snapshot(allow_absent):
         due = {"HDFC": {"SBI": 5}, "SBI": {"HDFC": next(snapshots)}}
         totals = {bank: bank_pb2.SnapshotTotals(currency="INR", due_to_minor=to) for bank, to in due.items()}
         banks = [bank_pb2.BankSnapshot(bank=bank, totals=[each]) for bank, each in totals.items()]
-        return SimpleNamespace(banks=banks, head=bank_pb2.ChainHead(last_sequence=7))
+        return SimpleNamespace(banks=banks, absent_banks={}, head=bank_pb2.ChainHead(last_sequence=7))
 
     monkeypatch.setattr(
         "orchestrator.ops.settlement.connect_gateway",
@@ -62,3 +64,25 @@ def test_with_many_banks_only_net_positions_are_shown_unless_the_output_wide():
     found = Settlement("2026-12-18T18:00:00Z", 7, positions)
     assert found.describe()[:2] == ["BANK     NET  CURRENCY", "BANK00  0.00  INR"]
     assert "WITH BANK10" in found.describe(wide=True)[0]
+
+
+@pytest.mark.parametrize(("owed", "exit_code"), [(BALANCED, 9), (IMBALANCED, 8)])
+def test_the_positions_name_an_absent_bank_and_still_compare_the_others(tmp_path, monkeypatch, owed, exit_code):
+    due = {"HDFC": {"SBI": 5, "ICICI": 70}, "SBI": {"HDFC": owed}}
+    banks = [{"bank": bank, "totals": [{"currency": "INR", "due_to_minor": to}]} for bank, to in due.items()]
+    snapshot = operator_pb2.CreateSnapshotResponse(banks=banks, absent_banks={"ICICI": "it is not connected"})
+    gateway = SimpleNamespace(take_snapshot=lambda allow_absent: allow_absent and snapshot)
+    monkeypatch.setattr("orchestrator.ops.settlement.connect_gateway", lambda _: nullcontext(gateway))
+    (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
+    done = CliRunner().invoke(settlement, ["--file", str(tmp_path / "cluster.yaml"), "-o", "json"])
+    assert (done.exit_code, "ICICI" in done.stderr) == (exit_code, True)
+    assert [row["absent_banks"] for row in json.loads(done.stdout)] == [["ICICI"]] * 2
+
+
+def test_closing_waits_for_a_gateway_that_has_just_started_without_a_bank(tmp_path, monkeypatch):
+    gateway = Mock()
+    gateway.close_window.side_effect = [Unavailable("starting"), settlement_pb2.CloseWindowResponse()]
+    monkeypatch.setattr("orchestrator.cli.settlement._connect", lambda _: nullcontext(gateway))
+    (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
+    done = CliRunner().invoke(settlement, ["close", "7", "--by=eve", "--file", str(tmp_path / "cluster.yaml")])
+    assert done.exit_code == 0

@@ -173,6 +173,16 @@ def test_the_exit_code_is_the_sum_of_all_problems(gateway, bank, code):
         ({"counters": {"balance_check_error": "SBI is unavailable"}, "started_at": SOON}, {}, 0),
         ({"counters": {"balance_check_error": "SBI is unavailable"}}, DOWN, 2),
         (
+            {"counters": {"balance_check": "PARTIAL", "unchecked_banks": ["SBI"], "unchecked_for_ms": 60_001}},
+            {},
+            16,
+        ),
+        (
+            {"counters": {"balance_check": "PARTIAL", "unchecked_banks": ["SBI"], "unchecked_for_ms": 60_000}},
+            {},
+            0,
+        ),
+        (
             {
                 "counters": {
                     "balance_check_error": "SBI is unavailable",

@@ -484,7 +484,7 @@ def test_a_window_that_the_banks_show_as_settled_is_not_settled_twice_after_a_ga
     cluster.database.unlink()
     cluster.recover(choice=AccessChoice.KEEP)
     with cluster.running() as nodes:
-        assert nodes.gateway.windows.next_to_settle().number == 4
+        assert min(nodes.gateway.windows.unpaid) == 4
 
 
 # -- replicas -------------------------------------------------------------------

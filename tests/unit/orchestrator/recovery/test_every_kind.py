@@ -58,8 +58,8 @@ def lose_gateway(cluster, old_copy=None):
 def settle_everything(cluster):
     """Return what HDFC has then received from outside, net, and require a clean audit."""
     close(cluster)
-    while window := cluster.gateway.windows.next_to_settle():
-        settle(cluster, window)
+    for number in list(cluster.gateway.windows.unpaid):
+        settle(cluster, cluster.gateway.windows.closed[number])
     clearing, paid_in = sorted(complete(cluster.banks["HDFC"].store.own_accounts()), key=lambda each: each.name)
     cluster.stop()
     assert (clearing.posted, cluster.audit().findings) == (0, [])
@@ -78,7 +78,7 @@ def test_the_windows_of_an_old_copy_are_kept_and_their_debts_are_not_settled_aga
     cluster.pay(400)
     windows, cluster = lose_gateway(cluster, tmp_path / "old")
     assert (windows, cluster.gateway.windows.closed[1].flows) == ({3: True}, first.flows)
-    assert cluster.gateway.windows.next_to_settle() is None
+    assert not cluster.gateway.windows.unpaid
     assert settle_everything(cluster) == 721
 
 
@@ -96,6 +96,33 @@ def test_a_settlement_in_doubt_cancels_its_debt_once_however_it_is_resolved(tmp_
     assert windows == {1: True, 2: False}
     assert cluster.resolve(UUID(bytes=in_doubt.payment_id), commit=commit, payer="@operator") == ""
     assert settle_everything(cluster) == 321
+
+
+def test_a_settlement_in_doubt_between_two_settled_windows_is_recovered(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    cluster.pay(1)
+    settle(cluster, close(cluster))
+    cluster.pay(20)
+    [debt] = close(cluster).debts()
+    cluster.pay(300)
+    settle(cluster, close(cluster))
+    cluster.submit(in_doubt := debt.settlement(new_id(), "eve", "RTGS"), missed_by="HDFC ICICI")
+    windows, cluster = lose_gateway(cluster)
+    assert windows == {1: True, 2: False, 3: True}
+    assert cluster.resolve(UUID(bytes=in_doubt.payment_id), commit=False, payer="@operator") == ""
+    assert settle_everything(cluster) == 321
+
+
+def test_a_window_that_was_settled_before_an_older_one_is_recovered_as_settled(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    for amount_minor in (1, 20):
+        cluster.pay(amount_minor)
+        newest = close(cluster)
+    cluster.copy_database("gateway", tmp_path / "old")
+    settle(cluster, newest)
+    _, cluster = lose_gateway(cluster, tmp_path / "old")
+    assert list(cluster.gateway.windows.unpaid) == [1]
+    assert settle_everything(cluster) == 21
 
 
 @pytest.mark.parametrize("late_bank", ["HDFC", "ICICI"])
