@@ -5,6 +5,7 @@ import os
 import pytest
 from click.testing import CliRunner
 
+from nodes.storage.errors import DatabaseError
 from orchestrator.cli.lifecycle import down
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import cluster_lock
@@ -174,3 +175,15 @@ def test_a_copy_of_the_folder_neither_starts_with_nor_wipes_the_commit_log_of_th
     for folder in (copy, original):
         assert CliRunner().invoke(down, ["--wipe", "--yes", "--file", str(folder.config)]).exit_code == 0
         assert (log / "1.log").exists() is (folder is copy)
+
+
+def test_an_unreachable_database_prevents_only_the_first_start_of_its_bank(folder):
+    url = "postgresql://sbi@localhost:1/sbi"
+    config = configure(folder, "HDFC", extra=f"  SBI: {{address: 'localhost:9001', database: '{url}'}}\n")
+    with pytest.raises(DatabaseError):
+        prepare(config)
+    folder.state.mkdir(exist_ok=True)
+    record_stores(config)
+    messages = []
+    assert prepare(config, messages.append).nodes
+    assert any(message.startswith("SBI: ") for message in messages)
