@@ -30,6 +30,9 @@ reads only the newer records and the older records that they refer to. It theref
 record has been altered since the checkpoint. In both kinds of audit, memory use depends only on the number of
 accounts, because the data about individual transactions is kept in a temporary file.
 
+The ledger of an absent or retired bank is not read. Its transactions are still checked at the gateway and at the
+other banks, whose clearing accounts stand in for that ledger in the money check.
+
 A transaction that is still in flight does not cause a finding, because a bank that has not received the decision
 still has the hold. A contradiction that a bank reported in the past causes only a warning, so that one faulty bank
 cannot make every later audit fail. If the contradiction is real, the ledgers also produce a finding.

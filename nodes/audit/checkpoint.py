@@ -5,7 +5,9 @@ heads. Its size depends on the number of accounts, not on the number of payments
 checkpoint*, which is one node's stored copy of another node's chain head (`nodes.core.hash_chain`).
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from nodes.audit.record_types import AccountStatus, Entry
 from nodes.core.hash_chain import ChainHead
@@ -63,6 +65,14 @@ class AuditCheckpoint(Record, frozen=True):
     A later audit could not find these transactions by their reference, so they are listed here. The list is empty
     if the gateway works correctly.
     """
+
+    def without(self, banks: Collection[str]) -> "AuditCheckpoint":
+        """Return the checkpoint for an audit that does not read ``banks``."""
+        return replace(
+            self,
+            heads={node: head for node, head in self.heads.items() if node not in banks},
+            ledgers={bank: ledger for bank, ledger in self.ledgers.items() if bank not in banks},
+        )
 
     def ledger(self, bank: str) -> LedgerCheckpoint:
         """Return the state of the audit of ``bank``."""

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from nodes.audit.checkpoint import LedgerCheckpoint
-from nodes.audit.effects import TRANSFERS, banks_of, is_clearing
+from nodes.audit.effects import TRANSFERS, banks_of, clearing_account, is_clearing
 from nodes.audit.matching import Posting, actual_posting, expected_posting
 from nodes.audit.record_types import Entry, Hold
 from nodes.common.progress import Progress
@@ -25,13 +25,14 @@ class Finding(NamedTuple):
     """One discrepancy that an audit found.
 
     ``check`` is the name of the check (see `nodes.audit`), ``node`` is the node concerned, and ``key`` identifies
-    the transaction, if there is one.
+    the transaction, if there is one. ``witness`` is the peer whose checkpoint contradicts ``node``, if any.
     """
 
     check: str
     node: str
     message: str
     key: IdempotencyKey | None = None
+    witness: str = ""
 
     def __str__(self) -> str:
         """Format the finding as one printable line."""
@@ -53,7 +54,7 @@ class Reconciliation:
     Call `check_bank` for every bank, and then `check_receipts`. The results are then in these attributes:
 
         findings     the discrepancies
-        in_transit   the money in transit, in minor units by currency
+        in_transit   the money in transit between the banks that were read, in minor units by currency
         unposted     for each bank, the committed transactions that it still holds and has not posted
         undecided    for each bank, the heuristic commits that it posted without a decision record at the gateway
     """
@@ -64,6 +65,7 @@ class Reconciliation:
         self.unposted = defaultdict[str, list[Transaction]](list)
         self.undecided = defaultdict[str, list[Entry]](list)
         self._keys = keys
+        self._unread = {*gateway.absent, *gateway.retired}
         self._epoch = gateway.epoch
         self._was_recovered = last_gateway_recovery(gateway.recoveries) is not None
         self._heuristic_commit = {each.attempt: each.commit for each in gateway.resolutions}
@@ -156,7 +158,9 @@ class Reconciliation:
         elif self._heuristic_commit.get(entry.attempt):
             # There is no decision to compare with. The money is in transit until the other bank posts it too.
             sign = is_clearing(entry.credit_account) - is_clearing(entry.debit_account)
-            self.in_transit[entry.currency] += sign * entry.amount_minor * (entry.kind in TRANSFERS)
+            unread = {clearing_account(name, entry.currency) for name in self._unread}
+            if unread.isdisjoint((entry.credit_account, entry.debit_account)):
+                self.in_transit[entry.currency] += sign * entry.amount_minor * (entry.kind in TRANSFERS)
             self.undecided[bank].append(entry)
         elif decision := self._decisions.get(key):
             decided = f"{_name(Outcome, decision.outcome)} in epoch {decision.epoch}"
@@ -192,9 +196,10 @@ class Reconciliation:
             self._report("atomicity", bank, transaction.key, message)
         else:
             sign = (bank == transaction.payee_bank) - (bank == transaction.payer_bank)
-            self.in_transit[transaction.currency] += (
-                sign * transaction.amount_minor * (transaction.kind in TRANSFERS)
-            )
+            if self._unread.isdisjoint(banks_of(transaction)):
+                self.in_transit[transaction.currency] += (
+                    sign * transaction.amount_minor * (transaction.kind in TRANSFERS)
+                )
             self.unposted[bank].append(transaction)
 
     def _check_receipt(self, receipt: ClientReceipt, decision: Decision | None) -> str | None:

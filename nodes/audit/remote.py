@@ -6,14 +6,17 @@ payment waits for at most one page. The pages are spooled to a temporary file, b
 several times.
 """
 
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from tempfile import TemporaryFile
 from typing import IO, Protocol, TypeVar
 
 from msgspec import DecodeError, msgpack
+from msgspec.structs import replace
 
-from interbank.errors import Internal, NotFound, SnapshotExpired
+from interbank.deadlines import deadlines
+from interbank.errors import ClientError, Internal, NotFound, SnapshotExpired, Unavailable
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
@@ -37,12 +40,25 @@ from nodes.storage.errors import DamagedPage, NotInChain
 Page = TypeVar("Page")
 
 _SNAPSHOT_ATTEMPTS = 5
+_PATIENCE_CALLS, _PATIENCE_PER_DECISION_S = 5, 0.002
+"""A bank may take as long as this many slow calls, plus a time for each of the gateway's decisions.
+
+The bank itself says how many pages there are, so it could otherwise prolong an audit or a backup for ever.
+"""
+
+
+class DamagedNode(DamagedPage):
+    """The running ``node`` has reported that its database is damaged."""
+
+    def __init__(self, node: str, damage: str) -> None:
+        super().__init__(f"the database of {node}", escape_unprintable(damage))
+        self.node = node
 
 
 class NodeClient(Protocol):
     """The RPCs that an audit calls on a node. Each method raises `interbank.ClientError` if the call fails."""
 
-    def take_snapshot(self, *, retain_state: bool) -> operator_pb2.CreateSnapshotResponse:
+    def take_snapshot(self, *, retain_state: bool, allow_absent: bool) -> operator_pb2.CreateSnapshotResponse:
         """Take a consistent snapshot of all nodes. This is called only on the gateway."""
 
     def read_state(self, request: pb.ReadSnapshotRequest) -> pb.ReadSnapshotResponse:
@@ -65,74 +81,101 @@ def read_snapshot(
     after: Mapping[str, ChainHead] | None = None,
     *,
     include_passwords: bool = False,
+    skipped: Mapping[str, str] = {},
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Take a snapshot, and yield the records of all nodes as of that snapshot.
 
     The records can be read until the ``with`` block ends. If ``after`` contains a chain entry for a node, that
     node's records start after the entry, and `NotInChain` is raised if the node's chain does not contain it.
 
-    Raises `interbank.ClientError` if a call fails. In particular, it raises `NotFound` if the gateway has a bank
-    that is not in ``banks``, and `Internal` if a node sends unreadable records. `Internal` can also be raised
-    inside the block. A node whose whole history is read first verifies its file, which can raise
-    `DamagedPage`.
+    A bank that is unavailable, fails midway or sends unreadable records is left out, and is listed in
+    `GatewayRecords.absent`. So are the banks in ``skipped``, which maps their names to the reasons.
+
+    Raises `interbank.ClientError` if the gateway fails in one of these ways, and `NotFound` if it has a bank that
+    is not in ``banks``. A node whose whole history is read first verifies its file, which can raise `DamagedNode`.
     """
-    for attempt in range(1, _SNAPSHOT_ATTEMPTS + 1):
-        snapshot = gateway.take_snapshot(retain_state=True)
-        if unknown := [each.bank for each in snapshot.banks if each.bank not in banks]:
-            raise NotFound(f"the gateway has banks that are not configured here: {', '.join(unknown)}")
-        number = snapshot.snapshot_number
-        try:
-            # The mutable state comes first: nodes retain it only for the newest snapshots.
-            nodes = [_RemoteReader(GATEWAY, gateway, number, snapshot.head, include_passwords)]
-            nodes += [_RemoteReader(each.bank, banks[each.bank], number, each.head) for each in snapshot.banks]
-            break
-        except SnapshotExpired:
-            if attempt == _SNAPSHOT_ATTEMPTS:
-                raise
-    for node in nodes:
-        if start := after and after.get(node.name):
-            node.start_after(start)
-        else:
-            _verify_file(node.name, banks.get(node.name, gateway))
+    snapshot, nodes, absent = _read_states(gateway, banks, skipped, include_passwords)
+    for name, node in nodes.items():
+        with _noting_absence(name, absent):
+            if start := after and after.get(name):
+                node.start_after(start)
+            else:
+                node.verify_file()
     with TemporaryFile() as spool:
-        with Progress("reading the nodes' records", sum(node.count for node in nodes)) as progress:
-            records = nodes[0].gateway_records(spool, progress, snapshot.epoch)
-            ledgers = [
-                node.bank_records(spool, progress, has_outbox=bank.has_own_ledger)
-                for node, bank in zip(nodes[1:], snapshot.banks, strict=True)
-            ]
-        yield records, ledgers
+        with Progress("reading the nodes' records", sum(node.count for node in nodes.values())) as progress:
+            records, ledgers = nodes[GATEWAY].gateway_records(spool, progress, snapshot.epoch), []
+            for bank in (bank for bank in snapshot.banks if bank.bank not in absent):
+                with _noting_absence(bank.bank, absent):
+                    ledgers.append(nodes[bank.bank].bank_records(spool, progress, has_outbox=bank.has_own_ledger))
+        yield replace(records, absent=dict(sorted(absent.items()))), ledgers
 
 
-def _verify_file(name: str, client: NodeClient) -> None:
-    """Have a node verify all pages of its database, including the indexes, which an audit does not read."""
-    # A bank of release 1.2 ignores the field, and looks for a snapshot.
-    with Progress(f"verifying the database of {name}") as progress, suppress(SnapshotExpired):
-        previous, first = 0, 1
-        while first > previous:
-            response = client.read_state(pb.ReadSnapshotRequest(verify_from=first))
-            if response.damage:
-                raise DamagedPage(f"the database of {name}", escape_unprintable(response.damage))
-            previous, first = first, response.next_verify_from
-            progress.advance()
+def _read_states(
+    gateway: NodeClient, banks: Mapping[str, NodeClient], skipped: Mapping[str, str], include_passwords: bool
+) -> "tuple[operator_pb2.CreateSnapshotResponse, dict[str, _RemoteReader], dict[str, str]]":
+    """Take a snapshot, and read the mutable state at once: nodes retain it only for the newest snapshots."""
+    for _ in range(_SNAPSHOT_ATTEMPTS):
+        snapshot = gateway.take_snapshot(retain_state=True, allow_absent=True)
+        if unknown := [bank.bank for bank in snapshot.banks if bank.bank not in banks]:
+            raise NotFound(f"the gateway has banks that are not configured here: {', '.join(unknown)}")
+        nodes = {GATEWAY: _RemoteReader(GATEWAY, gateway, snapshot, snapshot.head, include_passwords)}
+        absent, has_expired = {**snapshot.absent_banks, **skipped}, False
+        for bank in (bank for bank in snapshot.banks if bank.bank not in absent):
+            try:
+                nodes[bank.bank] = _RemoteReader(bank.bank, banks[bank.bank], snapshot, bank.head)
+            except ClientError as error:
+                absent[bank.bank] = str(error)
+                has_expired |= isinstance(error, SnapshotExpired)
+        if not has_expired:
+            break
+    return snapshot, nodes, absent
+
+
+@contextmanager
+def _noting_absence(node: str, absent: dict[str, str]) -> Iterator[None]:
+    try:
+        yield
+    except ClientError as error:
+        if node == GATEWAY:
+            raise
+        absent[node] = str(error)
 
 
 class _RemoteReader:
     """Reads one node as of a snapshot, at which its chain ended in ``head``. It fetches the state at once."""
 
     def __init__(
-        self, name: str, client: NodeClient, snapshot: int, head: bank_pb2.ChainHead, passwords: bool = False
+        self,
+        name: str,
+        client: NodeClient,
+        snapshot: operator_pb2.CreateSnapshotResponse,
+        head: bank_pb2.ChainHead,
+        passwords: bool = False,
     ) -> None:
         self.name = name
         self._client = client
         self._head = head
         self._start: ChainHead | None = None
         self._state: list[StatePage] = []
-        request = pb.ReadSnapshotRequest(snapshot_number=snapshot, include_passwords=passwords)
+        self._patience_s = _PATIENCE_CALLS * deadlines.slow_call_s
+        self._patience_s += _PATIENCE_PER_DECISION_S * snapshot.head.last_sequence
+        request = pb.ReadSnapshotRequest(snapshot_number=snapshot.snapshot_number, include_passwords=passwords)
         while request.start or not self._state:
-            response = client.read_state(request)
+            response = self._call(client.read_state, request)
             self._state.append(self._decode(response.page, StatePage))
             request.start = response.next_start
+
+    def verify_file(self) -> None:
+        """Have the node verify all pages of its database, including the indexes, which an audit does not read."""
+        # A bank of release 1.2 ignores the field, and looks for a snapshot.
+        with Progress(f"verifying the database of {self.name}") as progress, suppress(SnapshotExpired):
+            previous, first = 0, 1
+            while first > previous:
+                response = self._call(self._client.read_state, pb.ReadSnapshotRequest(verify_from=first))
+                if response.damage:
+                    raise DamagedNode(self.name, response.damage)
+                previous, first = first, response.next_verify_from
+                progress.advance()
 
     def start_after(self, start: ChainHead) -> None:
         """Skip the history up to a chain entry. Raises `NotInChain`."""
@@ -197,7 +240,7 @@ class _RemoteReader:
     def _fetch_records(self, progress: Progress) -> Iterator[bytes]:
         after, until = self._start.last_sequence if self._start else 0, self._head.last_sequence
         while after < until:
-            response = self._client.read_records(after, until)
+            response = self._call(self._client.read_records, after, until)
             yield response.page
             end = response.shortened_to if response.shortened_to > after else min(after + RECORDS_PAGE, until)
             progress.advance(end - after)
@@ -218,20 +261,28 @@ class _RemoteReader:
         ends = [*(min(each.follows, self._head.number) for each in recoveries), self._head.number]
         for start, until in zip(starts, ends, strict=True):
             for after in range(max(start, self._start.number if self._start else 0), until, CHAIN_PAGE):
-                yield self._client.read_chain(after, until).page
+                yield self._call(self._client.read_chain, after, until).page
                 progress.advance()
 
     def _spool(self, file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:
         """Append ``pages`` to ``file``. Return a function that yields those that are not empty, decoded."""
-        extents = [(file.tell(), file.write(page)) for page in pages]
+        # Decoding each page now reveals an unreadable bank while it can still be left out.
+        extents = [(file.tell(), file.write(page)) for page in pages if self._decode(page, kind)]
 
         def read() -> Iterator[Page]:
             for offset, length in extents:
                 file.seek(offset)  # Several iterations may be active at once.
-                if page := self._decode(file.read(length), kind):
-                    yield page
+                yield self._decode(file.read(length), kind)
 
         return read
+
+    def _call(self, method: Callable[..., Page], *arguments: object) -> Page:
+        if self._patience_s < 0 and self.name != GATEWAY:
+            raise Unavailable(f"{self.name} took too long to send its records")
+        started_s = time.monotonic()
+        response = method(*arguments)
+        self._patience_s -= time.monotonic() - started_s
+        return response
 
     def _decode(self, page: bytes, kind: type[Page]) -> Page:
         try:

@@ -126,7 +126,7 @@ def check_peer_checkpoints(gateway: GatewayRecords, banks: Sequence[BankRecords]
         for peer, checkpoints in by_peer.items():
             errors = (check_checkpoint(each, entries.get(each.number), peer) for each in checkpoints)
             if error := next(filter(None, errors), None):
-                yield Finding("checkpoint", node, error)
+                yield Finding("checkpoint", node, error, witness=peer)
 
 
 def _unmatched_checkpoints(

@@ -19,7 +19,7 @@ from nodes.core.hash_chain import ChainHead, PeerCheckpoint, genesis_head
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, Record
-from nodes.core.registry import RegistryChange, StoredPassword, UserRow
+from nodes.core.registry import RegistryChange, StoredPassword, UserRow, retired_banks
 from nodes.core.settlement import Window
 
 GATEWAY = "gateway"
@@ -226,6 +226,13 @@ class GatewayRecords(Struct, frozen=True):
     It accepts up to `RECORDS_PAGE` payment IDs. It returns the decisions that have one of those IDs, and the
     committed decisions that refer to one of them.
     """
+    absent: Mapping[str, str] = {}
+    """Maps each bank whose ledger should have been read with these records, but was not, to the reason."""
+
+    @property
+    def retired(self) -> set[str]:
+        """The banks that have left the cluster, whose ledgers are never read again."""
+        return retired_banks(self.registry.changes)
 
 
 class BankRecords(Struct, frozen=True):

@@ -27,7 +27,7 @@ from orchestrator.cli.options import (
 )
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
-from orchestrator.output.errors import AUDIT_FAILED, FAILED, OK, CommandError
+from orchestrator.output.errors import AUDIT_FAILED, FAILED, INCOMPLETE, OK, CommandError
 from orchestrator.output.local_time import format_local, to_local
 from orchestrator.output.pipes import exit_with_reader
 
@@ -96,7 +96,8 @@ def audit(
     warns about a payment on which a bank has contradicted the gateway, until an operator resolves that payment. It
     also warns if an operator resolved a payment with a different outcome from the one that the payer was told.
 
-    The exit code is 0 if all records agree, 8 if there are findings, and 1 if the audit could not run.
+    The exit code is 0 if all records agree, 8 if there are findings, and 1 if the audit could not run. It is 9 if
+    there are no findings, but a bank could not be read. The checkpoint then does not advance.
 
     \b
     Examples:
@@ -146,7 +147,7 @@ def audit(
                     *details, summary = describe_report(report, is_offline=files)
                     _echo([*details, f"{_time_of_day()}  {summary}" if watch else summary])
                 if not watch:
-                    sys.exit(AUDIT_FAILED if report.findings else OK)
+                    sys.exit(AUDIT_FAILED if report.findings else INCOMPLETE if report.absent else OK)
             time.sleep(_WATCH_INTERVAL_S)
 
 

@@ -1,16 +1,17 @@
 """Audits a running cluster or the databases of a stopped cluster, and formats the report."""
 
+import json
 import os
 import shutil
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from msgspec import Struct
-from msgspec.structs import asdict, fields
+from msgspec.structs import asdict, fields, replace
 
 from interbank import ClientError, Outbox, OutboxState, PaymentOrder
 from interbank.money import format_amount
@@ -57,11 +58,13 @@ class Contents(Struct, frozen=True):
     decisions: int
     entries: int
     own_ledgers: Sequence[str]
+    absent: Mapping[str, str] = {}
+    """The banks that were not read, with the reasons. Their databases are older, and must be rolled forward."""
 
     @classmethod
     def of(cls, report: AuditReport) -> "Contents":
         """Return the part of a clean report that a restore shows."""
-        return cls(report.money, report.decisions, report.entries, report.own_ledgers)
+        return cls(report.money, report.decisions, report.entries, report.own_ledgers, report.absent)
 
 
 class CheckpointMismatch(CommandError):
@@ -74,7 +77,7 @@ def audit_running(
     """Audit a running cluster, its banks' own ledgers, and the outcomes in a client's ``outbox``.
 
     A reconnect during a snapshot can cause a spurious finding, so a finding is reported only if it occurs in three
-    snapshots. Raises `interbank.ClientError` if a node is unavailable, with notes about the likely cause.
+    snapshots. Raises `interbank.ClientError` if the gateway is unavailable, with notes about the likely cause.
     """
     try:
         report = _audit_snapshot(config, outbox, since)
@@ -117,7 +120,8 @@ def _audit_since(
         if since is None or not isinstance(mismatch.__cause__, NotInChain):
             raise
     with read(None) as (gateway, banks):
-        with _matching(since, [bank.name for bank in banks]) as heads:
+        _require_same_banks(since, gateway, banks)
+        with _matching(since) as heads:
             if node := find_rewritten(gateway, banks, heads):
                 raise NotInChain(node, heads[node])
         return audit(gateway, banks, receipts)
@@ -125,46 +129,55 @@ def _audit_since(
 
 @contextmanager
 def read_running(
-    config: ClusterConfig, since: AuditCheckpoint | None = None, *, include_passwords: bool = False
+    config: ClusterConfig,
+    since: AuditCheckpoint | None = None,
+    *,
+    include_passwords: bool = False,
+    skipped: Mapping[str, str] = {},
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Yield the records of all nodes as of one snapshot, or only those that follow the checkpoint ``since``.
 
-    Raises `interbank.ClientError` and `CheckpointMismatch`.
+    See `read_snapshot` for absent and ``skipped`` banks. Raises `interbank.ClientError` and `CheckpointMismatch`.
     """
     with ExitStack() as stack:
         gateway = stack.enter_context(connect_gateway(config))
         banks = {name: stack.enter_context(connect_bank(config, name)) for name in config.banks}
-        with _matching(since, banks) as after:
+        with _matching(since) as after:
             records = stack.enter_context(
-                read_snapshot(gateway, banks, after, include_passwords=include_passwords)
+                read_snapshot(gateway, banks, after, include_passwords=include_passwords, skipped=skipped)
             )
-        _require_same_banks(since, [bank.name for bank in records[1]])
+        _require_same_banks(since, *records)
         yield records
 
 
 @contextmanager
 def read_stopped(
-    gateway: Location, banks: Mapping[str, Location], since: AuditCheckpoint | None = None
+    gateway: Location,
+    banks: Mapping[str, Location],
+    since: AuditCheckpoint | None = None,
+    *,
+    absent: Mapping[str, str] = {},
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Yield the records from the databases of stopped nodes, without modifying the databases.
 
-    If ``since`` is given, only the records after that checkpoint are read. Raises
-    `nodes.storage.errors.DatabaseError` if a database is missing, in use or unreadable.
+    If ``since`` is given, only the records after that checkpoint are read. Retired and ``absent`` banks are not
+    read. Raises `nodes.storage.errors.DatabaseError` if a database is missing, in use or unreadable.
     """
     with ExitStack() as stack:
-        with _matching(since, banks) as after:
+        with _matching(since) as after:
             decided = stack.enter_context(database_at(gateway).read_gateway(after.get(GATEWAY)))
             ledgers = [
                 stack.enter_context(database_at(banks[name]).read_bank(name, after.get(name)))
-                for name in sorted(banks)
+                for name in sorted(banks.keys() - absent.keys() - decided.retired)
             ]
+        decided = replace(decided, absent={name: absent[name] for name in sorted(absent.keys() - decided.retired)})
+        _require_same_banks(since, decided, ledgers)
         yield decided, ledgers
 
 
 @contextmanager
-def _matching(since: AuditCheckpoint | None, banks: Collection[str]) -> Iterator[Mapping[str, ChainHead]]:
+def _matching(since: AuditCheckpoint | None) -> Iterator[Mapping[str, ChainHead]]:
     """Yield the heads of a checkpoint, and raise `CheckpointMismatch` if the cluster does not continue them."""
-    _require_same_banks(since, banks)
     try:
         yield since.heads if since else {}
     except NotInChain as error:
@@ -174,9 +187,12 @@ def _matching(since: AuditCheckpoint | None, banks: Collection[str]) -> Iterator
         ) from error
 
 
-def _require_same_banks(since: AuditCheckpoint | None, banks: Collection[str]) -> None:
-    if since and since.heads.keys() != {GATEWAY, *banks}:
-        then, now = (", ".join(sorted(names)) for names in (since.heads.keys() - {GATEWAY}, banks))
+def _require_same_banks(
+    since: AuditCheckpoint | None, gateway: GatewayRecords, ledgers: Sequence[BankRecords]
+) -> None:
+    banks, others = {ledger.name for ledger in ledgers}, {GATEWAY, *gateway.absent, *gateway.retired}
+    if since and since.heads.keys() - others != banks - others:
+        then, now = (", ".join(sorted(names)) for names in (since.heads.keys() - others, banks))
         raise CheckpointMismatch(f"the banks were {then}, and now they are {now}")
 
 
@@ -196,7 +212,8 @@ def audit_with_checkpoint(path: Path, run: Callable[[AuditCheckpoint | None], Au
         report = run(since)
     except CheckpointMismatch as error:
         raise CommandError(f"{path} does not match this cluster: {error}. To continue, {advice}") from error
-    if report.checkpoint and not report.findings:
+    # While a bank is absent, the checkpoint stays, so that a later audit checks what this audit has skipped.
+    if report.checkpoint and not (report.findings or report.absent):
         write_checked(path, report.checkpoint, CHECKPOINT_KIND)
     return report
 
@@ -209,17 +226,21 @@ def _subject(finding: Finding) -> tuple[object, ...]:
 def audit_stopped(
     config: ClusterConfig, bank_files: Mapping[str, Path], outbox: Path, since: AuditCheckpoint | None = None
 ) -> AuditReport:
-    """Audit a stopped cluster, and prevent it from starting meanwhile. See `bank_databases` for ``bank_files``."""
+    """Audit a stopped cluster, and prevent it from starting meanwhile. See `locate_banks` for ``bank_files``."""
     folder = config.folder
     if (folder.root / MANIFEST).exists() and folder.database(GATEWAY).exists():
         # A backup has a file for every node, although its cluster.yaml may name the live cluster's servers.
         require_known_banks(config, bank_files)
         files = {name: bank_files.get(name) or folder.database(name) for name in config.banks}
-        return audit_files(folder.database(GATEWAY), files, read_receipts(outbox), since)
+        absent = {}
+        with suppress(KeyError, TypeError, ValueError):  # A forged list can only make the audit incomplete.
+            unread = json.loads((folder.root / MANIFEST).read_bytes())["content"]["contents"]["absent"]
+            absent = {name: "it was absent when this backup was taken" for name in files if name in unread}
+        return audit_files(folder.database(GATEWAY), files, read_receipts(outbox), since, absent)
     refuse_stale_files(config)
     with cluster_read_lock(config.folder.state), postgres.running(config):
-        banks = bank_databases(config, bank_files)
-        report = audit_files(config.database(GATEWAY), banks, read_receipts(outbox), since)
+        banks, absent = locate_banks(config, bank_files)
+        report = audit_files(config.database(GATEWAY), banks, read_receipts(outbox), since, absent)
         return audit_commit_logs(report, config, is_running=False)
 
 
@@ -241,26 +262,29 @@ def audit_files(
     banks: Mapping[str, Location],
     receipts: Iterable[ClientReceipt] = (),
     since: AuditCheckpoint | None = None,
+    absent: Mapping[str, str] = {},
 ) -> AuditReport:
     """Audit the databases of stopped nodes. See `read_stopped`."""
-    return _audit_since(partial(read_stopped, gateway, banks), receipts, since)
+    return _audit_since(partial(read_stopped, gateway, banks, absent=absent), receipts, since)
 
 
 def bank_databases(config: ClusterConfig, bank_files: Mapping[str, Path]) -> dict[str, Location]:
-    """Return the location of each bank's database, taken from ``bank_files`` or otherwise from cluster.yaml.
-
-    Raises `CommandError` if ``bank_files`` contains an unknown bank, or omits a remote bank that uses SQLite.
-    """
+    """Return the location of each bank's database, taken from ``bank_files`` or otherwise from cluster.yaml."""
     require_known_banks(config, bank_files)
-    for name, address in config.remote_banks.items():
-        if name not in bank_files and not config.banks[name].database:
-            raise CommandError(
-                f"the database of {name} is on another host, at {address}: stop the bank, copy its"
-                f" state/{name}.db (and the -wal file, if it exists) to this host, and pass --bank {name} FILE."
-                " If the bank has never run, remove it from cluster.yaml for now. To audit the running banks"
-                " instead, run `cluster audit` without --files"
-            )
     return {name: bank_files.get(name) or config.database(name) for name in config.banks}
+
+
+def locate_banks(
+    config: ClusterConfig, bank_files: Mapping[str, Path]
+) -> tuple[dict[str, Location], dict[str, str]]:
+    """Return `bank_databases`, and the reason for each database that is missing or is a file on another host."""
+    banks, absent = bank_databases(config, bank_files), {}
+    for name in banks.keys() - bank_files.keys():
+        if name in config.remote_banks and not config.banks[name].database:
+            absent[name] = f"its database is on another host, at {config.remote_banks[name]}"
+        elif not (database := database_at(banks[name])).exists():
+            absent[name] = f"its database {database} does not exist"
+    return banks, absent
 
 
 def require_known_banks(config: ClusterConfig, names: Iterable[str]) -> None:
@@ -319,8 +343,8 @@ def describe_money(report: AuditReport | Contents) -> str:
     """Return ``OK`` or ``FAILED`` for the conservation of money, followed by the total of each currency."""
     money = report.money.items()
     amounts = ", ".join(f"{format_amount(totals.paid_in, currency)} {currency}" for currency, totals in money)
-    if report.own_ledgers:
-        amounts += f", not counting the balances at {', '.join(report.own_ledgers)}"
+    if uncounted := sorted({*report.own_ledgers, *report.absent}):
+        amounts += f", not counting the balances at {', '.join(uncounted)}"
     return f"{'OK' if all(totals.is_conserved for _, totals in money) else 'FAILED'} {escape_unprintable(amounts)}"
 
 
@@ -345,6 +369,10 @@ def describe_report(report: AuditReport, *, is_offline: bool = False) -> list[st
             )
         )
         lines.append(f"{name} has its own ledger: {scope}")
+    lines += (
+        f"{name} is retired: its payments are checked at the gateway and the other banks"
+        for name in report.retired
+    )
     counts = f"{pluralize(report.decisions, 'decision')}, {pluralize(report.entries, 'entry', 'entries')}"
     verdict = " | ".join(describe_verdict(report))
     lines.append(f"money {describe_money(report)} | {counts} | {report.in_doubt} in doubt | {verdict}")
@@ -358,6 +386,8 @@ def describe_verdict(report: AuditReport) -> tuple[str, str]:
         decisions, entries = report.checked
         counts = f"{pluralize(decisions, 'decision')} and {pluralize(entries, 'entry', 'entries')}"
         kind, passed = f"incremental audit of {counts}", "all new records agree"
+    if report.absent:
+        passed = f"INCOMPLETE, not checked: {', '.join(report.absent)}"
     return kind, f"FAILED, findings: {len(report.findings)}" if report.findings else passed
 
 
@@ -365,7 +395,9 @@ def report_to_json(report: AuditReport) -> dict[str, object]:
     """Return the document that `cluster audit -o json` prints. Amounts are in minor units."""
     return {
         "audited_at": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
-        "is_clean": not report.findings,
+        "is_clean": not (report.findings or report.absent),
+        "absent_banks": report.absent,
+        "retired_banks": report.retired,
         "is_incremental": report.is_incremental,
         "money": {currency: totals._asdict() for currency, totals in report.money.items()},
         "own_ledgers": report.own_ledgers,

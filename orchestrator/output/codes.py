@@ -65,6 +65,8 @@ class BackupWarning(StrEnum):
     """A problem that did not prevent a backup."""
 
     PREVIOUS_BACKUP_UNUSABLE = auto()
+    BANK_ABSENT = auto()
+    BANK_DISPUTED = auto()
     HISTORY_REPLACED = auto()
     HISTORY_REWRITTEN = auto()
     BACKUP_NOT_PRIVATE = auto()

@@ -6,10 +6,14 @@ databases of stopped nodes. It writes them into SQLite files, even if the nodes 
 Only the first backup reads the whole history. A later one is a *synthetic full backup*: it copies the previous
 backup's files, appends the newer records, and audits the result from the previous backup's checkpoint. Either way,
 the backup stands alone, and it appears under its name only after its own files have passed the audit.
+
+The database of an absent bank stays as it was in the previous backup, or is empty. A restore or a recovery rolls
+it forward with the gateway's decisions, and the first backup after the bank's return catches up with its records.
 """
 
 import asyncio
 import shutil
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
@@ -21,7 +25,8 @@ import msgspec
 from interbank import ClientError, Unavailable
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
-from nodes.audit.reconcile import summarize_findings
+from nodes.audit.reconcile import Finding, summarize_findings
+from nodes.audit.remote import DamagedNode
 from nodes.common.location import Location
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage import database_at
@@ -37,7 +42,7 @@ from orchestrator.ops.api_client import request_api
 from orchestrator.ops.audit import (
     CheckpointMismatch,
     audit_files,
-    bank_databases,
+    locate_banks,
     open_outbox,
     read_receipts,
     read_running,
@@ -64,6 +69,10 @@ _PAGE_TIMEOUT_S = 30.0
 class BadRecords(CommandError):
     """The records have failed an audit, or cannot be stored."""
 
+    def __init__(self, message: str, findings: Sequence[Finding]) -> None:
+        super().__init__(f"{message}: {summarize_findings(findings)}")
+        self.findings = findings
+
 
 class BackupResult(NamedTuple):
     """The audit of a new backup, the backup that it was built on, if any, and the text of each warning."""
@@ -80,7 +89,7 @@ def take_backup(
 
     ``previous`` is the backup to build on, or a directory of backups, and defaults to the parent of ``target``. If
     it is unusable, or if ``from_scratch`` is set, all records are read. Raises `CommandError`, `DatabaseError`, or
-    `interbank.ClientError` if a node is unavailable.
+    `interbank.ClientError` if the gateway is unavailable.
     """
     folder = config.folder
     try:
@@ -102,14 +111,17 @@ def take_backup(
                     causes.append(error.cause)
                 except (CheckpointMismatch, BadRecords):  # If the records are at fault, a full audit names them.
                     causes.append(f"the cluster's banks or records do not continue those of {newest.path}")
-            report, timeline = built or _build(config, staging, None)
+            report, timeline, disputed = built or _build(config, staging, None)
+            warnings.update(_describe_absences(report, disputed))
             if causes:
                 effect = "an earlier backup cannot be restored" if built else "all records were read"
                 warnings[BackupWarning.PREVIOUS_BACKUP_UNUSABLE] = f"{effect}: {causes[-1]}"
             if newest and not built:
                 warnings.update(_compare_histories(newest, staging, report, folder))
             copy_configuration(config, staging)
-            destination.publish(write_manifest(staging.root, report, key, cluster_id, timeline))
+            destination.publish(
+                write_manifest(staging.root, report, key, cluster_id, timeline, newest if built else None)
+            )
     except OSError as error:
         raise CommandError(
             f"the backup failed, because {error.filename or target.parent} cannot be accessed"
@@ -137,16 +149,24 @@ def require_supported_schemas(locations: Iterable[Location]) -> None:
             pass  # A missing or damaged database is what a restore replaces, and fails the audit of a backup.
 
 
-def audit_copy(copy: ClusterFolder, nodes: Iterable[str], since: AuditCheckpoint | None = None) -> AuditReport:
+def audit_copy(
+    copy: ClusterFolder, nodes: Iterable[str], since: AuditCheckpoint | None = None, absent: Mapping[str, str] = {}
+) -> AuditReport:
     """Audit the databases of the gateway and the other ``nodes`` in ``copy``, and its outbox if it has one."""
     banks = {name: copy.database(name) for name in nodes if name != GATEWAY}
-    return audit_files(copy.database(GATEWAY), banks, read_receipts(copy.outbox), since)
+    return audit_files(copy.database(GATEWAY), banks, read_receipts(copy.outbox), since, absent)
+
+
+async def create_ledger(database: Database, bank: str) -> None:
+    """Create an empty ledger, unless the database exists."""
+    if not database.exists():
+        await (await database.open_bank(bank)).close()
 
 
 def require_clean(report: AuditReport, message: str) -> None:
     """Raise `BadRecords` with ``message`` and the first findings, if the report has any."""
     if report.findings:
-        raise BadRecords(f"{message}: {summarize_findings(report.findings)}")
+        raise BadRecords(message, report.findings)
 
 
 def _is_running(config: ClusterConfig) -> bool:
@@ -161,22 +181,65 @@ def _measure_databases(folder: ClusterFolder) -> int:
     return size_bytes
 
 
-def _build(config: ClusterConfig, staging: ClusterFolder, previous: Backup | None) -> tuple[AuditReport, int]:
-    """Fill ``staging`` with databases that pass an audit. Return the report and the gateway's timeline."""
-    since = previous.read_checkpoint() if previous else None
-    # A bank that reconnects during the snapshot of a running cluster can cause a spurious finding.
-    for _ in range(_ATTEMPTS):
-        shutil.rmtree(staging.root, ignore_errors=True)
-        staging.root.mkdir(mode=0o700)
-        staging.state.mkdir(mode=0o700)
-        if previous:
-            previous.copy_databases(previous.nodes, staging, sync=False)
-        timeline = _copy_cluster(config, staging, since)
-        report = audit_copy(staging, config.banks, since)
-        if not (report.findings and _is_running(config)):
-            break
+def _build(
+    config: ClusterConfig, staging: ClusterFolder, previous: Backup | None
+) -> tuple[AuditReport, int, Mapping[str, str]]:
+    """Fill ``staging`` with databases that pass an audit.
+
+    Returns the report, the gateway's timeline, and a finding for each running bank that had to be left out.
+    """
+    disputed, failures = dict[str, str](), Counter[str]()
+    while True:
+        try:
+            return *_attempt(config, staging, previous, disputed), disputed
+        except DamagedNode as error:
+            if error.node == GATEWAY:
+                raise
+            disputed[error.node] = str(error)
+        except BadRecords as error:
+            blamed = {
+                node: str(finding)
+                for finding in reversed(error.findings)
+                for node in (finding.node, finding.witness)
+                if node in config.banks and node not in disputed and finding.check != "money"
+            }
+            # A bank that reconnects during the snapshot of a running cluster can cause a spurious finding.
+            failures.update(list(blamed) or [GATEWAY])
+            disputed |= {bank: finding for bank, finding in blamed.items() if failures[bank] == _ATTEMPTS}
+            # The gateway may be the stale node if all banks dispute its records, or if no handshake has tested it.
+            if failures[GATEWAY] == _ATTEMPTS or len(disputed) == len(config.banks) or not _is_running(config):
+                raise
+
+
+def _attempt(
+    config: ClusterConfig, staging: ClusterFolder, previous: Backup | None, skipped: Mapping[str, str]
+) -> tuple[AuditReport, int]:
+    shutil.rmtree(staging.root, ignore_errors=True)
+    staging.root.mkdir(mode=0o700)
+    staging.state.mkdir(mode=0o700)
+    if previous:
+        previous.copy_databases(previous.nodes, staging, sync=False)
+    copied = AuditCheckpoint(previous.manifest.heads) if previous else None
+    gateway = _copy_cluster(config, staging, copied, skipped)
+    for bank in gateway.absent:
+        asyncio.run(create_ledger(database_at(staging.database(bank)), bank))
+    for bank in gateway.retired:
+        staging.database(bank).unlink(missing_ok=True)
+    since = previous.read_checkpoint({*gateway.absent, *gateway.retired}) if previous else None
+    report = audit_copy(staging, config.banks, since, gateway.absent)
     require_clean(report, _INCONSISTENT)
-    return report, timeline
+    inherited = gateway.absent.keys() & (previous.manifest.contents.own_ledgers if previous else ())
+    return report._replace(own_ledgers=sorted({*report.own_ledgers, *inherited})), gateway.position.timeline
+
+
+def _describe_absences(report: AuditReport, disputed: Mapping[str, str]) -> Iterator[tuple[BackupWarning, str]]:
+    effect = "the backup is still complete, because a restore rebuilds such a ledger from the gateway's decisions"
+    for code, banks, cause in (
+        (BackupWarning.BANK_ABSENT, report.absent.keys() - disputed.keys(), "could not be read"),
+        (BackupWarning.BANK_DISPUTED, set(disputed), "failed the audit"),
+    ):
+        if causes := [f"the ledger of {bank} {cause} ({report.absent[bank]})" for bank in sorted(banks)]:
+            yield code, f"{'; '.join(causes)}: {effect}"
 
 
 def _compare_histories(
@@ -190,7 +253,8 @@ def _compare_histories(
     for node, head in previous.manifest.heads.items():
         database = database_at(staging.database(node))
         try:
-            if database.exists():  # The gateway's history covers the removal of a bank.
+            # The gateway's history covers the removal of a bank.
+            if database.exists() and node not in report.absent:
                 with database.read_gateway(head) if node == GATEWAY else database.read_bank(node, head):
                     pass
         except NotInChain:
@@ -210,8 +274,10 @@ def _compare_histories(
         yield BackupWarning.HISTORY_REWRITTEN, f"{text}, and no restore or recovery is on record: {advice}"
 
 
-def _copy_cluster(config: ClusterConfig, staging: ClusterFolder, since: AuditCheckpoint | None) -> int:
-    """Write the records that follow ``since`` into ``staging``, and return the gateway's timeline."""
+def _copy_cluster(
+    config: ClusterConfig, staging: ClusterFolder, since: AuditCheckpoint | None, skipped: Mapping[str, str]
+) -> GatewayRecords:
+    """Write the records after the heads of ``since`` into ``staging``, and return the gateway's closed records."""
     folder = config.folder
     with cluster_read_lock(folder.state), nullcontext() if config.deployment else postgres.running(config):
         if not _is_running(config):  # Opening the outbox would migrate it, even if the backup is then refused.
@@ -223,43 +289,38 @@ def _copy_cluster(config: ClusterConfig, staging: ClusterFolder, since: AuditChe
         # The webhooks are also copied first, so that the snapshot contains the event at every delivery cursor.
         _copy_webhooks(config, database_at(staging.database(API)))
         if _is_running(config):
-            source = read_running(config, since, include_passwords=True)
-        elif config.remote_banks:
-            raise CommandError(
-                f"the databases of {', '.join(config.remote_banks)} are on another host, so a backup needs a"
-                " running cluster: run `cluster up` first"
-            )
+            source = read_running(config, since, include_passwords=True, skipped=skipped)
         else:
-            source = read_stopped(config.database(GATEWAY), bank_databases(config, {}), since)
+            locations, absent = locate_banks(config, {})
+            source = read_stopped(config.database(GATEWAY), locations, since, absent=absent)
         with source as (gateway, banks):
-            if (running := sorted(bank.name for bank in banks)) != sorted(config.banks):
+            running = sorted({*(bank.name for bank in banks), *gateway.absent})
+            if running != sorted(config.banks.keys() - gateway.retired):
                 raise CommandError(
                     f"cluster.yaml lists the banks {', '.join(sorted(config.banks))}, but the running banks are"
                     f" {', '.join(running)}: run `cluster up` first"
                 )
-            _copy_records(gateway, banks, staging, ZoneInfo(config.time_zone), since)
-            return gateway.position.timeline
+            _copy_records(gateway, banks, staging, ZoneInfo(config.time_zone))
+            return gateway
 
 
 def _copy_records(
-    gateway: GatewayRecords,
-    banks: Sequence[BankRecords],
-    staging: ClusterFolder,
-    time_zone: ZoneInfo,
-    since: AuditCheckpoint | None,
+    gateway: GatewayRecords, banks: Sequence[BankRecords], staging: ClusterFolder, time_zone: ZoneInfo
 ) -> None:
     nodes: dict[str, GatewayRecords | BankRecords] = {GATEWAY: gateway, **{bank.name: bank for bank in banks}}
     # A copy of a damaged file would look intact, but it might be missing records.
-    if any(records.file_errors for records in nodes.values()):
-        require_clean(audit(gateway, banks, since=since), _INCONSISTENT)
+    if damage := [
+        Finding("file", node, error) for node, records in nodes.items() for error in records.file_errors
+    ]:
+        raise BadRecords(_INCONSISTENT, damage if gateway.chain.start else audit(gateway, banks).findings)
     for node, records in nodes.items():
         try:
             asyncio.run(copy_node(records, database_at(staging.database(node)), time_zone))
         except Exception as error:
             # A store rejects some tampered records, such as a second decision on a payment. An audit names them.
-            require_clean(audit(gateway, banks, since=since), _INCONSISTENT)
-            message = f"no backup was made, because the records of {node} cannot be written: {error}"
-            raise BadRecords(message) from error
+            findings = [] if gateway.chain.start else audit(gateway, banks).findings
+            findings.append(Finding("file", node, f"its records cannot be written: {error}"))
+            raise BadRecords("no backup was made", findings) from error
 
 
 def _copy_webhooks(config: ClusterConfig, target: Database) -> None:

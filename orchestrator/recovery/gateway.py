@@ -401,6 +401,14 @@ async def record_recovery(store: GatewayStore, recovery: Recovery, heads: Mappin
     return hash_chain
 
 
+async def record_ledger(store: GatewayStore, bank: str, head: ChainHead, actor: str, reason: str) -> None:
+    """Record that a bank's ledger was rolled forward, and that its hash chain now ends in ``head``."""
+    follows, now_us = (await store.chain_head()).number, time.time_ns() // 1000
+    superseded = encode_checkpoints(filter(None, [await store.newest_checkpoint(bank)]))
+    recovery = Recovery(follows + 1, follows, actor, reason, now_us, superseded, bank)
+    await record_recovery(store, recovery, {bank: head})
+
+
 def _read_verified(
     bank: str, database: Database, audited: AuditCheckpoint | None, stack: ExitStack
 ) -> BankRecords:

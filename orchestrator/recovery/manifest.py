@@ -12,7 +12,7 @@ only at the operator's explicit request.
 import hmac
 import os
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from enum import StrEnum, auto
 from hashlib import file_digest, sha256
@@ -26,7 +26,7 @@ from nodes.audit.checks import AuditReport
 from nodes.common.clock import clock
 from nodes.common.platform import fsync, reflink
 from nodes.common.progress import Progress
-from nodes.core.hash_chain import ChainHead
+from nodes.core.hash_chain import ChainHead, genesis_head
 from nodes.core.records import GATEWAY
 from nodes.security.hmac_keys import fingerprint
 from orchestrator.config.files import atomic_write
@@ -40,6 +40,7 @@ OUTBOX = "outbox"
 _FORMAT, _FORMAT_1_2 = 2, 1
 _KIND = "backup manifest"
 _CHECKPOINT = "backup-checkpoint.json"
+_PARTIAL_CHECKPOINT = "backup-partial-checkpoint.json"
 _MANIFEST_BYTES_MAX = 16 * 1024 * 1024
 _CHUNK_BYTES = 1024 * 1024
 _USE_ANOTHER = "use another copy of this backup, or an earlier backup"
@@ -133,9 +134,16 @@ class Backup(NamedTuple):
         self._verify(name, sha256(content).hexdigest())
         return content
 
-    def read_checkpoint(self) -> AuditCheckpoint | None:
-        """Return the checkpoint of the audit that the backup passed, or None if the backup is unauthenticated."""
-        return json.decode(self.read(_CHECKPOINT), type=AuditCheckpoint) if self.is_authenticated else None
+    def read_checkpoint(self, without: Collection[str] = ()) -> AuditCheckpoint | None:
+        """Return the newest checkpoint that covers every bank, except possibly those in ``without``.
+
+        If another bank was absent, that is the checkpoint of an earlier backup. Returns None if there is no such
+        checkpoint, or if the backup is unauthenticated.
+        """
+        absent = self.manifest.contents.absent
+        name = _PARTIAL_CHECKPOINT if absent and absent.keys() <= set(without) else _CHECKPOINT
+        is_usable = self.is_authenticated and self.has(name)
+        return json.decode(self.read(name), type=AuditCheckpoint) if is_usable else None
 
     def copy(self, name: str, target: Path, *, sync: bool = True) -> None:
         """Copy a file to ``target``, which must not exist, and verify the copy. Only its owner can read the copy.
@@ -173,14 +181,22 @@ class Backup(NamedTuple):
 # -- the manifest ---------------------------------------------------------------
 
 
-def write_manifest(root: Path, report: AuditReport, key: bytes, cluster_id: str, timeline: int) -> Backup:
-    """Record that the files in the directory ``root`` have passed the audit that produced ``report``."""
+def write_manifest(
+    root: Path, report: AuditReport, key: bytes, cluster_id: str, timeline: int, previous: Backup | None = None
+) -> Backup:
+    """Record that the files in the directory ``root`` have passed the audit that produced ``report``.
+
+    The databases of the absent banks must be those of ``previous``, or else be empty.
+    """
     assert report.checkpoint is not None
-    atomic_write(root / _CHECKPOINT, json.encode(report.checkpoint))
+    atomic_write(root / (_PARTIAL_CHECKPOINT if report.absent else _CHECKPOINT), json.encode(report.checkpoint))
+    if report.absent and previous and previous.has(_CHECKPOINT):
+        atomic_write(root / _CHECKPOINT, previous.read(_CHECKPOINT))
     names = sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_file())
     with ThreadPoolExecutor() as pool:
         files = dict(zip(names, pool.map(_hash_file, map(root.joinpath, names)), strict=True))
-    heads = report.checkpoint.heads
+    older = previous.manifest.heads if previous else {}
+    heads = {**report.checkpoint.heads, **{bank: older.get(bank) or genesis_head(bank) for bank in report.absent}}
     manifest = Manifest(clock.wall_us(), Contents.of(report), heads, files, cluster_id, fingerprint(key), timeline)
     content = json.encode(manifest)
     envelope = _Envelope(_FORMAT, _KIND, sha256(content).hexdigest(), Raw(content), _sign(key, content))
@@ -200,7 +216,9 @@ def find_backups(
     def contains(directory: Path, *names: str) -> bool:
         return any(os.path.lexists(directory / name) for name in names)
 
-    paths = [child for child in sorted(path.glob("*")) if contains(child, MANIFEST, _CHECKPOINT)]
+    paths = [
+        child for child in sorted(path.glob("*")) if contains(child, MANIFEST, _CHECKPOINT, _PARTIAL_CHECKPOINT)
+    ]
     if not paths and contains(path, MANIFEST, f"state/{GATEWAY}.db"):
         paths = [path]
     backups, errors = [], []

@@ -11,15 +11,17 @@ Everything is prepared in a staging directory. The cluster changes only after th
 import asyncio
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from interbank import Outbox, OutboxError, OutboxItem
+from nodes.bank.roll_forward import RolledLedger, roll_forward
 from nodes.common.clock import clock
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location
@@ -31,6 +33,7 @@ from nodes.core.outbox import detach
 from nodes.core.records import GatewayRecords, LogPosition
 from nodes.core.registry import DeclaredUser, check_users
 from nodes.core.replay import RecoveryError
+from nodes.recovery.bank_history import BankHistory
 from nodes.storage import database_at
 from nodes.storage.commit_log import HeadFile, LogDamaged
 from nodes.storage.copy import copy_node, read_node
@@ -57,8 +60,16 @@ from orchestrator.recovery.access import (
     prepare_new_timeline,
     review_uncertain_access,
 )
-from orchestrator.recovery.backup import BEFORE_RESTORE, audit_copy, require_clean, require_supported_schemas
+from orchestrator.recovery.backup import (
+    BEFORE_RESTORE,
+    audit_copy,
+    create_ledger,
+    require_clean,
+    require_supported_schemas,
+)
 from orchestrator.recovery.configuration import Filled, fill_directory
+from orchestrator.recovery.copies import read_checkpoint
+from orchestrator.recovery.gateway import record_ledger
 from orchestrator.recovery.keys import find_keys, review_revocations
 from orchestrator.recovery.manifest import OUTBOX, Backup, open_backup
 from orchestrator.recovery.replay import (
@@ -179,9 +190,22 @@ def restore_backup(  # noqa: PLR0913 - one for each option
         heads = Heads(staged.config.commit_logs(folder), keys.commit_log, unauthenticated=unauthenticated)
         notes = review_revocations(staged.config.folder, keys, heads, is_accepted=choice is not None)
         try:
-            plan, access, position = asyncio.run(_restore_access(staging, replaced, heads, staged, actor, choice))
+            rolled = asyncio.run(_roll_absent(backup, staging, staged.config))
+            plan, access, position = asyncio.run(
+                _restore_access(staging, replaced, heads, staged, actor, choice, rolled=rolled)
+            )
         except (RecoveryError, LogDamaged) as error:
             raise CommandError(str(error)) from error
+        if contents.absent:
+            since = None if unauthenticated else read_checkpoint(backup, backup.nodes)
+            report = audit_copy(staging, backup.nodes, since)
+            require_clean(report, f"{backup.path} was not restored, because a rebuilt ledger is inconsistent")
+            contents = replace(Contents.of(report), decisions=contents.decisions)
+        for bank, ledger in rolled.items():
+            notes.append(
+                f"The backup could not read {bank}, so its ledger was rebuilt from the gateway's decisions."
+            )
+            notes += [] if ledger.has_own_ledger else ledger.next_steps(bank)
         confirm(plan)
 
         _merge_outbox(staging.outbox, folder.outbox)
@@ -226,10 +250,24 @@ def _stage_databases(backup: Backup, staging: ClusterFolder, *, needs_audit: boo
     require_supported_schemas(map(staging.database, (API, *backup.nodes)))
     if not needs_audit:
         return backup.manifest.contents
-    report = audit_copy(staging, backup.nodes)
+    report = audit_copy(staging, backup.nodes, None, backup.manifest.contents.absent)
     require_clean(report, f"{backup.path} was not restored, because its databases are inconsistent")
     asyncio.run(_prepare_databases(staging, set(backup.nodes) - {GATEWAY}))
     return Contents.of(report)
+
+
+async def _roll_absent(backup: Backup, staging: ClusterFolder, config: ClusterConfig) -> dict[str, RolledLedger]:
+    """Roll forward the ledgers that the backup could not read, except those of banks that had never connected."""
+    rolled = {}
+    for bank in sorted(backup.manifest.contents.absent.keys() & config.banks.keys()):
+        async with (
+            await database_at(staging.database(GATEWAY)).open_gateway() as gateway,
+            await database_at(staging.database(bank)).open_bank(bank) as ledger,
+        ):
+            if await gateway.newest_checkpoint(bank) or await gateway.newest_committed(bank):
+                history = BankHistory(gateway, bank, backup.read_checkpoint())
+                rolled[bank] = await roll_forward(ledger, history, True if config.banks[bank].ledger else None)
+    return rolled
 
 
 async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> None:
@@ -278,13 +316,15 @@ def read_declared(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
     return ()
 
 
-async def _restore_access(
+async def _restore_access(  # noqa: PLR0913 - the parts of one restore
     staging: ClusterFolder,
     replaced: Location | None,
     heads: Heads,
     staged: Filled,
     actor: str,
     choice: AccessChoice | None,
+    *,
+    rolled: Mapping[str, RolledLedger],
 ) -> tuple[RestorePlan, RestoredAccess, LogPosition]:
     """Reapply the revocations made since the backup, and start a new timeline at the returned position."""
     declared = read_declared(staged.config)
@@ -302,6 +342,8 @@ async def _restore_access(
             uncertain = await review_uncertain_access(store, cause, choice, actor, declared)
         if heads.admits_unauthenticated:
             plan = plan._replace(operators=await list_operators(store, declared))
+        for bank, ledger in rolled.items():
+            await record_ledger(store, bank, ledger.head, actor, "the bank was absent from the restored backup")
         without_password = await prepare_new_timeline(store)
         await store.commit(with_serial(GatewayChanges(), next_timeline(heads, backup, position), 0))
         start = await store.tables.position()
@@ -398,18 +440,13 @@ def _replace_postgres_databases(staging: ClusterFolder, config: ClusterConfig) -
             if node == API:  # If the backup has no such file, this creates an empty one.
                 asyncio.run(copy_webhooks(source, loaded[node][1]))
             else:
-                if not source.exists():  # The bank is newer than the backup, and starts with an empty ledger.
-                    asyncio.run(_open_and_close(source, node))
+                asyncio.run(create_ledger(source, node))  # The bank may be newer than the backup.
                 with read_node(source, node) as records:
                     asyncio.run(copy_node(records, loaded[node][1], ZoneInfo(config.time_zone)))
             staging.database(node).unlink()
         if loaded:
             _block_start(config.folder)
         return {node: kept for node, (target, staged) in loaded.items() if (kept := target.replace_with(staged))}
-
-
-async def _open_and_close(database: Database, bank: str) -> None:
-    await (await database.open_bank(bank)).close()
 
 
 def _require_replaceable(database: Database, node: str) -> None:

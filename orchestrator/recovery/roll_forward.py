@@ -5,17 +5,17 @@ killed before it has replaced a ledger, that ledger therefore fails the handshak
 stale. No other state is needed to repeat a recovery.
 """
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.bank.roll_forward import RolledLedger, roll_forward
-from nodes.core.records import GATEWAY, RECORDS_LOST, Recovery, encode_checkpoints
+from nodes.core.records import GATEWAY, RECORDS_LOST
 from nodes.core.registry import RegistryChange
 from nodes.core.replay import RecoveryError
 from nodes.gateway.logs.commit_log import CommitLog
@@ -38,7 +38,7 @@ from orchestrator.recovery.gateway import (
     GatewayRecoveryResult,
     choose_start,
     complete_history,
-    record_recovery,
+    record_ledger,
     replay_history,
 )
 from orchestrator.recovery.manifest import Backup, BackupError
@@ -259,7 +259,6 @@ class _Attempt:
             finding
             for finding in report.findings
             if not (finding.check == "checkpoint" and finding.node in self._result.banks)  # not yet superseded
-            and not (finding.check == "money" and self._order.remote_banks)
         ]
         for finding in findings:
             if finding.check in _CHECKS_OF_ONE_NODE and self._steps[finding.node].source in (None, OWN):
@@ -275,7 +274,8 @@ class _Attempt:
         with ExitStack() as stack:
             gateway = stack.enter_context(self._newest(GATEWAY).read_gateway(after.get(GATEWAY)))
             ledgers = [stack.enter_context(self._newest(bank).read_bank(bank, after.get(bank))) for bank in banks]
-            return audit(gateway, ledgers, since=since)
+            absent = dict.fromkeys(self._order.remote_banks, "its database is on another host")
+            return audit(replace(gateway, absent=absent), ledgers, since=since)
 
     def _advise(self) -> str:
         if self._result.is_exact:
@@ -294,10 +294,7 @@ class _Attempt:
             if order.is_users_file_old and GATEWAY not in self._staged:
                 await outdate_users_file(gateway, order.declared, order.actor)
             for bank, rolled in self._result.banks.items():
-                follows, now_us = (await gateway.chain_head()).number, time.time_ns() // 1000
-                superseded = encode_checkpoints(filter(None, [await gateway.newest_checkpoint(bank)]))
-                recovery = Recovery(follows + 1, follows, order.actor, order.reason, now_us, superseded, bank)
-                await record_recovery(gateway, recovery, {bank: rolled.head})
+                await record_ledger(gateway, bank, rolled.head, order.actor, order.reason)
 
     def _swap(self, nodes: Sequence[str]) -> None:
         for node in nodes:

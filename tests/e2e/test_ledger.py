@@ -53,6 +53,7 @@ def test_a_running_cluster_is_audited_and_its_positions_sum_to_zero(cluster):
         "customers": 3_800_000,
         "in_transit": 0,
         "external_flow": 0,
+        "due_to_unread": 0,
     }
     *positions, period = cluster.run("settlement").stdout.splitlines()
     assert positions == SETTLEMENT.splitlines()

@@ -76,14 +76,17 @@ def test_a_second_up_reports_changed_settings_and_applies_none(cluster, edit):
     assert not any("--failpoints" in psutil.Process(pid).cmdline() for pid in before.values())
 
 
-def test_indoubt_and_a_watched_audit_report_an_unresponsive_bank(cluster):
+def test_indoubt_a_backup_and_a_watched_audit_report_an_unresponsive_bank(cluster, tmp_path):
     cluster.run("chaos", "pause", "HDFC", "--hold")
     with cluster.begin("audit", "-w", stdout=subprocess.PIPE, stderr=subprocess.PIPE) as audit:
         try:
             assert "HDFC" in cluster.run("indoubt", "ls", "-o", "json", expect=1).stdout
-            assert "cannot audit: " in audit.stderr.readline()
+            assert audit.stdout.readline().startswith("not checked: HDFC: ")
+            assert list(cluster.report("backup", str(tmp_path / "without"))["absent_banks"]) == ["HDFC"]
             cluster.run("chaos", "resume", "HDFC")
-            assert "all records agree" in audit.stdout.readline()
+            wait_until(lambda: "all records agree" in audit.stdout.readline(), "the audit is complete")
+            saved = cluster.report("backup", str(tmp_path / "with"))
+            assert (saved["absent_banks"], saved["previous"]) == ({}, str(tmp_path / "without"))
         finally:
             audit.kill()
 

@@ -145,7 +145,6 @@ def test_the_bank_recovers_on_its_host_and_is_readmitted_from_an_operator_direct
 def test_a_file_audit_can_include_the_database_copied_from_the_other_host(cluster, host):
     assert "SBI runs elsewhere: it was not stopped." in cluster.run("down").stderr
     host.stop()
-    failed = cluster.run("audit", "--files", expect=1)
-    assert "another host" in failed.stderr
+    assert "not checked: SBI" in cluster.run("audit", "--files", expect=9).stdout
     database = str(host.folder / "state" / "SBI.db")
     assert cluster.report("audit", "--files", "--bank", "SBI", database)["is_clean"]

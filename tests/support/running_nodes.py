@@ -265,6 +265,7 @@ class RunningNodes:
                 name: stack.enter_context(AdminClient(self.addresses[name], tls, name)) for name in self.banks
             }
             with read_snapshot(gateway, banks) as records:
+                assert not records[0].absent
                 return audit(*records)
 
 

@@ -4,7 +4,8 @@ import pytest
 from msgspec.msgpack import encode
 from msgspec.structs import asdict, replace
 
-from interbank.errors import Internal, NotFound, SnapshotExpired
+from interbank.deadlines import deadlines
+from interbank.errors import NotFound, SnapshotExpired, Unavailable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.audit.checks import audit
@@ -33,8 +34,9 @@ class FakeNode:
         self.banks = [bank_pb2.BankSnapshot(bank="SBI", head=bank_head)]
         vars(self).update(methods)
 
-    def take_snapshot(self, *, retain_state):
+    def take_snapshot(self, *, retain_state, allow_absent):
         assert retain_state
+        assert allow_absent
         self.snapshots += 1
         return operator_pb2.CreateSnapshotResponse(
             snapshot_number=self.snapshots, head=self._head, banks=self.banks
@@ -111,8 +113,31 @@ UNREADABLE = {
 
 @pytest.mark.parametrize("page", UNREADABLE.values(), ids=UNREADABLE)
 def test_a_bank_that_sends_unreadable_records_is_named(page):
-    with pytest.raises(Internal, match=r"^SBI sent unreadable records"):
-        audit_bank_that_sends(page)
+    assert audit_bank_that_sends(page).absent["SBI"].startswith("SBI sent unreadable records")
+
+
+def find_absent(gateway, bank):
+    with read_snapshot(gateway, {"SBI": bank}) as (records, ledgers):
+        assert len(records.absent) + len(ledgers) == 1
+        return list(records.absent)
+
+
+@pytest.mark.parametrize("method", ["read_state", "read_records", "read_chain"])
+def test_a_bank_that_dies_midway_is_absent_but_a_gateway_that_dies_is_an_error(method):
+    def die(*_):
+        raise Unavailable("gone")
+
+    head = bank_pb2.ChainHead(number=1, last_sequence=1)
+    assert find_absent(FakeNode(bank_head=head), FakeNode(**{method: die})) == ["SBI"]
+    with pytest.raises(Unavailable):
+        find_absent(FakeNode(head, **{method: die}), FakeNode())
+
+
+@pytest.mark.parametrize("endless", ["accounts", "last_sequence", "number"])
+def test_a_bank_whose_pages_never_end_is_absent(monkeypatch, endless):
+    monkeypatch.setattr(deadlines, "slow_call_s", 0.001)
+    gateway = FakeNode(bank_head=None if endless == "accounts" else bank_pb2.ChainHead(**{endless: 2**60}))
+    assert find_absent(gateway, FakeNode(read_state=lambda _: state_of(int(endless == "accounts")))) == ["SBI"]
 
 
 @pytest.mark.parametrize(
@@ -154,8 +179,7 @@ def test_an_expired_snapshot_is_retaken_a_limited_number_of_times():
         return state_of()
 
     gateway, bank = FakeNode(), FakeNode(read_state=read_state)
-    with pytest.raises(SnapshotExpired):
-        read_all(gateway, bank)
+    assert find_absent(gateway, bank) == ["SBI"]
     assert read_all(gateway, bank) == ([], [])
     assert gateway.snapshots == 7
 

@@ -63,7 +63,13 @@ def folder(tmp_path):
 def assert_intact(run):
     report = json.loads(run("audit", "--files", "-o", "json").stdout)
     assert (report["findings"], report["own_ledgers"]) == ([], ["SBI"])
-    assert report["money"]["INR"] == {"paid_in": 4000, "customers": 4300, "in_transit": 0, "external_flow": -300}
+    assert report["money"]["INR"] == {
+        "paid_in": 4000,
+        "customers": 4300,
+        "in_transit": 0,
+        "external_flow": -300,
+        "due_to_unread": 0,
+    }
 
 
 def is_stopped(folder):

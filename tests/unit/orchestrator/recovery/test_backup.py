@@ -408,10 +408,14 @@ def run_banks(folder, monkeypatch):
 
     def run(change):
         @contextmanager
-        def read_running(_, _since, *, include_passwords):
+        def read_running(_, since, *, include_passwords, skipped):
             assert include_passwords
-            with read_stopped(folder.database("gateway"), {bank: folder.database(bank) for bank in BANKS}) as read:
-                yield read[0], change(read[1])
+            banks = {bank: folder.database(bank) for bank in BANKS}
+            with read_stopped(folder.database("gateway"), banks, since) as (gateway, ledgers):
+                yield (
+                    replace(gateway, absent=skipped),
+                    [bank for bank in change(ledgers) if bank.name not in skipped],
+                )
 
         monkeypatch.setattr(backup_module, "is_responding", lambda _: True)
         monkeypatch.setattr(backup_module, "read_running", read_running)
@@ -428,7 +432,7 @@ def test_a_backup_of_a_running_cluster_has_every_bank_or_fails(folder, run_banks
 def test_a_backup_of_a_running_cluster_takes_another_snapshot_if_one_is_inconsistent(folder, run_banks):
     is_damaged = [False, True]
     run_banks(lambda banks: [*banks[:2], replace(banks[2], accounts=[])] if is_damaged.pop() else banks)
-    assert not save(folder)[1].findings
+    assert not save(folder)[1].findings_and_warnings
     assert not is_damaged
 
 
@@ -440,17 +444,15 @@ def test_a_bank_whose_records_cannot_be_stored_is_named(folder, run_banks, field
         )
 
     run_banks(lambda banks: [*banks[:2], forge(banks[2])])
-    with pytest.raises(CommandError, match=r"no backup was made.*chain: SBI: "):
-        save(folder)
+    assert save(folder)[1].absent["SBI"].startswith("chain: SBI: ")
 
 
-def test_a_bank_on_another_host_is_backed_up_only_while_the_cluster_runs(folder, run_banks):
+def test_a_bank_on_another_host_is_read_only_while_the_cluster_runs(folder, run_banks):
     banks = CONFIG.replace("localhost:7002", "10.0.0.2:7002")
     folder.config.write_text(f"gateway:\n  address: 10.0.0.1:6999\n{banks}    runs: elsewhere\n")
-    with pytest.raises(CommandError, match="SBI are on another host"):
-        save(folder)
+    assert list(take_backup(load_config(folder.config), folder.root / "stopped").report.absent) == ["SBI"]
     run_banks(list)
-    assert (save(folder)[0] / "state" / "SBI.db").exists()
+    assert save(folder)[1].absent == {}
 
 
 def test_a_backup_refuses_a_folder_that_is_not_empty(folder):

@@ -1,0 +1,160 @@
+"""Audits and backups name an absent bank, lose none of its payments, and check it when it returns."""
+
+import json
+from contextlib import contextmanager
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from nodes.core.hash_chain import HashChain, genesis_head
+from nodes.core.ledger import LedgerChanges
+from orchestrator.cli.backup import backup as backup_command
+from orchestrator.cli.ledger import audit as audit_command
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.errors import CommandError
+from orchestrator.recovery.access import AccessChoice, keep_retired
+from orchestrator.recovery.backup import audit_copy
+from orchestrator.recovery.recover import RecoveryOptions, recover_cluster, rehearse
+from tests.support.databases import alter
+from tests.support.every_kind import assert_behaves_like, close, settle, write_history
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.recovery import declare_in_file, open_store
+from tests.unit.orchestrator.recovery.test_backup import folder, pay, restore_backup, run_banks
+from tests.unit.orchestrator.recovery.test_synthetic_backups import back_up, read_rows, restore_and_audit, save
+
+__all__ = ["folder", "run_banks"]
+
+
+def declare(folder):
+    declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+
+
+@contextmanager
+def absent(folder, bank):
+    away = folder.database(bank).rename(folder.root / "away")
+    yield
+    away.rename(folder.database(bank))
+
+
+def lose_databases(folder):
+    for path in folder.state.glob("*.db"):
+        path.unlink()
+
+
+def audit(folder, *options):
+    return CliRunner().invoke(audit_command, ["--files", f"--file={folder.config}", *options])
+
+
+@pytest.mark.parametrize("missed_by", ["", "HDFC", "ICICI", "HDFC ICICI"])
+def test_the_money_of_the_other_banks_adds_up_with_payments_in_flight(folder, missed_by):
+    cluster = InProcessCluster(folder.state)
+    cluster.pay(7, missed_by=missed_by)
+    cluster.stop()
+    for bank in BANKS:
+        with absent(folder, bank):
+            done = audit(folder, "-o", "json")
+        report = json.loads(done.stdout)
+        assert (done.exit_code, report["is_clean"], report["findings"]) == (9, False, [])
+        assert list(report["absent_banks"]) == [bank]
+
+
+def test_an_incremental_audit_checks_what_it_skipped_when_the_bank_returns(folder):
+    option = f"--checkpoint={folder.root / 'audited.json'}"
+    assert audit(folder, option).exit_code == 0
+    before = folder.database("HDFC").read_bytes()
+    pay(folder)
+    with absent(folder, "HDFC"):
+        done = audit(folder, option)
+    assert (done.exit_code, "HDFC" in done.stdout, "agree" in done.stdout) == (9, True, False)
+    folder.database("HDFC").write_bytes(before)
+    assert "atomicity: HDFC" in audit(folder, option).stdout
+
+
+def test_an_absent_bank_hides_no_finding_at_another_bank(folder):
+    alter(folder.database("ICICI"), "UPDATE account SET posted = posted + 1 WHERE name = 'alice'")
+    with absent(folder, "HDFC"):
+        done = audit(folder, "-o", "json")
+    assert done.exit_code == 8
+    assert "money" in {finding["check"] for finding in json.loads(done.stdout)["findings"]}
+
+
+def test_backups_stay_incremental_during_and_after_absences(folder):
+    save(folder, "0")
+    for number, (bank, checked) in enumerate([("HDFC", 1), ("HDFC", 1), ("ICICI", 3)], 1):
+        pay(folder)
+        with absent(folder, bank):
+            result = back_up(folder, str(number))
+        assert (list(result.warnings), result.report.checked[0]) == (["bank_absent"], checked)
+    assert audit(ClusterFolder(folder.root / "backups/3")).exit_code == 9
+    result = back_up(folder, "4")
+    assert (result.warnings, result.report.checked[0]) == ({}, 3)
+    assert read_rows(folder.root / "backups/4") == read_rows(save(folder, "full"))
+
+
+def test_a_retired_bank_is_no_gap_in_an_audit_or_a_backup(folder):
+    declare(folder)
+    option = f"--checkpoint={folder.root / 'audited.json'}"
+    assert audit(folder, option).exit_code == 0
+    save(folder, "monday")
+    settle(cluster := InProcessCluster(folder.state), close(cluster))
+    cluster.stop()
+    folder.database("HDFC").unlink()
+    back_up(folder, "tuesday")
+    with open_store(folder.database("gateway")) as store:
+        complete(keep_retired(store, ["HDFC"], "eve"))
+    folder.config.write_text(f"{folder.config.read_text()}retired_banks: [HDFC]\n")
+    assert [audit(folder).exit_code, audit(folder, option).exit_code, audit(folder, option).exit_code] == [0, 0, 0]
+    wednesday = save(folder, "wednesday", since="tuesday")
+    assert not ClusterFolder(wednesday).database("HDFC").exists()
+    assert restore_and_audit(folder, wednesday) == restore_and_audit(folder, wednesday.with_name("tuesday")) == 2
+
+
+@pytest.mark.parametrize("has_older_copy", [True, False])
+@pytest.mark.parametrize("command", ["restore", "restore --unauthenticated", "recover"])
+def test_a_backup_without_a_bank_brings_back_a_history_of_every_kind(folder, has_older_copy, command):
+    lose_databases(folder)
+    InProcessCluster(folder.state).stop()
+    if has_older_copy:
+        save(folder, "monday")
+    history = write_history(folder.state)
+    declare(folder)
+    with absent(folder, "HDFC"):
+        back_up(folder, "tuesday")
+    lose_databases(folder)
+    if command == "recover":
+        options = RecoveryOptions(actor="eve", reason="fire", choice=AccessChoice.KEEP)
+        assert "HDFC" in rehearse(folder, options).banks
+        assert recover_cluster(folder, options).is_full_audit != has_older_copy
+    else:
+        restore_backup(folder, folder.root / "backups/tuesday", unauthenticated=command != "restore")
+    assert audit_copy(folder, BANKS).findings == []
+    assert_behaves_like(history, folder.state)
+
+
+@pytest.mark.parametrize("lie", ["balance", "checkpoint"])
+def test_a_running_bank_that_lies_raises_an_alarm_but_does_not_prevent_a_backup(folder, run_banks, lie):
+    declare(folder)
+    monday = save(folder, "monday")
+    pay(folder)
+    if lie == "balance":
+        alter(folder.database("HDFC"), "UPDATE account SET posted = posted + 1 WHERE name = 'alice'")
+    else:
+        with open_store(folder.database("HDFC")) as store:
+            chain = HashChain(complete(store.chain_head()))
+            chain.add_checkpoint("gateway", replace(genesis_head("gateway"), number=999))
+            chain.flush_checkpoints()
+            complete(store.commit(LedgerChanges(), chain.take_changes()))
+    run_banks(list)
+    tuesday = monday.with_name("tuesday")
+    done = CliRunner().invoke(backup_command, [str(tuesday), f"--file={folder.config}", "-o", "json"])
+    result = json.loads(done.stdout)
+    assert (done.exit_code, list(result["absent_banks"]), result["previous"]) == (8, ["HDFC"], str(monday))
+    assert restore_and_audit(folder, tuesday) == 2
+
+
+def test_a_running_gateway_with_altered_records_is_not_backed_up_at_the_banks_expense(folder, run_banks):
+    alter(folder.database("gateway"), "UPDATE decision SET amount_minor = 1")
+    run_banks(list)
+    with pytest.raises(CommandError, match="chain: gateway"):
+        back_up(folder, "monday")
