@@ -991,6 +991,11 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     dave.get("/settlement").form("/close").submit().follow().form("/settle", reference="earlier tests").submit()
     cluster.alice.pay("alice@ICICI", "bob@HDFC", "4", "INR")
     assert dave.get("/settlement/live").texts("[aria-label=Positions] td.number") == ["+₹4.00", "-₹4.00"]
+    with cluster.gateway.intercepting(
+        "operator.CreateSnapshot", edit=lambda response: response.absent_banks.update(SBI="down")
+    ) as requests:
+        [notice] = dave.get("/settlement/live").texts(".notice")
+    assert (requests[0].allow_absent, "SBI" in notice) == (True, True)
     assert not visit("eve").get("/settlement").select(POST_FORMS)
     closing = dave.get("/settlement").form("/close")
     assert [closing.submit().location for _ in range(2)] == ["/settlement/2"] * 2

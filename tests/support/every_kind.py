@@ -98,7 +98,8 @@ def assert_behaves_like(history: SimpleNamespace, folder: Path) -> None:
     cluster = InProcessCluster(folder)
     cluster.now_us, gateway = history.cluster.now_us, cluster.gateway
     assert _accounts(cluster) == history.accounts
-    assert replace(gateway.coordinator.totals, sequence=0) == replace(history.totals, sequence=0)
+    renumbered = {"sequence": 0, "newest": {}}
+    assert replace(gateway.coordinator.totals, **renumbered) == replace(history.totals, **renumbered)
     assert all(cluster.submit(each).replayed for each in [*history.committed, history.refused])
     assert cluster.submit(refund_of(history.paid, new_id(), 201)).decision.reason is Reason.EXCEEDS_REFUNDABLE
     assert cluster.submit(order(Kind.WITHDRAWAL, "alice", 1)).decision.reason is Reason.ACCOUNT_FROZEN

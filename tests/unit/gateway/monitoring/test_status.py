@@ -53,7 +53,7 @@ def test_a_bank_alone_is_blamed_for_a_different_time_only_if_the_gateways_clock_
 
 def test_a_stale_database_is_a_warning(reporter):
     reporter.engine.banks.connections["HDFC"].divergence = "HDFC's database is stale"
-    assert codes_from(reporter.describe) == ["database_diverged"]
+    assert codes_from(reporter.describe) == ["database_diverged HDFC"]
 
 
 def test_payments_that_a_bank_contradicts_are_a_warning(reporter):

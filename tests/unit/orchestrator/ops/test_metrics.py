@@ -206,7 +206,8 @@ def test_promtool_finds_nothing_wrong_with_the_metrics(scrape):
 
 
 def test_the_nodes_serve_every_metric_that_is_described_or_that_an_alert_names():
-    served = {name for status in (GATEWAY, BANK, OWN_LEDGER) for name, _, _ in status_samples(status)}
+    partial = GetStatusResponse(gateway={"balance_check": "PARTIAL", "unchecked_banks": ["SBI"]})
+    served = {name for status in (GATEWAY, BANK, OWN_LEDGER, partial) for name, _, _ in status_samples(status)}
     named = {name for rule in RULES for name in re.findall(r"interbank_(\w+)", rule["expr"])}
     assert named - served == {"supervisor_responding"}
     assert set(METRICS) - served == {"payment_seconds"}  # a histogram's samples have suffixes
