@@ -1,5 +1,6 @@
 """Audits and backups name an absent bank, lose none of its payments, and check it when it returns."""
 
+import asyncio
 import json
 from contextlib import contextmanager
 
@@ -102,7 +103,7 @@ def test_a_retired_bank_is_no_gap_in_an_audit_or_a_backup(folder):
     folder.database("HDFC").unlink()
     back_up(folder, "tuesday")
     with open_store(folder.database("gateway")) as store:
-        complete(keep_retired(store, ["HDFC"], "eve"))
+        asyncio.run(keep_retired(store, ["HDFC"], "eve"))
     folder.config.write_text(f"{folder.config.read_text()}retired_banks: [HDFC]\n")
     assert [audit(folder).exit_code, audit(folder, option).exit_code, audit(folder, option).exit_code] == [0, 0, 0]
     wednesday = save(folder, "wednesday", since="tuesday")
