@@ -25,6 +25,7 @@ from msgspec import Struct
 
 from interbank.money import format_money
 from nodes.bank.batch import BankState, Received, commit, load_state, open_accounts, process_batch
+from nodes.common.failpoints import failpoint
 from nodes.core.hash_chain import ChainHead, check_checkpoint
 from nodes.core.kinds import ACCOUNT_OPERATIONS
 from nodes.core.ledger import LedgerChanges
@@ -68,7 +69,7 @@ class RolledLedger(Struct):
         if self.has_own_ledger:
             return [
                 f"{bank} has its own ledger, and declines payments until you run `cluster reconcile {bank}"
-                " --correct --reason WHY` after `cluster up`. That transfers only what the ledger lacks."
+                " --correct --reason WHY` once the bank is connected. That transfers only what the ledger lacks."
             ]
         if self.opened:
             return [
@@ -127,7 +128,7 @@ async def roll_forward(store: BankStore, history: BankHistory, has_own_ledger: b
     """Apply the decisions that the staged copy in ``store`` lacks.
 
     If ``has_own_ledger`` is None, it is inferred from the copy or, failing that, from the bank's past votes. The
-    caller must audit the result, and record the recovery with the new chain head in the gateway's database.
+    caller must verify the result. The gateway accepts a replaced chain only once it has recorded the recovery.
 
     Raises `RecoveryError` if the copy contradicts the history. After any error, the copy must be discarded.
     """
@@ -148,12 +149,13 @@ async def roll_forward(store: BankStore, history: BankHistory, has_own_ledger: b
         )
         await open_all_accounts(state, opened, at_us)
         ended = Counter({Outcome.DECLINED: len(aborts)})
-        async for page in history.decisions(start, list(ledger.holds)):
+        async for page in history.decisions(start, state.participant.in_doubt()):
             uncached = state.participant.missing_accounts([decision.transaction for decision in page])
             ledger.cache(await store.load_accounts(uncached))
             await _replay(state, page if has_own_ledger else await _open_before_use(state, history, page))
             ended.update(entry.outcome for entry in ledger.uncommitted_entries)
             await commit(state, now_us)
+            failpoint("bank.recover.page-applied")
         state.chain.add_checkpoint(GATEWAY, await history.head())
         state.chain.flush_checkpoints()
         outbox = detach(await store.outbox()) if has_own_ledger else {}
@@ -226,7 +228,8 @@ async def _open_before_use(state: BankState, history: BankHistory, page: Sequenc
         if decision.is_committed:
             for user in state.participant.missing_accounts([decision.transaction]) - opened:
                 if decision.transaction.kind is not Kind.OPEN:
-                    ordered += [opening for opening in await history.opens_of(user) if opening.is_committed]
+                    opens = await history.opens_of([user])
+                    ordered += [opening for opening in opens[user] if opening.is_committed]
                 opened.add(user)
         ordered.append(decision)
     return ordered
@@ -237,14 +240,16 @@ async def _missing_openings(state: BankState, history: BankHistory) -> dict[str,
     if not await history.currency():
         raise RecoveryError(
             "the gateway's database does not list the accounts yet: start the gateway and apply users.json"
-            " (`cluster up` does both), then stop the cluster and run the recovery again"
+            " (`cluster up` does both), then run the recovery again"
         )
     declared, missing = await history.opening_balances(), {}
     await _check_openings(state.store, history, declared)
     for users in pages(declared):
         existing = (account.name for account in await state.store.load_accounts(users))
-        for user in sorted(set(users).difference(existing, state.participant.ledger.opening)):
-            opens = await history.opens_of(user)
+        lacking = sorted(set(users).difference(existing, state.participant.ledger.opening))
+        opens_of = await history.opens_of(lacking)
+        for user in lacking:
+            opens = opens_of[user]
             if any(decision.is_committed for decision in opens):
                 continue
             refusals = {(decision.reason, decision.transaction.amount_minor) for decision in opens}
@@ -252,7 +257,7 @@ async def _missing_openings(state: BankState, history: BankHistory) -> dict[str,
                 raise RecoveryError(
                     f"{history.bank} originally opened the account of {user} with a different balance from the one"
                     " in users.json: correct the opening balance in users.json, apply the file with `cluster up`,"
-                    " then stop the cluster and run the recovery again"
+                    " then run the recovery again"
                 )
             missing[user] = declared[user]
     return missing

@@ -30,6 +30,7 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     registry          users and admitted banks, and how users.json is merged into the registry
     merchants         validation of a merchant's display name and web origins
     read_schedule     fair scheduling of reads, so that they cannot crowd out payments
+    replay            how a lost ledger follows from the gateway's decisions
     records           a node's records in the form that audit and recovery read
 
 Nothing in this package reads a clock, generates random numbers, or opens a socket or a file. The coordinator and

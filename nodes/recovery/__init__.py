@@ -1,1 +1,5 @@
-"""What the gateway and a bank share in order to rebuild a ledger (`nodes.bank.roll_forward`)."""
+"""The part of the gateway's records from which a bank's ledger is rebuilt (`nodes.bank.roll_forward`).
+
+history_queries   the gateway's side: each query reads one page, and returns only what the bank may know
+bank_history      the reader's side: it sends those queries to an open database or to the running gateway
+"""

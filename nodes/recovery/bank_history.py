@@ -1,18 +1,21 @@
 """The part of the gateway's records that concerns one bank, which is all that `roll_forward` may ask for."""
 
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.common.progress import Progress
-from nodes.core.coordinator import Coordinator
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
-from nodes.core.models import AttemptKey, Decision, DecisionMessage, IdempotencyKey, Outcome
-from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_LOST, RECORDS_PAGE
+from nodes.core.models import AttemptKey, Decision, DecisionMessage
+from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_PAGE
+from nodes.recovery import history_queries as queries
+from nodes.recovery.history_queries import DECISIONS_PAGE, LOOKUPS_PAGE, HistoryPage, HistoryQuery
+from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayStore
+
+SendQuery = Callable[[HistoryQuery], Awaitable[HistoryPage]]
 
 
 class AuditedPoint(NamedTuple):
@@ -24,120 +27,120 @@ class AuditedPoint(NamedTuple):
 
 
 class BankHistory:
-    """Reads the history of ``bank`` from the gateway's open ``store``, which must be up to date.
+    """Reads the history of ``bank`` from ``source``: the gateway's up-to-date store, or a function that calls it.
+
+    The history ends at the chain head that was read first, even if the gateway continues to decide payments.
 
     ``audited`` is the checkpoint of an earlier audit, such as a backup's. It shortens the search for missing
-    decisions, and is ignored if it belongs to another history. Any method can raise `DatabaseError`.
+    decisions in a store, and is ignored if it belongs to another history. Errors of the source propagate.
     """
 
-    def __init__(self, store: GatewayStore, bank: str, audited: AuditCheckpoint | None = None) -> None:
+    def __init__(
+        self, source: GatewayStore | SendQuery, bank: str, audited: AuditCheckpoint | None = None
+    ) -> None:
         self.bank = bank
-        self._store = store
+        self._source = source
         self._audited = audited or AuditCheckpoint()
+        self._end: HistoryPage | None = None
+
+    async def _ask(self, query: HistoryQuery) -> HistoryPage:
+        source = self._source
+        return await (query.answer(source, self.bank) if isinstance(source, GatewayStore) else source(query))
+
+    async def _read_end(self) -> HistoryPage:
+        self._end = self._end or await self._ask(queries.ReadHead())
+        return self._end
 
     # -- the hash chains --------------------------------------------------------
 
     async def head(self) -> ChainHead:
-        """Return the gateway's chain head."""
-        return await self._store.chain_head()
+        """Return the entry of the gateway's chain at which the history ends."""
+        head = (await self._read_end()).entry
+        assert head is not None
+        return head
 
     async def sequence_at(self, checkpoint: PeerCheckpoint | ChainHead) -> int | None:
         """Return the last decision that an entry of the gateway's chain covers, or None if the entry was lost."""
-        entry = await self._store.chain_entry(checkpoint.number)
-        return entry.last_sequence if entry and entry.hash == checkpoint.hash else None
+        entry = (await self._ask(queries.FindEntry(checkpoint.number, checkpoint.hash))).entry
+        return entry.last_sequence if entry else None
+
+    async def recognizes(self, checkpoint: PeerCheckpoint) -> bool:
+        """Return whether the gateway's chain contains an entry, or a recovery that accounts for its loss."""
+        found = await self._ask(queries.FindEntry(checkpoint.number, checkpoint.hash))
+        return bool(found.entry) or found.is_superseded
 
     async def audited_point(self) -> AuditedPoint | None:
         """Return what the earlier audit established about the bank, if that audit covered this history."""
         heads = self._audited.heads
         if self.bank in heads and (sequence := await self.sequence_at(heads[GATEWAY])):
-            unposted = await self._store.load_decisions(self._audited.ledger(self.bank).unposted)
+            assert isinstance(self._source, GatewayStore)
+            unposted = await self._source.load_decisions(self._audited.ledger(self.bank).unposted)
             return AuditedPoint(heads[self.bank], sequence, list(unposted.values()))
         return None
 
     async def newest_checkpoint(self) -> PeerCheckpoint | None:
         """Return the gateway's newest checkpoint of the bank's chain."""
-        return await self._store.newest_checkpoint(self.bank)
+        return next(iter((await self._read_end()).checkpoints), None)
 
     async def checkpoints(self) -> AsyncIterator[PeerCheckpoint]:
         """Yield all of the gateway's checkpoints of the bank's chain, oldest first."""
         for after in range(0, (await self.head()).number, CHAIN_PAGE):
-            for _, checkpoint in (await self._store.read_chain(after, after + CHAIN_PAGE)).checkpoints:
-                if checkpoint.node == self.bank:
-                    yield checkpoint
+            for checkpoint in (await self._ask(queries.ReadCheckpoints(after))).checkpoints:
+                yield checkpoint
 
     # -- the decisions ----------------------------------------------------------
 
-    async def decisions(self, after: int, held: Collection[IdempotencyKey] = ()) -> AsyncIterator[list[Decision]]:
+    async def decisions(self, after: int, held: Iterable[AttemptKey] = ()) -> AsyncIterator[list[Decision]]:
         """Yield the bank's decisions after the sequence number ``after``, oldest first, in non-empty pages.
 
         The earlier decisions on the transactions in ``held``, and the earlier heuristic commits, come first.
         """
-        others = [old for old in (await self._store.load_decisions(held)).values() if old.sequence <= after]
-        others += await self._heuristic_commits()
         last = (await self.head()).last_sequence
+        others = [old for found in await self._find(held) for old in found.decisions if old.sequence <= after]
+        others += (await self._ask(queries.ReadHeuristicCommits())).decisions
         with Progress(f"reading the decisions of {self.bank}", last - after) as progress:
             for start in range(after, last + 1, RECORDS_PAGE):
-                end = min(start + RECORDS_PAGE, last)
-                page = await self._store.read_decisions(start, end)
+                end, page = min(start + RECORDS_PAGE, last), list[Decision]()
+                for part in range(start, end, DECISIONS_PAGE):
+                    page += (await self._ask(queries.ReadDecisions(part, end))).decisions
                 page += [other for other in others if other.sequence <= end]
                 others = [other for other in others if other.sequence > end]
-                if page := [decision for decision in page if self.bank in decision.transaction.banks]:
+                if page:
                     yield sorted(page, key=attrgetter("sequence"))
                 progress.advance(end - start)
 
     async def time_after(self, sequence: int) -> int:
-        """Return when the transaction after the decision ``sequence`` began, in microseconds, or 0 if none did."""
-        following = await self._store.read_decisions(sequence, sequence + 1)
-        return following[0].created_at_us if following else 0
+        """Return when the bank's next transaction after ``sequence`` began, in microseconds, or 0 if none did."""
+        last = (await self.head()).last_sequence
+        for after in range(sequence, last, DECISIONS_PAGE):
+            if following := (await self._ask(queries.ReadDecisions(after, last))).decisions:
+                return following[0].created_at_us
+        return 0
 
-    async def _heuristic_commits(self) -> list[Decision]:
-        """Return the heuristic commits that have no decision row, because another attempt of the payment has it.
-
-        Each takes the sequence number of the last decision before the operator's resolution.
-        """
-        resolutions = [resolution for resolution in await self._store.resolutions() if resolution.commit]
-        recorded = await self._store.load_decisions({resolution.key for resolution in resolutions})
-        return [
-            replace(
-                decision,
-                sequence=entry.last_sequence,
-                epoch=resolution.epoch,
-                outcome=Outcome.COMMITTED,
-                decided_at_us=resolution.at_us,
-            )
-            for resolution in resolutions
-            if (decision := recorded.get(resolution.key))
-            and decision.epoch != resolution.epoch
-            and (entry := await self._store.chain_entry(resolution.entry))
-        ]
-
-    async def aborts(self, held: Sequence[AttemptKey]) -> list[DecisionMessage]:
+    async def aborts(self, held: Iterable[AttemptKey]) -> list[DecisionMessage]:
         """Return the aborts with which the gateway would answer an inquiry about the attempts in ``held``."""
-        store = self._store
-        coordinator = Coordinator(epoch=(await store.tables.position()).epoch, last_sequence=0, timeout_ms=0)
-        coordinator.resolved |= {resolution.attempt: resolution.commit for resolution in await store.resolutions()}
-        coordinator.restore_unresolved(
-            found for found in await store.contradictions() if found.recorded == RECORDS_LOST
-        )
-        recorded = await store.load_decisions([attempt.key for attempt in held])
-        return [answer for answer in coordinator.answer_inquiry(self.bank, held, recorded) if not answer.commit]
+        return [abort for found in await self._find(held) for abort in found.aborts]
+
+    async def _find(self, held: Iterable[AttemptKey]) -> list[HistoryPage]:
+        return [await self._ask(queries.FindOutcomes(page)) for page in pages(held, LOOKUPS_PAGE)]
 
     # -- the accounts -----------------------------------------------------------
 
     async def currency(self) -> str:
         """Return the currency of all accounts, or an empty string if users.json has never been applied."""
-        applied = await self._store.registry.newest_banks()
-        return applied.currency if applied else ""
+        return (await self._read_end()).currency
 
     async def opening_balances(self) -> dict[str, int]:
         """Return the declared opening balance of each user's account at the bank, in minor units."""
-        opening_minor, after = dict[str, int](), ""
-        while users := await self._store.registry.read_users(after, RECORDS_PAGE):
-            accounts = ((user.name, user.account_at(self.bank)) for user in users)
-            opening_minor |= {name: account.opening_minor for name, account in accounts if account}
-            after = users[-1].name
+        opening_minor, page = dict[str, int](), HistoryPage()
+        while (page := await self._ask(queries.ReadAccounts(page.last_user))).last_user:
+            opening_minor |= page.opening_minor
         return opening_minor
 
-    async def opens_of(self, user: str) -> list[Decision]:
-        """Return the decisions on opening the user's account at the bank, oldest first."""
-        return [found for found in await self._store.opens_of(user) if found.transaction.payee_bank == self.bank]
+    async def opens_of(self, users: Iterable[str]) -> defaultdict[str, list[Decision]]:
+        """Return the decisions on opening each user's account at the bank, oldest first."""
+        opens = defaultdict[str, list[Decision]](list)
+        for page in pages(users, LOOKUPS_PAGE):
+            for decision in (await self._ask(queries.FindOpens(page))).decisions:
+                opens[decision.transaction.payee].append(decision)
+        return opens

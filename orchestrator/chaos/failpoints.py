@@ -47,6 +47,7 @@ class Scenario(StrEnum):
     MOVE = "a bank registers a different address"
     HEURISTIC = "an operator resolves a payment from a future epoch that is in doubt at a bank"
     LATE = "a bank receives an abort both before and after the prepare, and then a commit for an unknown payment"
+    RECOVERY = "a bank loses its database, and is recovered while the gateway runs"
     ROTATION = "a node's certificate is rotated"
     FIRST_START = "a cluster starts for the first time"
     SHELL = "a user makes a payment in the shell"
@@ -174,6 +175,12 @@ FAILPOINTS = (
     Failpoint("bank.register.after-response", "the gateway has accepted the bank's registration, but the bank has not recorded the response", _S.RESTART),
     Failpoint("bank.inquiry.before-send", "the bank is about to ask the gateway about its in-doubt transactions", _S.BANK_PAUSED),
     Failpoint("bank.inquiry.after-response", "the bank has received the decisions for its in-doubt transactions, but has not posted any", _S.BANK_PAUSED),
+    # -- a bank: recovery -------------------------------------------------------------
+    Failpoint("bank.recover.staged", "a copy of the ledger is in the staging area, but no decision has been applied to it", _S.RECOVERY),
+    Failpoint("gateway.history.before-response", "a page of a bank's history has been read, but not sent", _S.RECOVERY),
+    Failpoint("bank.recover.page-applied", "a page of decisions has been applied to the staged ledger", _S.RECOVERY),
+    Failpoint("bank.recover.before-swap", "the staged ledger is complete, but has not replaced the database", _S.RECOVERY),
+    Failpoint("bank.recover.after-swap", "the rebuilt ledger is in place, but the bank has not been started or readmitted", _S.RECOVERY),
     # -- any database: inside a commit ------------------------------------------------
     Failpoint("store.commit.before-fsync", "a commit is in the write-ahead log, but the log is not synced", phase=Phase.WRITING),
     Failpoint("store.commit.after-fsync", "a commit is durable, but SQLite has not returned", phase=Phase.COMMITTED),

@@ -107,3 +107,39 @@ class GetDecisionsResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "proof", b"proof"]) -> None: ...
 
 Global___GetDecisionsResponse: typing_extensions.TypeAlias = GetDecisionsResponse
+
+@typing.final
+class ReadHistoryRequest(google.protobuf.message.Message):
+    """The request message of `ReadHistory`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    QUERY_FIELD_NUMBER: builtins.int
+    query: builtins.bytes
+    """One of the queries in `nodes.recovery.history_queries`, encoded as MessagePack. Required."""
+    def __init__(
+        self,
+        *,
+        query: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["query", b"query"]) -> None: ...
+
+Global___ReadHistoryRequest: typing_extensions.TypeAlias = ReadHistoryRequest
+
+@typing.final
+class ReadHistoryResponse(google.protobuf.message.Message):
+    """The response message of `ReadHistory`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAGE_FIELD_NUMBER: builtins.int
+    page: builtins.bytes
+    """The `HistoryPage` that answers the query, encoded as MessagePack."""
+    def __init__(
+        self,
+        *,
+        page: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page", b"page"]) -> None: ...
+
+Global___ReadHistoryResponse: typing_extensions.TypeAlias = ReadHistoryResponse

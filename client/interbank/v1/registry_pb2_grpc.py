@@ -46,6 +46,11 @@ class RegistryServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_registry__pb2.GetDecisionsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_registry__pb2.GetDecisionsResponse.FromString,
                 _registered_method=True)
+        self.ReadHistory = channel.unary_unary(
+                '/interbank.v1.RegistryService/ReadHistory',
+                request_serializer=interbank_dot_v1_dot_registry__pb2.ReadHistoryRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_registry__pb2.ReadHistoryResponse.FromString,
+                _registered_method=True)
 
 
 class RegistryServiceServicer(object):
@@ -80,6 +85,20 @@ class RegistryServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadHistory(self, request, context):
+        """Returns one page of the calling bank's own history, from which a stopped bank rebuilds its ledger. The page
+        contains only what two-phase commit tells that bank. The gateway keeps no state between the calls.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the query is malformed or too large.
+        - `UNAVAILABLE`: the bank is still connected or has transactions in flight, or the gateway may be stale.
+        - `RESOURCE_EXHAUSTED`: too many of the bank's reads are waiting.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RegistryServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -92,6 +111,11 @@ def add_RegistryServiceServicer_to_server(servicer, server):
                     servicer.GetDecisions,
                     request_deserializer=interbank_dot_v1_dot_registry__pb2.GetDecisionsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_registry__pb2.GetDecisionsResponse.SerializeToString,
+            ),
+            'ReadHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadHistory,
+                    request_deserializer=interbank_dot_v1_dot_registry__pb2.ReadHistoryRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_registry__pb2.ReadHistoryResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -150,6 +174,33 @@ class RegistryService(object):
             '/interbank.v1.RegistryService/GetDecisions',
             interbank_dot_v1_dot_registry__pb2.GetDecisionsRequest.SerializeToString,
             interbank_dot_v1_dot_registry__pb2.GetDecisionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.RegistryService/ReadHistory',
+            interbank_dot_v1_dot_registry__pb2.ReadHistoryRequest.SerializeToString,
+            interbank_dot_v1_dot_registry__pb2.ReadHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

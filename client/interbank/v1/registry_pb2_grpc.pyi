@@ -57,7 +57,23 @@ _RegistryServiceGetDecisionsType = typing_extensions.TypeVar(
     ],
 )
 
-class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _RegistryServiceGetDecisionsType]):
+_RegistryServiceReadHistoryType = typing_extensions.TypeVar(
+    '_RegistryServiceReadHistoryType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.ReadHistoryRequest,
+        interbank.v1.registry_pb2.ReadHistoryResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.ReadHistoryRequest,
+        interbank.v1.registry_pb2.ReadHistoryResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.ReadHistoryRequest,
+        interbank.v1.registry_pb2.ReadHistoryResponse,
+    ],
+)
+
+class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _RegistryServiceGetDecisionsType, _RegistryServiceReadHistoryType]):
     """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
     serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
     """
@@ -72,6 +88,10 @@ class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _Regi
             interbank.v1.registry_pb2.GetDecisionsRequest,
             interbank.v1.registry_pb2.GetDecisionsResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.registry_pb2.ReadHistoryRequest,
+            interbank.v1.registry_pb2.ReadHistoryResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -83,6 +103,10 @@ class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _Regi
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.registry_pb2.GetDecisionsRequest,
             interbank.v1.registry_pb2.GetDecisionsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.registry_pb2.ReadHistoryRequest,
+            interbank.v1.registry_pb2.ReadHistoryResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -107,6 +131,17 @@ class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _Regi
     - `PERMISSION_DENIED`: the bank is not a participant in one of the transactions.
     """
 
+    ReadHistory: _RegistryServiceReadHistoryType
+    """Returns one page of the calling bank's own history, from which a stopped bank rebuilds its ledger. The page
+    contains only what two-phase commit tells that bank. The gateway keeps no state between the calls.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the query is malformed or too large.
+    - `UNAVAILABLE`: the bank is still connected or has transactions in flight, or the gateway may be stale.
+    - `RESOURCE_EXHAUSTED`: too many of the bank's reads are waiting.
+    """
+
 RegistryServiceAsyncStub: typing_extensions.TypeAlias = RegistryServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.registry_pb2.RegisterBankRequest,
@@ -115,6 +150,10 @@ RegistryServiceAsyncStub: typing_extensions.TypeAlias = RegistryServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.registry_pb2.GetDecisionsRequest,
         interbank.v1.registry_pb2.GetDecisionsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.registry_pb2.ReadHistoryRequest,
+        interbank.v1.registry_pb2.ReadHistoryResponse,
     ],
 ]
 
@@ -152,6 +191,22 @@ class RegistryServiceServicer(metaclass=abc.ABCMeta):
 
         - `INVALID_ARGUMENT`: the request contains a malformed key, or more than 1,000 keys.
         - `PERMISSION_DENIED`: the bank is not a participant in one of the transactions.
+        """
+
+    @abc.abstractmethod
+    def ReadHistory(
+        self,
+        request: interbank.v1.registry_pb2.ReadHistoryRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.registry_pb2.ReadHistoryResponse, collections.abc.Awaitable[interbank.v1.registry_pb2.ReadHistoryResponse]]:
+        """Returns one page of the calling bank's own history, from which a stopped bank rebuilds its ledger. The page
+        contains only what two-phase commit tells that bank. The gateway keeps no state between the calls.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the query is malformed or too large.
+        - `UNAVAILABLE`: the bank is still connected or has transactions in flight, or the gateway may be stale.
+        - `RESOURCE_EXHAUSTED`: too many of the bank's reads are waiting.
         """
 
 def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -1,26 +1,32 @@
-"""The service with which banks register their addresses and ask for the decisions on in-doubt attempts.
+"""The service with which banks register their addresses, ask about in-doubt attempts, and read their history.
 
 A bank can act only under the name in its certificate.
 """
 
 from functools import partial
 
+from msgspec import DecodeError, msgpack
+from msgspec.structs import replace
+
 from interbank.names import is_address
 from interbank.v1 import registry_pb2 as pb
 from interbank.v1 import registry_pb2_grpc
 from nodes.common.failpoints import failpoint
 from nodes.core.models import AttemptKey
-from nodes.core.validation import INQUIRY_MAX
+from nodes.core.validation import INQUIRY_MAX, ProtocolError, validate_keys
 from nodes.gateway.banks.membership import Membership
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs.payments import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.bank_dialer import BankDialer
 from nodes.gateway.registry.live import LiveRegistry
+from nodes.recovery.history_queries import FindOutcomes, HistoryPage, HistoryQuery, ReadHead
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import PermissionDenied, Unavailable, invalid_fields
 from nodes.telemetry.audit_log import AuditLog
 from nodes.wire.codec import decisions_to_proto
+
+_decode_query = msgpack.Decoder(HistoryQuery).decode
 
 
 class BankRegistrationService(registry_pb2_grpc.RegistryServiceServicer):
@@ -78,6 +84,37 @@ class BankRegistrationService(registry_pb2_grpc.RegistryServiceServicer):
         await self._engine.query(lambda state: _require_participant(state, bank, attempts))
         decisions = await self._engine.inquire(bank, attempts)
         return pb.GetDecisionsResponse(decisions=decisions_to_proto(decisions), proof=self._engine.prove_head())
+
+    async def ReadHistory(self, request: pb.ReadHistoryRequest, context: Context) -> pb.ReadHistoryResponse:
+        """Answer a query about the calling bank's history. The read scheduler paces these calls."""
+        bank = self._calling_bank()
+        try:
+            query: HistoryQuery = _decode_query(request.query)
+            validate_keys(query.held if isinstance(query, FindOutcomes) else ())
+        except (DecodeError, ProtocolError, RecursionError, UnicodeError):
+            raise invalid_fields(("query", "must be a valid query for at most one page")) from None
+        if error := self._engine.divergence.gateway_error:
+            raise Unavailable(f"the gateway cannot provide a history, because {error}")
+        if isinstance(query, ReadHead | FindOutcomes):
+            page = await self._engine.query(partial(_answer_absent_bank, query, bank))
+        else:
+            page = await self._engine.read(lambda state: query.answer(state.store, bank))
+        failpoint("gateway.history.before-response")
+        return pb.ReadHistoryResponse(page=msgpack.encode(page))
+
+
+async def _answer_absent_bank(query: ReadHead | FindOutcomes, bank: str, state: GatewayState) -> HistoryPage:
+    """Answer a query that is correct only while the bank's history stands still."""
+    coordinator = state.coordinator
+    if coordinator.connected.get(bank):
+        raise Unavailable(f"{bank} is still connected to the gateway: stop all of its processes")
+    if any(bank in pending.banks for pending in coordinator.in_flight.values()):
+        raise Unavailable(f"transactions of {bank} are still in flight")
+    if isinstance(query, FindOutcomes) and state.may_lack_records:
+        raise Unavailable("the gateway cannot presume an abort until the banks have confirmed its records")
+    page = await query.answer(state.store, bank)
+    buffered = state.chain.buffered.get(bank)  # The handshake demands this checkpoint, although it is not stored.
+    return replace(page, checkpoints=[buffered]) if buffered and isinstance(query, ReadHead) else page
 
 
 def calling_bank(registry: LiveRegistry, banks: Membership) -> str:

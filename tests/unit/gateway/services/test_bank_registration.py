@@ -3,6 +3,7 @@
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from interbank.names import Identity, PeerKind
@@ -10,6 +11,7 @@ from interbank.v1 import registry_pb2 as pb
 from nodes.core.coordinator import Request
 from nodes.core.models import UNKNOWN_USER, AttemptKey, Reason, Transaction
 from nodes.gateway.services.bank_registration import BankRegistrationService
+from nodes.recovery import history_queries as queries
 from nodes.rpc.context import Caller, set_caller
 from nodes.rpc.errors import InvalidArgument, PermissionDenied, Unavailable
 from nodes.wire.codec import key_to_proto
@@ -109,3 +111,60 @@ async def test_a_stale_or_unreachable_process_takes_the_address_only_of_a_bank_t
     connection.is_connected = False
     await register(service, "HDFC", "HDFC", "localhost:2")
     banks.dial.assert_called_once_with("HDFC", "localhost:2")
+
+
+# -- a bank's history -------------------------------------------------------------
+
+
+async def read_history(service, bank, query):
+    call_as(bank)
+    response = await service.ReadHistory(pb.ReadHistoryRequest(query=msgpack.encode(query)), None)
+    return msgpack.decode(response.page, type=queries.HistoryPage)
+
+
+async def test_a_history_contains_only_what_the_prepares_told_that_bank(service, gateway):
+    private = dict.fromkeys(("memo", "end_to_end_id", "creditor_reference", "key_text", "api_key_id"), "private")
+    await gateway.record(replace(PAYMENT, **private))
+    await gateway.record(replace(PAYMENT, payment_id=b"1" * 16), Reason.USER_LIMIT_EXCEEDED)
+    [decision] = (await read_history(service, "SBI", queries.ReadDecisions(0, 9))).decisions
+    assert decision.transaction == PAYMENT
+    assert await read_history(service, "HDFC", queries.ReadDecisions(0, 9)) == queries.HistoryPage()
+    assert await read_history(service, "HDFC", queries.FindEntry(1, bytes(32))) == queries.HistoryPage()
+
+
+async def test_a_history_does_not_reveal_whether_another_banks_payment_exists(gateway):
+    query = queries.FindOutcomes([AttemptKey(*PAYMENT.key, 2)])
+    before = await query.answer(gateway.store, "HDFC")
+    await gateway.record(PAYMENT)
+    assert await query.answer(gateway.store, "HDFC") == before
+
+
+@pytest.mark.parametrize("query", [queries.ReadHead(), queries.FindOutcomes([AttemptKey(*PAYMENT.key, 2)])])
+async def test_a_history_has_no_end_while_the_bank_is_connected_or_has_a_payment_in_flight(
+    service, gateway, query
+):
+    gateway.engine.begin([Request(PAYMENT, Mock())])
+    with pytest.raises(Unavailable):
+        await read_history(service, "HDFC", query)
+    gateway.engine.coordinator.disconnect("HDFC")
+    gateway.engine.coordinator.disconnect("SBI")
+    with pytest.raises(Unavailable):
+        await read_history(service, "SBI", query)
+    assert (await read_history(service, "HDFC", queries.ReadHead())).entry
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        {"type": "Other"},
+        queries.ReadDecisions(2**63, 2**63),
+        queries.ReadAccounts("\0"),
+        queries.FindOpens(["alice"] * (queries.LOOKUPS_PAGE + 1)),
+        queries.FindOutcomes([AttemptKey(b"short", "alice", 1)]),
+    ],
+)
+async def test_a_malformed_or_oversized_query_is_rejected(service, query):
+    with pytest.raises(InvalidArgument):
+        await read_history(service, "HDFC", query)
+    with pytest.raises(PermissionDenied):
+        await read_history(service, "AXIS", query)

@@ -1,0 +1,174 @@
+"""Implements ``--recover``: a stopped bank rebuilds its ledger on its own host, from the running gateway.
+
+A copy is rolled forward in a staging area, and replaces the database in one atomic step. The gateway records
+nothing until an operator readmits the bank, so the command can be repeated after a crash at any point.
+
+Nothing on a bank's host authenticates a copy, and no audit precedes the swap. A copy is therefore checked against
+its own hash chain, and all of its postings are compared with the gateway's decisions.
+"""
+
+import fcntl
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from click import echo
+from msgspec.msgpack import encode
+
+from nodes.audit.checks import check_journal
+from nodes.audit.matching import actual_posting, expected_posting
+from nodes.bank.roll_forward import RolledLedger, explain_staleness, roll_forward
+from nodes.common.errors import ConfigError
+from nodes.common.failpoints import failpoint
+from nodes.core.models import Outcome
+from nodes.core.records import GATEWAY, RECORDS_PAGE
+from nodes.core.replay import RecoveryError
+from nodes.recovery.bank_history import BankHistory
+from nodes.storage import SqliteDatabase
+from nodes.storage.copy import clone_node
+from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase, DatabaseInUse
+from nodes.storage.interface import BankStore, Database
+
+
+async def recover_ledger(
+    database: Database, backup: Path | None, history: BankHistory, has_own_ledger: bool
+) -> None:
+    """Replace ``database`` unless it is current, and print what was done. ``backup`` is a copy's SQLite file.
+
+    Raises `ConfigError`, and then the database has not been replaced.
+    """
+    bank = history.bank
+    with _lock(database):
+        _require_stopped(database, bank)
+        head = await history.head()
+        found = [database, *([SqliteDatabase(backup)] if backup else [])]
+        sizes = {copy: size for copy in found if (size := _count_entries(copy, bank, has_own_ledger))}
+        if database in sizes and await _is_current(database, history):
+            echo(f"{bank}: {database} is current, so nothing was changed")
+            return
+        for copy in (*sorted(sizes, key=lambda copy: -sizes[copy]), None):
+            echo(f"{bank}: starting from {copy or 'an empty database'}")
+            with database.staging() as staged:
+                try:
+                    rolled = await _rebuild(copy, staged, history, has_own_ledger)
+                except RecoveryError as error:
+                    if copy is None:
+                        raise ConfigError(f"{bank}'s ledger cannot be rebuilt: {error}") from error
+                    if copy is database:
+                        raise _contradiction(database, error) from error
+                    echo(f"skipping {copy}: {error}")
+                    continue
+                if await history.sequence_at(head) is None:
+                    raise ConfigError("the gateway's history was replaced meanwhile: repeat this command")
+                failpoint("bank.recover.before-swap")
+                _require_stopped(database, bank)
+                previous = database.replace_with(staged)
+                break
+    failpoint("bank.recover.after-swap")
+    echo(f"{bank}: rebuilt the ledger (posted: {rolled.committed:,}, in doubt: {rolled.in_doubt:,})")
+    for line in (*([f"The former database is kept as {previous}."] if previous else []), *rolled.next_steps(bank)):
+        echo(line)
+
+
+@contextmanager
+def _lock(database: Database) -> Iterator[None]:
+    """Keep a second recovery from replacing the staged file. PostgreSQL locks its staging area itself."""
+    with ExitStack() as stack:
+        if isinstance(database, SqliteDatabase):
+            try:
+                database.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                lock = stack.enter_context(database.path.with_name(f".{database.path.name}.lock").open("a"))
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise DatabaseInUse(
+                    f"another command is rebuilding {database}: wait until it has finished"
+                ) from None
+            except OSError as error:
+                raise ConfigError(f"cannot write next to {database}: {error.strerror}") from error
+        yield
+
+
+def _require_stopped(database: Database, bank: str) -> None:
+    with suppress(CorruptDatabase):
+        database.require_free_lease()
+        database.check(bank)
+
+
+def _count_entries(copy: Database, bank: str, has_own_ledger: bool) -> int:
+    """Return the length of a copy's journal, or 0 if the copy is missing or damaged."""
+    try:
+        if not copy.exists():
+            return 0
+        copy.check(bank)
+        with copy.read_bank(bank) as records:
+            if not (damage := next(map(str, check_journal(records)), "")):
+                has_customers = any(account.is_customer for account in records.accounts)
+                if has_customers and records.has_own_ledger != has_own_ledger:
+                    remedy = "remove" if has_own_ledger else "restore"
+                    raise ConfigError(f"{copy} contains the other kind of ledger: {remedy} the option --ledger")
+                return records.count
+    except CorruptDatabase as error:
+        damage = str(error)
+    echo(f"skipping {copy}: {damage.removesuffix(f'; {DAMAGE_REMEDY}')}")
+    return 0
+
+
+async def _is_current(database: Database, history: BankHistory) -> bool:
+    try:
+        async with await database.open_bank(history.bank) as store:
+            await _require_known_checkpoint(store, history)
+            if await explain_staleness(store, history):
+                return False
+            await _compare_postings(store, history)
+    except CorruptDatabase:  # The records are intact, so copying them repairs the database.
+        return False
+    except RecoveryError as error:
+        raise _contradiction(database, error) from error
+    return True
+
+
+async def _rebuild(
+    copy: Database | None, staged: Database, history: BankHistory, has_own_ledger: bool
+) -> RolledLedger:
+    if copy:
+        await clone_node(copy, staged, history.bank)
+    async with await staged.open_bank(history.bank) as store:
+        failpoint("bank.recover.staged")
+        await _require_known_checkpoint(store, history)
+        rolled = await roll_forward(store, history, has_own_ledger)
+        if copy:
+            await _compare_postings(store, history)
+        return rolled
+
+
+async def _require_known_checkpoint(store: BankStore, history: BankHistory) -> None:
+    if (checkpoint := await store.newest_checkpoint(GATEWAY)) and not await history.recognizes(checkpoint):
+        raise RecoveryError(
+            f"the gateway's hash chain lacks entry {checkpoint.number:,} as this ledger records it"
+        )
+
+
+async def _compare_postings(store: BankStore, history: BankHistory) -> None:
+    """Compare sums of hashes, because a bank can post the decisions in another order. Python salts the hashes."""
+    held, difference = {(hold.key, hold.epoch): hold for hold in await store.holds()}, 0
+    async for page in history.decisions(0):
+        for decision in page:
+            if decision.is_committed:
+                attempt = decision.transaction.key, decision.epoch
+                difference += hash(encode((attempt, expected_posting(history.bank, decision.transaction))))
+                if attempt in held:
+                    difference -= hash(encode((attempt, actual_posting(held[attempt]))))
+    for after in range(0, (await store.chain_head()).last_sequence, RECORDS_PAGE):
+        for entry in await store.read_entries(after, after + RECORDS_PAGE):
+            if entry.payment_id and entry.outcome is Outcome.COMMITTED:
+                difference -= hash(encode(((entry.key, entry.epoch), actual_posting(entry))))
+    if difference:
+        raise RecoveryError("its postings differ from the transactions that the gateway has committed")
+
+
+def _contradiction(database: Database, error: RecoveryError) -> ConfigError:
+    """Refuse to replace a ledger that may be the only evidence that the gateway's records are wrong."""
+    return ConfigError(
+        f"{database} contradicts the gateway's records: {error}. Nothing was changed. If the gateway is right,"
+        " move this database away and repeat this command"
+    )

@@ -1,0 +1,140 @@
+"""A bank replaces its database only with a ledger that follows from the gateway's decisions."""
+
+import asyncio
+import shutil
+
+import pytest
+from msgspec import msgpack
+
+from nodes.bank.recover import recover_ledger
+from nodes.common.errors import ConfigError
+from nodes.core.models import DecisionMessage
+from nodes.recovery.bank_history import BankHistory
+from nodes.recovery.history_queries import HistoryPage, HistoryQuery, ReadAccounts
+from nodes.storage import database_at
+from nodes.storage.errors import DatabaseInUse
+from tests.support.checkout import write_checkout_history
+from tests.support.databases import alter, damage, rehash_chain
+from tests.support.every_kind import write_history
+from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
+from tests.support.recovery import declare_in_file, open_store
+
+OPENING = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """Provide a stopped cluster, and older copies of two databases. HDFC's copy contains a hold."""
+    cluster = InProcessCluster(tmp_path)
+    cluster.pay(3)
+    undelivered = cluster.pay(50, missed_by="HDFC")
+    cluster.copy_database("HDFC", tmp_path / "old")
+    cluster.copy_database("gateway", tmp_path / "old-gateway")
+    cluster.send("HDFC", [], [DecisionMessage(undelivered.bytes, "alice", 1, commit=True)])
+    cluster.pay(7)
+    cluster.stop()
+    declare_in_file(cluster.paths["gateway"], OPENING)
+    return tmp_path
+
+
+def recover(folder, backup=None, *, target=None, has_own_ledger=False, meanwhile=None):
+    """Recover HDFC with encoded queries. ``meanwhile`` runs midway, and may return another gateway's store."""
+    with open_store(folder / "gateway.db") as store:
+
+        async def send(query):
+            nonlocal store
+            if meanwhile and query == ReadAccounts(""):
+                store = await meanwhile() or store
+            page = await msgpack.decode(msgpack.encode(query), type=HistoryQuery).answer(store, "HDFC")
+            return msgpack.decode(msgpack.encode(page), type=HistoryPage)
+
+        database = database_at(target or folder / "HDFC.db")
+        asyncio.run(recover_ledger(database, backup, BankHistory(send, "HDFC"), has_own_ledger))
+
+
+def contents(location):
+    with database_at(location).read_bank("HDFC") as records:
+        return {account.name: account for account in records.accounts}, records.holds
+
+
+def first_entry(location):
+    with database_at(location).read_bank("HDFC") as records:
+        return next(records.chain.entries())
+
+
+def forge(path):
+    """Credit a payment to another customer, which changes none of the bank's totals."""
+    alter(
+        path,
+        "UPDATE journal SET credit_account = 'alice' WHERE amount_minor = 3",
+        "UPDATE account SET posted = posted + iif(name = 'alice', 3, -3) WHERE name IN ('alice', 'bob')",
+    )
+    rehash_chain(path, "HDFC")
+
+
+def spoil(path):
+    damage(path, 5000)
+
+
+@pytest.mark.parametrize("write", [write_history, write_checkout_history])
+def test_every_kind_of_transaction_is_rebuilt_and_the_command_can_be_repeated(tmp_path, write):
+    write(tmp_path)
+    declare_in_file(tmp_path / "gateway.db", OPENING)
+    for _ in range(2):
+        recover(tmp_path, target=tmp_path / "new" / "HDFC.db")
+        assert contents(tmp_path / "new" / "HDFC.db") == contents(tmp_path / "HDFC.db")
+
+
+@pytest.mark.parametrize("harm", [lambda path: None, spoil, lambda path: path.write_bytes(b"x" * 9000)])
+def test_a_stale_or_damaged_database_is_replaced_and_kept(folder, harm):
+    expected, path = contents(folder / "HDFC.db"), (folder / "old").replace(folder / "HDFC.db")
+    harm(path)
+    recover(folder)
+    assert contents(path) == expected
+    assert list(folder.glob("HDFC.db.before-recovery-*"))
+
+
+@pytest.mark.parametrize("harm", [None, spoil, forge])
+def test_a_backup_is_used_only_if_it_is_intact_and_is_never_changed(folder, harm):
+    backup, target = folder / "old", folder / "new.db"
+    if harm:
+        harm(backup)
+    before = backup.read_bytes()
+    recover(folder, backup, target=target)
+    assert (contents(target), backup.read_bytes()) == (contents(folder / "HDFC.db"), before)
+    assert (first_entry(target) == first_entry(folder / "HDFC.db")) is (harm is None)
+
+
+def test_a_current_database_is_left_alone(folder):
+    recover(folder, folder / "old")
+    assert not list(folder.glob("HDFC.db.before-recovery-*"))
+
+
+@pytest.mark.parametrize("fault", ["forged", "ahead of the gateway", "other kind", "other bank"])
+def test_a_database_that_is_not_merely_old_is_never_replaced(folder, fault):
+    if fault == "forged":
+        forge(folder / "HDFC.db")
+    elif fault == "ahead of the gateway":
+        declare_in_file(shutil.copy(folder / "old-gateway", folder / "gateway.db"), OPENING)
+    elif fault == "other bank":
+        shutil.copy(folder / "SBI.db", folder / "HDFC.db")
+    with pytest.raises(ConfigError):
+        recover(folder, has_own_ledger=fault == "other kind")
+    assert not list(folder.glob("HDFC.db.*"))
+
+
+def test_a_restore_of_the_gateway_during_the_rebuild_is_noticed(folder):
+    (folder / "restored").mkdir()
+    declare_in_file(path := shutil.copy(folder / "old-gateway", folder / "restored" / "gateway.db"), OPENING)
+    with open_store(path) as restored, pytest.raises(ConfigError):
+        recover(folder, target=folder / "new.db", meanwhile=lambda: asyncio.sleep(0, restored))
+    assert not (folder / "new.db").exists()
+
+
+def test_a_second_rebuild_of_the_same_database_is_refused(folder):
+    async def compete():
+        with pytest.raises(DatabaseInUse):
+            await recover_ledger(database_at(folder / "new.db"), None, BankHistory(None, "HDFC"), False)
+
+    recover(folder, target=folder / "new.db", meanwhile=compete)
+    assert contents(folder / "new.db") == contents(folder / "HDFC.db")
