@@ -181,6 +181,8 @@ FAILPOINTS = (
     Failpoint("bank.recover.page-applied", "a page of decisions has been applied to the staged ledger", _S.RECOVERY),
     Failpoint("bank.recover.before-swap", "the staged ledger is complete, but has not replaced the database", _S.RECOVERY),
     Failpoint("bank.recover.after-swap", "the rebuilt ledger is in place, but the bank has not been started or readmitted", _S.RECOVERY),
+    Failpoint("gateway.readmit.before-commit", "a rebuilt bank has reported its totals, but its recovery is not recorded", _S.RECOVERY),
+    Failpoint("gateway.readmit.after-commit", "the recovery of a bank is durable, but the gateway has not connected to it", _S.RECOVERY),
     # -- any database: inside a commit ------------------------------------------------
     Failpoint("store.commit.before-fsync", "a commit is in the write-ahead log, but the log is not synced", phase=Phase.WRITING),
     Failpoint("store.commit.after-fsync", "a commit is durable, but SQLite has not returned", phase=Phase.COMMITTED),
