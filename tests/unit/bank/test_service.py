@@ -45,6 +45,13 @@ async def test_a_stream_that_the_gateway_closes_gets_every_acknowledgement(servi
     assert (service.first_connected.is_set(), service.is_connected()) == (True, False)
 
 
+async def test_the_handshake_returns_the_proof_from_a_stream_or_an_inquiry(service, engine):
+    await transact(service, {"proof": b"stream"})
+    assert (await service.CompareHeads(pb.CompareHeadsRequest(), None)).proof == b"stream"
+    engine.receive_decisions(abort(), b"inquiry")
+    assert (await service.CompareHeads(pb.CompareHeadsRequest(), None)).proof == b"inquiry"
+
+
 async def test_a_response_states_the_time_since_its_newest_request_was_read(service, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr(service_module, "time", clock)

@@ -88,6 +88,14 @@ async def test_only_a_participant_may_inquire_about_a_decided_payment(service, g
         await inquire(service, "HDFC")
 
 
+async def test_the_answer_to_an_inquiry_proves_the_chain_entry_of_its_decision(service, gateway):
+    await gateway.suspend_commit_of(PAYMENT)
+    call_as("SBI")
+    request = pb.GetDecisionsRequest(transactions=[key_to_proto(AttemptKey(*PAYMENT.key, 2))])
+    response = await gateway.after_commit(service.GetDecisions(request, None))
+    assert response.proof == gateway.engine.divergence.proofs.issue(await gateway.store.chain_head())
+
+
 async def test_any_bank_may_inquire_about_a_recovered_decline_whose_payee_is_unknown(service, gateway):
     await gateway.record(replace(PAYMENT, payee=UNKNOWN_USER, payee_bank="ICICI"), Reason.ABORTED_BY_BANK)
     assert await inquire(service, "SBI") == [False]

@@ -119,6 +119,8 @@ def test_a_bank_cannot_forge_the_payment_of_a_request_before_a_recovery(tmp_path
     cluster.send("SBI", [], [DecisionMessage(*forged.key, 1, commit=True)])
     cluster.stop()
     cluster.paths["gateway"].unlink()
+    log_location(tmp_path).folder.joinpath("head").unlink()  # A confirmed log would rule out the ledger at once.
+    (tmp_path / "logs" / "commit-log.head").unlink()
     with pytest.raises(RecoveryError, match="it does not match its payment request"):
         rebuild_gateway(cluster.paths, log_location(tmp_path), choice=AccessChoice.KEEP)
 
