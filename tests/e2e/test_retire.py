@@ -54,6 +54,11 @@ def test_a_bank_leaves_for_good(tmp_path):
 
         cluster.run("down")
         shutil.rmtree(tmp_path / "state")
+        config, current = tmp_path / "cluster.yaml", (tmp_path / "cluster.yaml").read_text()
+        config.write_text((before / "cluster.yaml").read_text())
+        refused = cluster.run("recover", "--backup", str(before), "--reason", "disk lost", expect=1)
+        assert "retired_banks: [SBI]" in refused.stderr
+        config.write_text(current)
         cluster.run("recover", "--backup", str(before), "--reason", "disk lost")
         cluster.run("up")
         assert_works_without_sbi(cluster)
@@ -61,6 +66,6 @@ def test_a_bank_leaves_for_good(tmp_path):
         cluster.run("down")
         cluster.run("restore", str(before), "--yes")
         (tmp_path / "audit.json").unlink()
-        cluster.run("audit")
+        cluster.run("audit", "--files")
         cluster.run("up")
         assert_works_without_sbi(cluster)

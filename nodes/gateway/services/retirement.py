@@ -23,7 +23,7 @@ from nodes.core.payment_requests import cancellation_of
 from nodes.core.registry import retire_bank
 from nodes.gateway.access import Access
 from nodes.gateway.actions.revocations import PAGE_SIZE, Revoker
-from nodes.gateway.batch import GatewayState, cancelled_debts
+from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine, RunQuery
 from nodes.gateway.registry.live import secret_note
 from nodes.rpc.context import Caller
@@ -175,14 +175,12 @@ async def find_obligations(query: RunQuery, bank: str) -> list[Obstacle]:
     """Return the debts and authorizations that only a transaction with ``bank`` can end. No bank is asked."""
 
     async def list_debts(state: GatewayState) -> list[str]:
-        cancelled = set(await cancelled_debts(state.store, state.windows))
+        closed = (debt for debts in state.windows.unpaid.values() for debt in debts.values())
         return [
             f"{debt.debtor} owes {debt.creditor} {format_money(debt.amount_minor, debt.currency)}"
-            f" in window {window.number}"
-            for window in (*state.windows.closed.values(), state.windows.current(state.coordinator.totals))
-            if not window.settled_at_us
-            for debt in window.debts()
-            if bank in (debt.debtor, debt.creditor) and debt not in cancelled
+            f" in window {debt.window}"
+            for debt in (*closed, *state.windows.current(state.coordinator.totals).debts())
+            if bank in (debt.debtor, debt.creditor)
         ]
 
     advice = "run `cluster settlement close` and `cluster settlement settle`"
