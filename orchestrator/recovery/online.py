@@ -19,7 +19,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.recovery.keys import find_keys
 from orchestrator.recovery.manifest import BackupError, find_backups
 from orchestrator.recovery.recover import RecoveryOptions, require_one_store
-from orchestrator.supervisor.maintenance import bank_stopped, wait_for_bank
+from orchestrator.supervisor.maintenance import KeepStopped, bank_stopped, wait_for_bank
 from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.process import Lifeline, child_environment
 from orchestrator.waiting import Deadline
@@ -68,7 +68,11 @@ def _rebuild(config: ClusterConfig, bank: str, options: RecoveryOptions) -> None
         )
         if code := done.returncode:
             cause = f"exited with code {code}" if code > 0 else f"was killed by signal {-code}"
-            raise CommandError(f"the rebuild of {bank} {cause}: correct any error above, and repeat this command")
+            # The operator may have to move the database away, and a running bank would write it back.
+            raise KeepStopped(
+                f"the rebuild of {bank} {cause}, and the bank is stopped: correct any error above and repeat this"
+                f" command, or start the bank as it is with `cluster restart {bank}`"
+            )
     wait_for_bank(config, bank, until_ready=False)
 
 

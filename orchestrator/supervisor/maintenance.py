@@ -23,6 +23,10 @@ from orchestrator.supervisor.control import (
 from orchestrator.supervisor.planner import make_plan
 
 
+class KeepStopped(CommandError):
+    """An error after which `bank_stopped` does not start the bank."""
+
+
 @contextmanager
 def bank_stopped(config: ClusterConfig, bank: str, *, kill: bool = False) -> Iterator[None]:
     """Stop all processes of a local bank, with SIGKILL if ``kill`` is True, and start them again after the block.
@@ -32,7 +36,7 @@ def bank_stopped(config: ClusterConfig, bank: str, *, kill: bool = False) -> Ite
     """
     folder, socket, section = config.folder, config.folder.control_socket, f"banks.{bank}"
     names = _require_stoppable(config, bank)
-    settings, specs = fetch_supervisor(socket)["settings"], {}
+    settings, specs, may_start = fetch_supervisor(socket)["settings"], {}, True
     with sigterm_as_ctrl_c(), file_lock(folder.maintenance_lock(bank), timeout_s=1):
         try:
             for name in names:
@@ -41,9 +45,13 @@ def bank_stopped(config: ClusterConfig, bank: str, *, kill: bool = False) -> Ite
             yield
             plan = make_plan(load_config(folder.config))
             settings, specs = plan.settings, {spec.name: asdict(spec) for spec in plan.nodes}
+        except KeepStopped:
+            may_start = False
+            raise
         finally:
+            # A bank that has moved to PostgreSQL would create an empty SQLite file with its former settings.
             has_moved = folder.database_marker(bank).exists() and not folder.database(bank).exists()
-            if not has_moved or settings[section]["database"]:  # Otherwise, the bank would create an empty file.
+            if may_start and (settings[section]["database"] or not has_moved):
                 for name in names:
                     changes = {"spec": specs.get(name), "settings": {section: settings[section]}}
                     send_command(socket, {"do": "start", "node": name, **changes})

@@ -1,5 +1,6 @@
 """`chaos wipe`, `recover BANK` and `migrate BANK` stop only that bank."""
 
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -8,6 +9,7 @@ from threading import Event
 import pytest
 
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.supervisor.control import send_command
 from tests.support.failpoints import held_at
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -58,7 +60,7 @@ def test_a_killed_recovery_is_repeated_from_the_newest_intact_backup(cluster):
     with nobody_else_notices(cluster):
         cluster.run("chaos", "wipe", "HDFC")
         with (
-            held_at(ClusterFolder(cluster.folder).failpoint_file("HDFC"), "POINT") as has_reached,
+            held_at(ClusterFolder(cluster.folder).failpoint_file("HDFC"), "bank.recover.before-swap") as has_reached,
             cluster.begin(*RECOVER) as command,
         ):
             try:
@@ -70,6 +72,19 @@ def test_a_killed_recovery_is_repeated_from_the_newest_intact_backup(cluster):
         assert cluster.nodes()["HDFC"].state == "STOPPED"
         assert f"backups/{intact}" in cluster.run(*RECOVER).stderr
     assert not list(cluster.folder.glob("state/*.from-backup"))
+
+
+def test_a_failed_rebuild_leaves_the_bank_stopped_so_that_its_database_can_be_moved_away(cluster):
+    folder, backup = ClusterFolder(cluster.folder), Path(cluster.report("backup")["backup"])
+    with nobody_else_notices(cluster):
+        send_command(folder.control_socket, {"do": "halt", "node": "HDFC"})
+        wait_until(lambda: cluster.nodes()["HDFC"].state == "STOPPED")
+        shutil.copy(backup / "state/gateway.db", folder.database("HDFC"))
+        starts = cluster.nodes()["HDFC"].starts
+        cluster.run(*RECOVER, expect=1)
+        assert cluster.nodes()["HDFC"].starts == starts
+        folder.database("HDFC").unlink()
+        cluster.run(*RECOVER)
 
 
 def test_recovering_a_healthy_bank_records_nothing(cluster):
