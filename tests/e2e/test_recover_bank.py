@@ -60,11 +60,13 @@ def test_a_killed_recovery_is_repeated_from_the_newest_intact_backup(cluster):
     with nobody_else_notices(cluster):
         cluster.run("chaos", "wipe", "HDFC")
         with (
-            held_at(ClusterFolder(cluster.folder).failpoint_file("HDFC"), "bank.recover.before-swap") as has_reached,
+            held_at(
+                ClusterFolder(cluster.folder).failpoint_file("HDFC"), "bank.recover.before-swap"
+            ) as has_reached,
             cluster.begin(*RECOVER) as command,
         ):
             try:
-                wait_until(has_reached)
+                wait_until(has_reached, "the rebuild has reached the swap")
                 cluster.run("restart", "HDFC", expect=1)
                 cluster.run(*RECOVER, expect=1)
             finally:
@@ -78,7 +80,7 @@ def test_a_failed_rebuild_leaves_the_bank_stopped_so_that_its_database_can_be_mo
     folder, backup = ClusterFolder(cluster.folder), Path(cluster.report("backup")["backup"])
     with nobody_else_notices(cluster):
         send_command(folder.control_socket, {"do": "halt", "node": "HDFC"})
-        wait_until(lambda: cluster.nodes()["HDFC"].state == "STOPPED")
+        wait_until(lambda: cluster.nodes()["HDFC"].state == "STOPPED", "HDFC has stopped")
         shutil.copy(backup / "state/gateway.db", folder.database("HDFC"))
         starts = cluster.nodes()["HDFC"].starts
         cluster.run(*RECOVER, expect=1)

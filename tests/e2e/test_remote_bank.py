@@ -136,9 +136,9 @@ def test_the_bank_recovers_on_its_host_and_is_readmitted_from_an_operator_direct
     host.start("--recover")
     _, errors = host.bank.communicate(timeout=DEADLINE_S)
     assert host.bank.returncode == 0, errors
-    wait_until(lambda: not cluster.nodes()["SBI"].is_responding)
+    wait_until(lambda: not cluster.nodes()["SBI"].is_responding, "SBI is seen to be down")
     host.start()
-    wait_until(lambda: cluster.nodes()["SBI"].is_responding)
+    wait_until(lambda: cluster.nodes()["SBI"].is_responding, "SBI responds")
     assert cluster.report(*readmit)["was_readmitted"]
 
 
