@@ -15,7 +15,7 @@ def test_a_bank_that_has_lost_its_database_stalls_no_command_for_the_others(tmp_
             path.unlink()
         assert "hint: cluster recover SBI" in cluster.run("up", expect=None).stdout
         before = cluster.nodes()["gateway"].pid
-        cluster.run("restart", expect=None)
+        cluster.run("restart", "--rolling")
         assert cluster.nodes()["gateway"].pid != before
         cluster.run("apply")
         cluster.run("certs", "rotate")
