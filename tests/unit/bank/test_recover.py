@@ -138,3 +138,14 @@ def test_a_second_rebuild_of_the_same_database_is_refused(folder):
 
     recover(folder, target=folder / "new.db", meanwhile=compete)
     assert contents(folder / "new.db") == contents(folder / "HDFC.db")
+
+
+@pytest.mark.slow
+def test_a_ledger_moves_to_postgresql_and_is_recovered_there(folder, postgres):
+    target = postgres.create_database()
+    recover(folder, folder / "HDFC.db", target=target)
+    assert first_entry(target) == first_entry(folder / "HDFC.db")
+    for loss in ("SELECT 1", "DROP TABLE journal", "SELECT 1", "DROP SCHEMA interbank CASCADE"):
+        postgres.sql(loss, target)
+        recover(folder, target=target)
+        assert contents(target) == contents(folder / "HDFC.db")
