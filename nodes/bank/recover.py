@@ -39,7 +39,7 @@ async def recover_ledger(
     """
     bank = history.bank
     with _lock(database):
-        _require_stopped(database, bank)
+        await _require_replaceable(database, bank)
         head = await history.head()
         found = [database, *([SqliteDatabase(backup)] if backup else [])]
         sizes = {copy: size for copy in found if (size := _count_entries(copy, bank, has_own_ledger))}
@@ -61,7 +61,7 @@ async def recover_ledger(
                 if await history.sequence_at(head) is None:
                     raise ConfigError("the gateway's history was replaced meanwhile: repeat this command")
                 failpoint("bank.recover.before-swap")
-                _require_stopped(database, bank)
+                await _require_replaceable(database, bank)
                 previous = database.replace_with(staged)
                 break
     failpoint("bank.recover.after-swap")
@@ -88,10 +88,12 @@ def _lock(database: Database) -> Iterator[None]:
         yield
 
 
-def _require_stopped(database: Database, bank: str) -> None:
+async def _require_replaceable(database: Database, bank: str) -> None:
     with suppress(CorruptDatabase):
         database.require_free_lease()
         database.check(bank)
+        if database.exists():  # Only opening a file shows that it belongs to another bank.
+            await (await database.open_bank(bank)).close()
 
 
 def _count_entries(copy: Database, bank: str, has_own_ledger: bool) -> int:

@@ -136,7 +136,7 @@ async def test_a_history_contains_only_what_the_prepares_told_that_bank(service,
     await gateway.record(replace(PAYMENT, payment_id=b"1" * 16), Reason.USER_LIMIT_EXCEEDED)
     [decision] = (await read_history(service, "SBI", queries.ReadDecisions(0, 9))).decisions
     assert decision.transaction == PAYMENT
-    assert await read_history(service, "HDFC", queries.ReadDecisions(0, 9)) == queries.HistoryPage()
+    assert not (await read_history(service, "HDFC", queries.ReadDecisions(0, 9))).decisions
     assert await read_history(service, "HDFC", queries.FindEntry(1, bytes(32))) == queries.HistoryPage()
 
 

@@ -11,12 +11,14 @@ import pytest
 from interbank import Unavailable
 from interbank.v1.bank_pb2 import ReconcileResponse
 from nodes.bank.batch import load_state
+from nodes.bank.recover import recover_ledger
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Reason
 from nodes.core.outbox import Outbox
 from nodes.core.participant import Participant
 from nodes.core.validation import ProtocolError
+from nodes.recovery.bank_history import BankHistory
 from nodes.storage import database_at
 from nodes.wire.validation import validate_reconciliation
 from orchestrator.config.cluster_yaml import load_config
@@ -114,6 +116,16 @@ def test_a_lost_database_is_recovered_as_net_flows_and_is_stopped(folder, run):
     folder.config.write_text(local)
     assert is_stopped(folder)
     assert_intact(run)
+
+
+def test_a_bank_that_rebuilds_itself_is_stopped_unless_its_database_was_current(folder):
+    path = folder.database("SBI")
+    with open_store(folder.database("gateway")) as gateway:
+        for is_lost in (False, True):
+            if is_lost:
+                path.unlink()
+            complete(recover_ledger(database_at(path), None, BankHistory(gateway, "SBI"), has_own_ledger=True))
+            assert bool(is_stopped(folder)) is is_lost
 
 
 def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folder, run):
