@@ -46,13 +46,14 @@ def recover_bank(config: ClusterConfig, bank: str, options: RecoveryOptions) -> 
     if is_supervised:
         _rebuild(config, bank, options)
     elif problem := query_banks(config, AdminClient.status, [bank])[1].get(bank):
-        command = "its command with `--recover`" if config.deployment else "`./start --recover` in its directory"
+        has_script = not config.deployment or config.deployment.target == "supervisor"
+        command = "`./start --recover` in its directory" if has_script else "its command with `--recover`"
         raise CommandError(
             f"{bank} cannot be readmitted yet, because {problem}. On its host, run {command}, and then start the"
             " bank as usual. Then repeat this command"
         )
     response = _readmit(config, bank, options)
-    if is_supervised and not response.has_own_ledger:  # An own ledger must be reconciled before the bank serves.
+    if is_supervised:
         wait_for_bank(config, bank)
     return response
 

@@ -34,7 +34,7 @@ def nobody_else_notices(cluster):
     def pay():
         with cluster.client("alice") as client:
             while not done.wait(0.2):
-                assert client.pay("alice@ICICI", "charlie@SBI", "0.01").outcome == "committed"
+                assert client.pay("alice@ICICI", "charlie@SBI", "0.01", "INR").outcome == "committed"
 
     def observe():
         pids = {name: node.pid for name, node in cluster.nodes().items() if name != "HDFC"}
