@@ -96,7 +96,21 @@ STREAM_ROWS = (
     ),
 )
 """In these rows, several means at least three, and two for a response."""
-ROWS = (*COORDINATOR_ROWS, *PARTICIPANT_ROWS, *OUTCOME_ROWS, *CHECKOUT_ROWS, *STREAM_ROWS)
+RECOVERY_ROWS = (
+    "recovery: a database is current",
+    "recovery: a rebuild must wait",
+    "recovery: a rebuild is killed",
+    "recovery: a rebuild continues at the next gateway",
+    "recovery: the handshake refuses",
+    "recovery: the handshake accepts",
+    "recovery: a second process is refused",
+    "recovery: a readmission must wait",
+    "recovery: a ledger differs",
+    "recovery: a ledger is readmitted",
+    "recovery: a false claim is refused",
+    "recovery: a snapshot leaves out a bank",
+)
+ROWS = (*COORDINATOR_ROWS, *PARTICIPANT_ROWS, *OUTCOME_ROWS, *CHECKOUT_ROWS, *STREAM_ROWS, *RECOVERY_ROWS)
 """All reachable rows. The others are contradictions, which only a lost disk could cause."""
 
 

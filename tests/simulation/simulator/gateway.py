@@ -105,6 +105,7 @@ class Engine(PaymentEngine):
     def bank_disconnected(self, bank: str) -> None:
         """Handle the loss of a stream, with which the bank's time is forgotten."""
         self._gateway.sampled_errors_us.pop(bank, None)
+        self._gateway.may_be_absent.add(bank)
         super().bank_disconnected(bank)
 
     def bank_responded(self, bank: str, response: pb.TransactResponse) -> None:
@@ -190,6 +191,8 @@ class Gateway(Process):
         self._output: _Output | None = None
         self._requests_received = self._requests_processed = 0
         self.is_snapshotting = False
+        self.may_be_absent: set[str] = set()
+        """The banks that have been unavailable, or too slow, since the newest snapshot was requested."""
         self.inquiring = 0
         """The number of unanswered inquiries by banks."""
 
@@ -379,12 +382,23 @@ class Gateway(Process):
         """Start a snapshot. An unfinished one is aborted, as if it had timed out."""
         self.barrier.abort()
         self.is_snapshotting = True
+        self.may_be_absent = {bank for bank, connection in self.connections.items() if not connection.is_connected}
         self.barrier.start(partial(self._end_snapshot, retain_state), retain_state=retain_state)
+
+    def time_out_snapshot(self) -> None:
+        """Stop waiting for the banks that have not acknowledged the barrier."""
+        self.may_be_absent.update(self.barrier.pending_banks)
+        self.barrier.skip_pending("it did not respond")
 
     def _end_snapshot(self, retain_state: bool, banks: list[pb.BankSnapshot], error: str) -> None:
         self.is_snapshotting = False
-        self._world.trace("snapshot", self.barrier.number, error or "taken")
-        if error or self.barrier.absent:
+        self._world.trace("snapshot", self.barrier.number, error or "taken", *self.barrier.absent.values())
+        if error:
+            return
+        absent, present = self.barrier.absent.keys(), [snapshot.bank for snapshot in banks]
+        require(absent <= self.may_be_absent, "I35 a snapshot leaves out only absent banks", absent)
+        require(present == sorted(BANKS - absent), "I35 a snapshot names each bank that it leaves out", absent)
+        if not present:
             return
         number, snapshots = (self.coordinator.epoch, self.barrier.number), self._world.observer.snapshots
         report = partial(snapshots.finish, number, self.barrier.head, banks, retain_state=retain_state)

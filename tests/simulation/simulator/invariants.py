@@ -54,6 +54,15 @@ This one is about wrong clocks, and is checked in clocks.py. All others then app
     I33  nothing starts at a node whose clock is wrong; a bank's wrong clock affects only its own transactions;
          clocks that jump together are trusted
 
+These are about one bank's trouble, and are checked in bank_host.py, recovery_faults.py, snapshot_checks.py,
+claims.py and store_checks.py:
+
+    I34  a ledger that is rebuilt or readmitted contains every commit, and backs each yes vote that
+         still counts; only a recorded readmission replaces a bank's chain, and none succeeds with wrong totals;
+         a rebuild reveals only the bank's own transactions, and is readmitted when nothing fails
+    I35  the other banks pay during a recovery; a snapshot leaves out only absent banks, and names them
+    I36  a false claim stops only its bank; any bank that has posted what the gateway has lost stops the gateway
+
 Approvals and charges are follow-ups, so the checks of I19 on each start and each vote apply I25 and I26 too.
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
@@ -248,7 +257,8 @@ def i9_journals_are_append_only(evidence: Evidence) -> None:
         evidence.observer.journals[name] = ledger_rows.journal
         sequences = [entry.sequence for entry in ledger_rows.journal]
         require(sequences == [*range(1, len(sequences) + 1)], f"I9 the journal of {name} has no gaps", sequences)
-        times = [entry.at_us for entry in ledger_rows.journal]
+        # A roll-forward dates each entry by its decision, which may precede the last entry of the copy.
+        times = [entry.at_us for entry in ledger_rows.journal[evidence.observer.inherited_entries.get(name, 0) :]]
         require(times == sorted(times), f"I9 the journal of {name} is in time order", times)
 
 

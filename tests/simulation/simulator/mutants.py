@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from interbank import Outbox, OutboxSender, PaymentView, outbox_sender
 from nodes.bank import batch as bank_batch
-from nodes.bank import reconciliation
+from nodes.bank import reconciliation, roll_forward
 from nodes.bank import service as bank_service
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
@@ -52,11 +52,14 @@ from nodes.core.totals import Totals
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway import engine
 from nodes.gateway.actions import expiry
-from nodes.gateway.banks import handshake, stream
+from nodes.gateway.banks import handshake, readmission, stream
 from nodes.gateway.banks.barrier import SnapshotBarrier
 from nodes.gateway.banks.connection import BankConnection
+from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.stream import BankStream
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services import bank_registration
+from nodes.recovery import history_queries
 from nodes.storage import gateway_rows
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite import history_index, tables
@@ -819,5 +822,31 @@ MUTANTS = [
     Mutant("trusts its clock before it has heard a bank", ClockCheck, "judge", "Verdict(self._origin_us is not None, wrong_banks=wrong_banks)", "Verdict(True)"),
     Mutant("lets any bank confirm its clock", ClockCheck, "_count_banks", "elif support and support >= len(against) + self.awaited_count:", "elif self.banks:"),
     Mutant("dates a bank's records by a clock that the gateway contradicts", ClockCheck, "time_us", "if self._outvoted_by and", "if False and"),
+
+    # One bank's trouble
+    Mutant("accepts a replaced chain without a readmission", handshake, "check_bank", "if challenge.checkpoint:", "if False:"),
+    Mutant("accepts a copy that lacks the newest commit", handshake, "check_bank", "not response.knows_committed", "False"),
+    Mutant("readmits a bank without storing its new head", readmission, "readmit", "chain.replace_checkpoint(", "chain.add_checkpoint("),
+    Mutant("readmits a bank without a record", readmission, "readmit", "recoveries=[recovery], ", ""),
+    Mutant("readmits a bank whose vote still counts", readmission, "readmit", "bank in pending.banks", "False"),
+    Mutant("readmits a former database", readmission, "_check_age", "recovery.entry > entry.number", "False"),
+    Mutant("readmits an old copy with the right totals", readmission, "_check_age", "entry.last_sequence <", "2**62 <"),
+    Mutant("readmits a ledger with wrong debts", readmission, "_compare_totals", "{*found.due_to, *expected.due_to}", "expected.due_to"),
+    Mutant("readmits a ledger with extra money", readmission, "_compare_totals", "not in opened_minor", "< opened_minor[0]"),
+    Mutant("leaves deposits out of a bank's totals", Totals, "_pay_in", "kind in FROM_BANK", "False"),
+    Mutant("reveals the payments of other banks", history_queries, "_disclose", "if bank in (", "if ("),
+    Mutant("reveals memos to a bank", history_queries, "_disclose", 'memo=""', "memo=transaction.memo"),
+    Mutant("serves a history while the bank's payments are in flight", bank_registration, "_answer_absent_bank", "bank in pending.banks", "False"),
+    Mutant("rolls a ledger forward without a checkpoint of the gateway", roll_forward, "roll_forward", "state.chain.flush_checkpoints()", "pass"),
+    Mutant("takes a copy without the newest commit for current", roll_forward, "explain_staleness", "await _lacking(store, page)", "[]"),
+    Mutant("does not name a bank that a snapshot lacks", SnapshotBarrier, "send_barrier", "if bank not in self._responses", "if False"),
+    Mutant("does not name a bank that is too slow for a snapshot", SnapshotBarrier, "_leave_out", "self.absent[bank] = reason", "pass"),
+    Mutant("leaves every pending bank out of a snapshot when one disconnects", SnapshotBarrier, "bank_disconnected", "self._leave_out(bank, ", "self.skip_pending("),
+    Mutant("believes a proof without its HMAC", HeadProofs, "find_loss", "hmac.compare_digest(proof, self._authenticate(proof[: PROOF_FIELDS.size]))", "proof"),
+    Mutant("believes any proof of a head", HeadProofs, "find_loss", "await store.chain_entry(number)", "None"),
+    Mutant("suspends presumed abort for one bank's claim", handshake.DivergenceCheck, "may_lack_records", " and self._reporters.issuperset(banks)", ""),
+    Mutant("stops for the claims of two banks", handshake.DivergenceCheck, "check", "self._reporters.add(bank)", "self._reporters.add(bank); len(self._reporters) > 1 and self._stop_gateway(evidence)"),
+    Mutant("ignores a proof of lost records", handshake.DivergenceCheck, "check", "response.proof", "b''"),
+    Mutant("does not store the gateway's proof", bank_batch, "commit", "replace(changes, proof=state.proof)", "changes"),
 ]
 # fmt: on

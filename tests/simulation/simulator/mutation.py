@@ -23,6 +23,7 @@ from tests.simulation.simulator.mutants import MUTANTS, Mutant
 from tests.simulation.simulator.schedule import (
     OWN_LEDGER_SEEDS,
     PLAIN_EVERY,
+    RECOVERY_SEEDS,
     Result,
     has_checkout,
     run_schedule,
@@ -126,13 +127,15 @@ def _bisect(failing: Sequence[Mutant], seed: int) -> dict[Mutant, Result]:
 
 
 def _sort_of(seed: int) -> str:
+    if seed >= RECOVERY_SEEDS:
+        return "recoveries"
     if seed >= OWN_LEDGER_SEEDS:
         return "own ledgers"
     return "checkout" if has_checkout(seed) else "mixed" if seed % PLAIN_EVERY else "plain"
 
 
 def _generate_seeds(sort: str) -> Iterator[int]:
-    seeds = chain.from_iterable((number, OWN_LEDGER_SEEDS + number) for number in count())
+    seeds = chain.from_iterable((number, OWN_LEDGER_SEEDS + number, RECOVERY_SEEDS + number) for number in count())
     return (seed for seed in seeds if sort in (_ANY_SORT, _sort_of(seed)))
 
 

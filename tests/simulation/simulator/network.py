@@ -24,6 +24,8 @@ from typing import Any, NamedTuple
 GATEWAY = "gateway"
 BANKS = ("HDFC", "ICICI", "SBI")
 NODES = (GATEWAY, *BANKS)
+RECOVERING = "ICICI"
+"""The bank that may lose its database. The others have a second currency, which no registry can declare."""
 USERS = ("alice", "bob", "carol")
 """Each of them has a shell, and an account at each bank."""
 NEW_USER = "erin"

@@ -91,6 +91,8 @@ class Observer:
         """By (user, id), the final state of saved payments when last checked."""
         self.journals: dict[str, list[Entry]] = {}
         """Each bank's journal when last checked."""
+        self.inherited_entries: dict[str, int] = {}
+        """The length of a bank's journal when its database was last replaced."""
         self._sent: set[Transaction] = set()
         """Payments that shells have sent, if anything may have come of it."""
         self._sent_last: dict[str, Transaction] = {}
@@ -126,6 +128,16 @@ class Observer:
                 self.aborted.add((bank.name, entry.attempt))
         since = [hold.at_us for hold in known]
         require(since == sorted(since), f"I11 {bank.name} inquires about its oldest holds first", since)
+
+    def database_replaced(self, bank: str) -> None:
+        """Forget the votes and aborts that were lost with a bank's database. I34 has checked what must remain."""
+        journal, holds = read_journal(self._world.disks[bank]), read_holds(self._world.disks[bank])
+        self.yes = {vote for vote in self.yes if vote[0] != bank} | {(bank, hold.attempt) for hold in holds}
+        self.no = {vote: reason for vote, reason in self.no.items() if vote[0] != bank}
+        self.aborted = {abort for abort in self.aborted if abort[0] != bank}
+        self.held_at_us = {hold: at_us for hold, at_us in self.held_at_us.items() if hold[0] != bank}
+        self.held_at_us |= {(bank, entry.attempt): entry.held_at_us for entry in journal}
+        self.journals[bank], self.inherited_entries[bank], self.checked_entries[bank] = journal, len(journal), 0
 
     def _check_startup(self, node: str, store: SqliteGatewayStore | SqliteBankStore) -> None:
         altered = finish(store.check_tampering())

@@ -46,7 +46,7 @@ class Replica:
 
     def poll(self, elapsed_ms: int) -> None:
         """Read the lease and try to take it, or continue to start a term. A leader does nothing."""
-        if self.campaign is None and self.process is None:
+        if self.campaign is None and self.process is None and self.server.node not in self._world.detached:
             self._clock_ms += elapsed_ms
             self.campaign = self._compete()
         if campaign := self.campaign:

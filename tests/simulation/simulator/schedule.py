@@ -31,6 +31,7 @@ from tests.simulation.simulator.own_ledger_faults import (
     list_unfinished,
 )
 from tests.simulation.simulator.randomness import RandomStreams
+from tests.simulation.simulator.recovery_faults import RecoveryFaults
 from tests.simulation.simulator.replica_faults import ReplicaFaults
 from tests.simulation.simulator.rules import list_open
 from tests.simulation.simulator.shell_faults import ShellFaults
@@ -40,6 +41,9 @@ from tests.simulation.simulator.world import World, make_readable
 
 OWN_LEDGER_SEEDS = 9_000_000
 """From this seed on, one or more banks have their own ledger."""
+RECOVERY_SEEDS = 10_000_000
+"""From this seed on, a bank loses its database and banks lie. Only some of these schedules have an own ledger."""
+_RECOVERED_OWN_LEDGER_EVERY = 7
 PLAIN_EVERY = 3
 """One schedule in this many has only payments, which is the fastest way to a bug of two-phase commit."""
 _OPENS_EVERY = 13
@@ -84,7 +88,8 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     is_mixed = seed % PLAIN_EVERY > 0
     number = seed if is_mixed else seed // PLAIN_EVERY
     is_replicated = number % _REPLICATED_EVERY == 2
-    has_own_ledgers = seed >= OWN_LEDGER_SEEDS
+    has_recoveries = seed >= RECOVERY_SEEDS
+    has_own_ledgers = seed % _RECOVERED_OWN_LEDGER_EVERY == 0 if has_recoveries else seed >= OWN_LEDGER_SEEDS
     has_opens = is_mixed and not has_own_ledgers and number % _OPENS_EVERY == 12
     world = World(
         RandomStreams(seed),
@@ -95,10 +100,11 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
         has_opens=has_opens,
         has_checkout=has_checkout(seed),
         has_own_ledgers=has_own_ledgers,
-        has_wrong_clocks=seed % _WRONG_CLOCKS_EVERY == 16,
+        has_wrong_clocks=seed % _WRONG_CLOCKS_EVERY == 16 and not has_recoveries,
+        has_recoveries=has_recoveries,
     )
     violation, noticed = "", 0
-    world.is_copied = number % _COPIED_EVERY == 0 and not has_own_ledgers
+    world.is_copied = number % _COPIED_EVERY == 0 and not (has_own_ledgers or has_recoveries)
     try:
         SafetyPhase(world).run()
         noticed = finish_and_check(world)
@@ -175,6 +181,10 @@ _OWN_LEDGER_PROFILES = (
     *[Profile(steps=25, nodes=0.5, shells=0, users=0)] * 6,
     Profile(steps=80, nodes=0.5, shells=0, users=0),
 )
+_RECOVERY_PROFILES = (
+    *[Profile(steps=20, nodes=0.5, shells=0, users=0)] * 9,
+    Profile(steps=60, nodes=0.5, shells=0, users=0),
+)
 
 
 class SafetyPhase:
@@ -185,6 +195,7 @@ class SafetyPhase:
         rngs = world.rngs
         profiles = _MIXED_PROFILES if world.is_mixed else _REPLICATED_PROFILES if world.replicas else _PROFILES
         profiles = _OWN_LEDGER_PROFILES if world.institutions else profiles
+        profiles = _RECOVERY_PROFILES if world.has_recoveries else profiles
         profile = self._profile = profile or rngs["profile"].choice(profiles)
         world.network.loss_rate = rngs["loss_rate"].choice([0, 0.02, 0.2])
         world.network.duplication_rate = rngs["duplication_rate"].choice([0, 0.05, 0.2, 0.5])
@@ -198,6 +209,7 @@ class SafetyPhase:
             ShellFaults(world, base, USERS[: profile.users], self._schedule_next),
         )
         kinds = (CheckoutEvents if world.has_checkout else KindEvents)(world, base) if world.is_mixed else None
+        self._recovery = RecoveryFaults(world, base) if world.has_recoveries else None
         tables = (
             (1, base.weighted_events()),
             (profile.nodes, nodes.weighted_events()),
@@ -208,6 +220,7 @@ class SafetyPhase:
             (world.has_streams, StreamFaults(world, base).weighted_events()),
             (1, OwnLedgerFaults(world, base).weighted_events() if world.institutions else []),
             (world.clocks.has_faults, nodes.clock_events()),
+            (1 + world.is_mixed, self._recovery.weighted_events() if self._recovery else []),
         )
         weighted = [
             (event, share * weight * rngs[f"weights of table {number}"].choice(factors))
@@ -234,6 +247,8 @@ class SafetyPhase:
         while self._upcoming:
             self.step()
         world.stop_faults()
+        if self._recovery:
+            self._recovery.recover()
 
     def _schedule_next(self, *events: Event) -> None:
         """Replace the next events by these."""

@@ -49,7 +49,7 @@ class BankAtBarrier(NamedTuple):
 
 
 class SnapshotChecks:
-    """Records barriers and responses, and checks each finished snapshot. ``taken`` counts those."""
+    """Records barriers and responses, and checks each finished snapshot. ``taken`` counts the complete ones."""
 
     def __init__(self, world: "World") -> None:
         self.taken = 0
@@ -58,7 +58,13 @@ class SnapshotChecks:
         self._answers: dict[tuple[SnapshotId, str], bank_batch.LedgerSnapshot] = {}
         self._shown: dict[str, tuple[AccountsSnapshot, dict[str, Sums]]] = {}
         """What an auditor last saw of each bank."""
+        self._lost_journals: dict[tuple[SnapshotId, str], list[Entry]] = {}
         self._world = world
+
+    def keep_journal(self, bank: str) -> None:
+        """Keep the journal from which a bank has answered barriers, before its database is replaced."""
+        journal = read_journal(self._world.disks[bank])
+        self._lost_journals = {key: journal for key in self._answers if key[1] == bank} | self._lost_journals
 
     def record_barrier(self, number: SnapshotId, head: ChainHead) -> None:
         """Record the number of decisions when a barrier is sent."""
@@ -75,20 +81,19 @@ class SnapshotChecks:
         self, number: SnapshotId, head: ChainHead, response: list[pb.BankSnapshot], *, retain_state: bool
     ) -> None:
         """Check a finished snapshot. With ``retain_state``, as for an audit, the banks must have retained it."""
-        self.taken += 1
+        is_complete = len(response) == len(BANKS)
+        self.taken += is_complete
+        if not is_complete:
+            self._world.coverage.count("recovery: a snapshot leaves out a bank")
         require(number in self._decided, "I13 a snapshot consists of the responses to its own barrier", number)
         decisions = self._world.observer.decided
         before = {
             key: decision for key, decision in decisions.items() if decision.sequence <= self._decided[number]
         }
         require(head.last_sequence == len(before), "I13 a snapshot names its last decision", head)
-        require(
-            [snapshot.bank for snapshot in response] == sorted(BANKS),
-            "I13 a snapshot includes every bank",
-            response,
-        )
         banks = {snapshot.bank: self._bank_at_barrier(number, snapshot) for snapshot in response}
         unsettled = unbalanced_pairs({name: _due_minor(bank) for name, bank in banks.items()})
+        unsettled = {pair: gap_minor for pair, gap_minor in unsettled.items() if banks.keys() >= {*pair[1:]}}
         require(not unsettled, "I1 money is conserved at a snapshot: banks agree on what they owe", unsettled)
         positions = {name: clearing_from_proto(bank.response) for name, bank in banks.items()}
         _check_settlement(positions)
@@ -127,8 +132,10 @@ class SnapshotChecks:
         is_of_this = kept is not None and snapshot.number == number[1]
         require(is_of_this, "I13 a snapshot consists of the responses to its own barrier", (number, snapshot))
         assert kept is not None
-        journal = read_journal(self._world.disks[snapshot.bank])[: kept.head.last_sequence]
-        return BankAtBarrier(kept, snapshot, journal)
+        journal = self._lost_journals.get((number, snapshot.bank)) or read_journal(
+            self._world.disks[snapshot.bank]
+        )
+        return BankAtBarrier(kept, snapshot, journal[: kept.head.last_sequence])
 
 
 async def _read_accounts(name: str, kept: AccountsSnapshot, state: bank_batch.BankState) -> dict[str, Sums] | None:
@@ -157,15 +164,22 @@ def _due_minor(bank: BankAtBarrier) -> Counter[tuple[str, str]]:
 
 def _check_settlement(positions: dict[str, dict[str, Clearing]]) -> None:
     """Check that balanced positions are accepted, and that a difference of one unit is found."""
-    found = settlement.check_positions(positions)
+    absent = BANKS - positions.keys()
+    found = settlement.check_positions(positions, absent)
     require(not found, "I13 balanced positions pass the settlement check", found)
     for bank, currencies in positions.items():
         for currency, clearing in currencies.items():
             for other, due_minor in clearing.due_to.items():
                 for wrong in (due_minor + 1, due_minor - 1):
                     altered = clearing._replace(due_to={**clearing.due_to, other: wrong})
-                    found = settlement.check_positions(positions | {bank: currencies | {currency: altered}})
-                    require(found, "I13 unbalanced positions fail the settlement check", (bank, other))
+                    found = settlement.check_positions(
+                        positions | {bank: currencies | {currency: altered}}, absent
+                    )
+                    require(
+                        found or other in absent,
+                        "I13 unbalanced positions fail the settlement check",
+                        (bank, other),
+                    )
 
 
 def _check_paid_in(positions: dict[str, dict[str, Clearing]], journals: list[Entry]) -> None:

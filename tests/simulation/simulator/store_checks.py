@@ -21,7 +21,7 @@ from nodes.storage.interface import Counters, GatewayStore
 from nodes.storage.sqlite import history_index
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
-from tests.simulation.simulator.bank import compare
+from tests.simulation.simulator.bank import PROOFS, compare
 from tests.simulation.simulator.callers import draw_payment
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS, GATEWAY, NEW_USER, NODES, USERS
@@ -245,6 +245,18 @@ def _check_newest_payments(world: World, node: str, state: GatewayState | BankSt
         difference = finish(_compare_payments(state, bank.state))
         is_known = {*committed_transactions(decisions, name)}.issuperset(newest)
         require(bool(difference) != is_known, claim, (newest, difference))
+        if not is_known:
+            _check_proof(world, state, name)
+
+
+def _check_proof(world: World, stale: GatewayState, name: str) -> None:
+    """Check that one bank can stop a stale gateway, with only the proof that is on its disk."""
+    bank = finish(bank_batch.load_state(name, SqliteBankStore(world.disks[name].connection)))
+    divergence = DivergenceCheck(proofs=PROOFS)
+    asked = finish(divergence.challenge(stale, name))
+    finish(divergence.check(stale, name, asked, finish(compare(bank, asked))))
+    is_stopped = divergence.gateway_error and divergence.may_lack_records([name])
+    require(is_stopped, "I36 a gateway that lacks a posted payment is stopped", name)
 
 
 async def _compare_payments(gateway: GatewayState, bank: BankState) -> str:

@@ -8,17 +8,22 @@ import sys
 import pytest
 
 from tests.simulation.simulator.coverage import ROWS
-from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, PLAIN_EVERY, run_schedule
+from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, PLAIN_EVERY, RECOVERY_SEEDS, run_schedule
 from tests.simulation.simulator.scripts import ALL_SCRIPTS
 
 # Seconds of work, on a core that others may need as well.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-_SEEDS = [*range(360), *range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + 40)]
+_SEEDS = [
+    *range(360),
+    *range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + 40),
+    *range(RECOVERY_SEEDS, RECOVERY_SEEDS + 40),
+]
 """The short simulation, which CI runs."""
 _FURTHER_SEEDS = [seed for seed in range(360, 6000) if seed < 750 or seed % PLAIN_EVERY == 0]
 """The rare rows of the state tables need many plain schedules."""
 _FURTHER_SEEDS += range(OWN_LEDGER_SEEDS + 40, OWN_LEDGER_SEEDS + 200)
+_FURTHER_SEEDS += range(RECOVERY_SEEDS + 40, RECOVERY_SEEDS + 200)
 _SITUATIONS = (
     "arm crash gateway",
     "arm crash alice",
@@ -128,7 +133,7 @@ def test_every_row_of_the_state_tables_and_every_intended_situation_is_reached(s
     assert not missing
 
 
-@pytest.mark.parametrize(("first", "count"), [(0, 150), (OWN_LEDGER_SEEDS, 40)])
+@pytest.mark.parametrize(("first", "count"), [(0, 150), (OWN_LEDGER_SEEDS, 40), (RECOVERY_SEEDS, 40)])
 def test_the_same_seed_gives_the_same_events_in_other_processes(results, first, count):
     """This also holds where sets and dictionaries of strings are ordered differently."""
     command = [
@@ -167,6 +172,7 @@ def test_an_interrupted_run_prints_the_seed_to_continue_from():
 
 def test_stale_copies_of_disks_are_detected(results):
     """Each schedule itself checks that none goes undetected."""
+    results = [result for result in results if result.seed < RECOVERY_SEEDS]  # The others make no such copies.
     assert sum(result.noticed for result in results) > len(results) / 9
 
 

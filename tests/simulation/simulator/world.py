@@ -5,6 +5,7 @@ import re
 from ast import literal_eval
 from collections.abc import Mapping
 from datetime import timedelta, timezone
+from functools import cache
 from math import inf
 from random import Random
 from types import ModuleType, SimpleNamespace
@@ -18,7 +19,8 @@ from nodes.bank import batch as bank_batch
 from nodes.bank import reconciliation
 from nodes.bank import service as bank_service
 from nodes.bank import snapshot as accounts_snapshot
-from nodes.core import ledger, participant
+from nodes.core import ledger, participant, registry
+from nodes.core.hash_chain import HashChain
 from nodes.core.limits import UserLimits
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway import engine
@@ -36,14 +38,25 @@ from tests.simulation.simulator.disk import Disk, Killed, make_image
 from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Gateway
 from tests.simulation.simulator.institution import Institution
 from tests.simulation.simulator.loop import Loop
-from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, GATEWAY, NODES, USERS, Message, Network
+from tests.simulation.simulator.network import (
+    BANKS,
+    CALLERS,
+    CURRENCIES,
+    GATEWAY,
+    NODES,
+    RECOVERING,
+    USERS,
+    Message,
+    Network,
+)
 from tests.simulation.simulator.observer import Observer
-from tests.simulation.simulator.oracle import require
+from tests.simulation.simulator.oracle import read_head, require
 from tests.simulation.simulator.own_ledger_bank import OwnLedgerBank, vary_constants
 from tests.simulation.simulator.process import Process, SuspendingStore, finish, open_store
 from tests.simulation.simulator.replicas import ReplicaSet
 from tests.simulation.simulator.shell import OUTBOX, OUTBOX_IMAGE, Shell
 from tests.simulation.simulator.streams import Frame
+from tests.support.registry import declare, seed_registry
 
 OPENING_MINOR = 300
 _OPENING_MINOR = dict.fromkeys(USERS, OPENING_MINOR)
@@ -70,10 +83,22 @@ def _make_bank_image(name: str, *, has_accounts: bool = True) -> bytes:
     return make_image(fill)
 
 
+@cache
+def _make_registry_image(opening_minor: int) -> bytes:
+    """Return a gateway's disk with the registry from which a rebuilt ledger takes its opening balances."""
+    disk = Disk(_IMAGES[GATEWAY])
+    users = [declare(user, accounts={RECOVERING: opening_minor}) for user in USERS]
+    chain = HashChain(read_head(disk))
+    if opening_minor:  # No decision has opened these accounts, so only a checkpoint shows that they exist.
+        chain.add_checkpoint(RECOVERING, read_head(Disk(_IMAGES[RECOVERING])))
+    finish(seed_registry(open_store(GATEWAY, disk), users, map(registry.Bank, BANKS), chain))
+    return disk.connection.serialize("main")
+
+
 _IMAGES = {GATEWAY: make_image(lambda connection: migrate(connection, "gateway"))}
 _IMAGES |= {name: _make_bank_image(name) for name in BANKS}
 _IMAGES[OUTBOX] = OUTBOX_IMAGE
-_EMPTY_IMAGES = {name: _make_bank_image(name, has_accounts=False) for name in BANKS}
+EMPTY_IMAGES = {name: _make_bank_image(name, has_accounts=False) for name in BANKS}
 SPARE_DISKS = {node: Disk(_IMAGES[node]) for node in NODES}
 """For a stale primary, and for checks that examine a copy of a node's disk."""
 _unused: list[dict[str, Disk]] = []
@@ -109,6 +134,7 @@ class World:
         has_checkout: bool = False,
         has_own_ledgers: bool = False,
         has_wrong_clocks: bool = False,
+        has_recoveries: bool = False,
     ) -> None:
         self.rngs = rngs
         """The random stream of each source of faults and of each setting, by name (randomness.py)."""
@@ -123,6 +149,11 @@ class World:
             if has_own_ledgers
             else []
         )
+        own = [RECOVERING] if own and has_recoveries else own
+        self.has_recoveries = has_recoveries
+        """Whether a bank may lose its database, and banks may lie."""
+        self.detached: set[str] = set()
+        """The banks that cannot start or connect until their database passes a handshake (bank_host.py)."""
         self.institutions = {name: Institution(name, OPENING_MINOR, self) for name in own}
         """The ledgers of the banks that have their own."""
         self.clocks = Clocks(self, has_faults=has_wrong_clocks)
@@ -148,6 +179,7 @@ class World:
         self._clear_faults()
         self.has_streams = rngs["has_streams"].choice((False, True, True) if is_replicated else (False, True))
         """Whether the gateway and the banks talk through their real streams."""
+        self.has_streams |= has_recoveries  # Nothing would keep a bare message from a refused bank.
         self.network = Network(rngs["network"], is_fifo=self.has_streams)
         self.loop = Loop()  # type: ignore[abstract]
 
@@ -155,7 +187,9 @@ class World:
         self.disks = _unused.pop() if _unused else {name: Disk(image) for name, image in _IMAGES.items()}
         self.disks |= dict.fromkeys(USERS, self.disks[OUTBOX])
         for name in own:
-            self.disks[name].restore(_EMPTY_IMAGES[name])
+            self.disks[name].restore(EMPTY_IMAGES[name])
+        if has_recoveries:
+            self.disks[GATEWAY].restore(_make_registry_image(0 if own else OPENING_MINOR))
         self.is_copied = False
         self.copies: dict[str, bytes] = {}
         """The nodes' disks in the middle of the safety phase, if ``is_copied``."""
@@ -386,6 +420,29 @@ class World:
         if node != GATEWAY and self.has_streams:
             self.break_stream(node)
 
+    def detach(self, bank: str) -> None:
+        """End all processes of a bank, and start none until `attach`."""
+        self.kill(bank)
+        for process in self.list_deposed(bank):
+            self.end_process(process)
+        if self.replicas:
+            for replica in self.replicas[bank].members:
+                replica.follow()
+            self.replicas[bank] = ReplicaSet(bank, self)
+        self.detached.add(bank)
+
+    def attach(self, bank: str, image: bytes) -> None:
+        """Let a detached bank start again, from another database."""
+        self.detached.remove(bank)
+        self.network.drop(GATEWAY, bank)
+        self.observer.snapshots.keep_journal(bank)
+        self.disks[bank].restore(image)
+        self.observer.database_replaced(bank)
+        if self.replicas:
+            self.replicas[bank] = ReplicaSet(bank, self)
+        if bank in self.institutions:
+            self.institutions[bank].checks.disturb()
+
     def _discard(self, process: Process) -> None:
         if process.step:
             process.step.close()
@@ -429,6 +486,8 @@ class World:
 
     def start(self, node: str) -> None:
         """Start a process from its disk, or have a follower take over. It may crash before it serves."""
+        if node in self.detached:
+            return
         self.trace("start", node)
         if self.replicas:
             self.replicas[node].elect()
@@ -475,7 +534,7 @@ class World:
 
     def open_stream(self, bank: str, gateway: Gateway | None = None) -> None:
         """Have the gateway, or a deposed one, open its stream to a bank and run the divergence check."""
-        if gateway := gateway or self.gateway:
+        if (gateway := gateway or self.gateway) and bank not in self.detached:
             if any(process.keeps_stream for process in self.list_deposed(bank)):
                 self.break_stream(bank)
             gateway.start_handshake(bank)

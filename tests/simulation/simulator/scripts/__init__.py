@@ -11,6 +11,7 @@ from tests.simulation.simulator.scripts import (
     outboxes,
     own_ledgers,
     payments,
+    recoveries,
     regressions,
     replicas,
     streams,
@@ -19,7 +20,7 @@ from tests.simulation.simulator.scripts.cluster import Script
 
 ALL_SCRIPTS = [
     script
-    for module in (regressions, payments, streams, replicas, outboxes, kinds, own_ledgers, clocks)
+    for module in (regressions, payments, streams, replicas, outboxes, kinds, own_ledgers, clocks, recoveries)
     for script in vars(module).values()
     if isinstance(script, Script)
 ]
