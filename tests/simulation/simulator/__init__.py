@@ -43,7 +43,14 @@ From seed 9,000,000 on, one or more banks have their *own ledger*, with these fa
 - the ledger is restored from a backup; the node loses its outbox; an operator reconciles at any time
 - after the schedule, the node starts from an old copy of its disk
 
-WHAT IS CHECKED. Invariants I1 to I14 and I17 to I33, listed in invariants.py. Each batch of a node is checked
+From seed 10,000,000 on, one bank *recovers* over real streams. It has its own ledger in one schedule of seven.
+
+- its database is lost, or is replaced by a backup or a former database, at any stage of a payment
+- it rebuilds from any copy while the others pay; the rebuild is killed; the gateway restarts or fails over
+- an operator readmits it too early, or with wrong totals; a second process registers with a former database
+- one or two banks claim that the gateway has lost records; a snapshot stops waiting for a slow bank
+
+WHAT IS CHECKED. Invariants I1 to I14 and I17 to I36, listed in invariants.py. Each batch of a node is checked
 before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
 may be waiting, no money may be held, no request may be open, and the banks must know of every revocation.
 
@@ -52,6 +59,7 @@ bug), and reach every row of the protocol's state tables, every kind of commit a
 
     python -m tests.simulation.simulator --schedules 10000 --jobs 2    search for violations
     python -m tests.simulation.simulator --seed 9000000 --schedules 9  the same with own ledgers
+    python -m tests.simulation.simulator --seed 10000000 --schedules 9 the same with a bank's recovery
     python -m tests.simulation.simulator --seed 37 --log               print every event of one schedule
     python -m tests.simulation.simulator --schedules 3000 --rows       count how often each row is reached
     python -m tests.simulation.simulator.mutation                      show how each mutant is caught
@@ -68,6 +76,8 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     kinds.py, checkout.py               the events of mixed schedules, and of those with checkout
     own_ledger_faults.py                the same for schedules with own ledgers, and their end
     institution.py, own_ledger_bank.py  such a ledger with its calls; its node, and a reconciliation
+    recovery_faults.py                  the events of schedules in which a bank recovers, and their end
+    bank_host.py, claims.py             that bank's databases, rebuild and readmission; the false claims
     world.py, network.py, disk.py       the state of a schedule: processes, messages in transit, disks
     process.py                          a node's queue, its step in progress, and the store that suspends
     replicas.py, database.py            the competition for a lease, and the shared database with its failovers
@@ -105,13 +115,15 @@ The rest has a stand-in, and is tested in tests/unit and tests/integration:
     token verification          `bank._has_consent` replaces `nodes.bank.consent`; the rule is real
     taking a snapshot           `Gateway.start_snapshot` replaces `SnapshotManager`; the barrier is real
     a bank's handshake          `Gateway.start_handshake` and `bank.compare` replace CompareHeads
+    a bank's recovery           `BankHost` replaces the files of `--recover`, RegisterBank and ReadmitBank; the
+                                history, the roll-forward and the rule are real; a refused bank runs no batch
     when a bank inquires        `Bank.ask` replaces `nodes.bank.gateway_client`
     a connector, its threads    institution.py replaces `nodes.bank.connector`
     PostgreSQL and its store    database.py, over the SQLite store; the lease's timer is real
     the election, forwarding    replicas.py; a forwarded call is a message that is delayed or lost
 
-No bank is faulty and no operator resolves an attempt, except in test_lost_disks.py. The guards against a
-malformed response or a diverged bank are therefore tested only in tests/unit and tests/integration.
+No bank lies on its stream, and no operator resolves an attempt except in test_lost_disks.py. The guards against
+a malformed response are therefore tested only in tests/unit and tests/integration.
 
 HOW TO READ THE LOG. Each line of ``--log`` has the time in ms, the event and its subject. #01 is a payment id.
 

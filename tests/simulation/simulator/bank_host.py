@@ -1,8 +1,8 @@
 """The host of a bank that loses its database, rebuilds it from the running gateway, and is readmitted (I34).
 
 While the bank is *detached*, no process of it has a stream, and `World.disks` keeps the database that served last.
-The host's own database replaces that one as soon as it passes a handshake. From then on, all the usual checks apply
-to it.
+The host's own database replaces that one as soon as it passes a handshake. From then on, all the usual checks
+apply to it.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine

@@ -31,7 +31,7 @@ class RecoveryFaults:
 
     def weighted_events(self) -> list[WeightedEvent]:
         """Return what may happen, and how often."""
-        host, rng = self.host, self._rng
+        host = self.host
         return [
             (14, ALWAYS, self._pay),
             (8, ALWAYS, self._lose_among_payments),

@@ -182,7 +182,7 @@ _OWN_LEDGER_PROFILES = (
     Profile(steps=80, nodes=0.5, shells=0, users=0),
 )
 _RECOVERY_PROFILES = (
-    *[Profile(steps=20, nodes=0.5, shells=0, users=0)] * 9,
+    *[Profile(steps=14, nodes=0.5, shells=0, users=0)] * 15,
     Profile(steps=60, nodes=0.5, shells=0, users=0),
 )
 
