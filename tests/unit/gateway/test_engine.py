@@ -231,7 +231,7 @@ async def test_a_snapshot_barrier_follows_the_decisions_of_its_batch(gateway):
     assert gateway.engine.snapshots.head.last_sequence == 1
 
 
-async def test_inquiries_wait_for_a_snapshot_which_fails_when_a_bank_disconnects(gateway, monkeypatch):
+async def test_inquiries_wait_for_a_snapshot_which_ends_when_its_pending_banks_disconnect(gateway, monkeypatch):
     monkeypatch.setattr(deadlines, "snapshot_s", 3600.0)
     taking = asyncio.create_task(gateway.engine.snapshots.take())
     for bank in gateway.banks:
@@ -243,7 +243,8 @@ async def test_inquiries_wait_for_a_snapshot_which_fails_when_a_bank_disconnects
     gateway.engine.begin([Request(OTHER, lambda _: None, AUTHORIZATION)])
     await asyncio.wait_for(gateway.banks[2].has_prepares.wait(), WITHIN_S)
     assert not any(each.done() for each in asking)
-    gateway.engine.bank_disconnected("SBI")
+    for bank in gateway.engine.snapshots.pending_banks:
+        gateway.engine.bank_disconnected(bank)
     for answers in asking:
         assert [decide.commit for decide in await asyncio.wait_for(answers, WITHIN_S)] == [False]
     taking.cancel()
@@ -370,13 +371,14 @@ async def test_no_prepare_precedes_the_in_doubt_decisions_on_a_new_stream(gatewa
     call.cancel()
 
 
-async def test_a_snapshot_fails_at_once_if_a_stream_is_lost_during_the_commit_before_its_barrier(gateway):
+async def test_a_snapshot_leaves_out_a_bank_whose_stream_is_lost_during_the_commit_before_its_barrier(gateway):
     await gateway.suspend_commit()
     errors = []
     gateway.engine.snapshots.start(lambda _, error: errors.append(error), retain_state=False)
     gateway.engine.bank_disconnected("SBI")
     await gateway.resume_commit()
-    assert errors == ["SBI is unavailable"]
+    snapshots = gateway.engine.snapshots
+    assert (errors, list(snapshots.absent), snapshots.pending_banks) == ([], ["SBI"], ["HDFC", "ICICI"])
 
 
 async def test_decisions_that_a_snapshot_releases_during_a_commit_carry_a_durable_chain_head(gateway):

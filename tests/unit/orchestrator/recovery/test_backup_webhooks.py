@@ -65,9 +65,9 @@ def test_a_restore_brings_back_the_webhooks_of_the_backup_or_none(folder, conten
 
 @pytest.mark.usefixtures("contents")
 def test_no_cursor_in_a_backup_is_ahead_of_the_gateways_snapshot(folder, run, monkeypatch):
-    def advance_and_read(*arguments, read=backup_module.read_stopped):
+    def advance_and_read(*arguments, read=backup_module.read_stopped, **options):
         at_store(folder, lambda store: store.enqueue(SHOP.id, [], "ahead"))
-        return read(*arguments)
+        return read(*arguments, **options)
 
     monkeypatch.setattr(backup_module, "read_stopped", advance_and_read)
     assert (run("backup", "saved").code, run("restore", "--yes", "saved", "--uncertain-access=keep").code) == (
