@@ -60,6 +60,7 @@ def test_a_ratio_needs_both_durations_at_one_size_and_is_published_apart_from_th
     figures = [Figure(operating.duration_title(name), size, value) for name, size, value in durations]
     [ratio] = operating.compare_with_baseline(figures)
     page = sizing.publish(sizing.PAGE.read_text(encoding="utf-8"), "sqlite", FIGURES, "Measured earlier.")
-    page = sizing.publish_comparison(page, "sqlite", [ratio], "Compared today.")
+    page = sizing.publish_table(page, "compared", "sqlite", [ratio], "Compared today.")
+    page = sizing.publish_table(page, "recover-bank", "sqlite", FIGURES, "Recovered today.")
     assert f"| {ratio.title} | 0.2 | ≤ 0.15: **missed** |" in page
     assert "Measured earlier." in page

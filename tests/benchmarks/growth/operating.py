@@ -57,7 +57,8 @@ def disk_title(files: str) -> str:
     return f"{files}: size (bytes per payment)"
 
 
-def _cost_figures(operation: str, history: History, cost: Cost, note: str = "") -> Iterator[Figure]:
+def cost_figures(operation: str, history: History, cost: Cost, note: str = "") -> Iterator[Figure]:
+    """Yield the duration and the peak memory of an operation."""
     yield Figure(duration_title(operation), history.payments, cost.duration_s)
     yield Figure(f"{operation}: peak memory (MB)", history.payments, cost.peak_mb, note, at_most=_MEMORY_TARGET_MB)
 
@@ -159,29 +160,29 @@ def measure_audit(history: History, _: Settings) -> Iterator[Figure]:
     with history.serving() as shop:
         command = "audit", "--checkpoint", str(shop.folder.root.with_name("checkpoint"))
         full, note = _run_online(shop, *command)
-        yield from _cost_figures(AUDIT, history, full, note)
+        yield from cost_figures(AUDIT, history, full, note)
         _add_one_percent(shop, history)
         yield from _increment_figures(INCREMENTAL_AUDIT, history, run_command(shop, *command), full)
         shop.down()
-        yield from _cost_figures(AUDIT_OF_FILES, history, run_command(shop, "audit", "--files"))
+        yield from cost_figures(AUDIT_OF_FILES, history, run_command(shop, "audit", "--files"))
 
 
 def measure_backup(history: History, _: Settings) -> Iterator[Figure]:
     """Back up before and after 1% more payments. Then use the first backup to recover, rehearse and restore."""
     with history.serving() as shop:
         first, second = (str(shop.folder.root.with_name(name)) for name in ("first", "second"))
-        yield from _cost_figures(BACKUP, history, *_run_online(shop, "backup", first, "--from-scratch"))
+        yield from cost_figures(BACKUP, history, *_run_online(shop, "backup", first, "--from-scratch"))
         yield Figure(disk_title(BACKUP_DISK), history.payments, _folder_size(Path(first)) / history.payments)
         _add_one_percent(shop, history)
-        yield from _cost_figures(NEXT_BACKUP, history, run_command(shop, "backup", second, "--previous", first))
+        yield from cost_figures(NEXT_BACKUP, history, run_command(shop, "backup", second, "--previous", first))
         shutil.rmtree(second)
         balance_minor = shop.merchant_balance_minor()
         _lose_all_databases(shop)
-        yield from _cost_figures(RECOVER, history, run_command(shop, *_RECOVER, "--backup", first))
+        yield from cost_figures(RECOVER, history, run_command(shop, *_RECOVER, "--backup", first))
         _require_history(shop, balance_minor)
-        yield from _cost_figures(REHEARSAL, history, run_command(shop, *_RECOVER, "--backup", first, "--rehearse"))
+        yield from cost_figures(REHEARSAL, history, run_command(shop, *_RECOVER, "--backup", first, "--rehearse"))
         shop.down()
-        yield from _cost_figures(RESTORE, history, run_command(shop, "restore", first, "--yes"))
+        yield from cost_figures(RESTORE, history, run_command(shop, "restore", first, "--yes"))
         _require_history(shop, history.balance_minor)
 
 
@@ -198,7 +199,7 @@ def measure_recovery_from_log(history: History, _: Settings) -> Iterator[Figure]
     # Until a gateway has run on the copied commit log, nothing confirms that the log is complete.
     with history.serving() as shop:
         _lose_all_databases(shop)
-        yield from _cost_figures(RECOVER_FROM_LOG, history, run_command(shop, *_RECOVER))
+        yield from cost_figures(RECOVER_FROM_LOG, history, run_command(shop, *_RECOVER))
         _require_history(shop, history.balance_minor)
 
 
@@ -207,7 +208,7 @@ def measure_migration(history: History, _: Settings) -> Iterator[Figure]:
     if history.store == SQLITE:
         with history.copy() as shop:
             declare_postgres(shop)
-            yield from _cost_figures(MIGRATE, history, run_command(shop, "migrate", GATEWAY, "--to", "supervised"))
+            yield from cost_figures(MIGRATE, history, run_command(shop, "migrate", GATEWAY, "--to", "supervised"))
             _require_history(shop, history.balance_minor)
 
 
@@ -218,7 +219,7 @@ def measure_baseline_backup(_: Sequence[History], settings: Settings) -> Iterato
     """Take a full backup of the running cluster with the other checkout."""
     for history in settings.baselines:
         with history.serving() as shop:
-            yield from _cost_figures(BASELINE_BACKUP, history, run_command(shop, "backup"))
+            yield from cost_figures(BASELINE_BACKUP, history, run_command(shop, "backup"))
 
 
 def measure_baseline_recovery(_: Sequence[History], settings: Settings) -> Iterator[Figure]:
@@ -226,7 +227,7 @@ def measure_baseline_recovery(_: Sequence[History], settings: Settings) -> Itera
     for history in settings.baselines:
         with history.copy() as shop:
             lose_database(shop, GATEWAY)
-            yield from _cost_figures(BASELINE_RECOVERY, history, run_command(shop, *_RECOVER, GATEWAY))
+            yield from cost_figures(BASELINE_RECOVERY, history, run_command(shop, *_RECOVER, GATEWAY))
 
 
 def compare_with_baseline(figures: Sequence[Figure]) -> Iterator[Figure]:
