@@ -1,54 +1,21 @@
 """A remote bank. Its host is a folder that has only what `cluster export` wrote."""
 
 import json
-import os
 import shutil
-import subprocess
-import sys
 
 import pytest
 
-from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.remote_bank import Host, move_sbi_elsewhere
+from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
-class Host:
-    """The other host: a folder, what was copied into it, and the bank that runs there."""
-
-    def __init__(self, folder):
-        self.folder = folder
-        self.bank = None
-
-    def copy(self, cluster):
-        cluster.run("export", "SBI", "export")
-        shutil.copytree(cluster.folder / "export", self.folder, dirs_exist_ok=True)
-
-    def start(self, *options):
-        self.bank = subprocess.Popen(
-            [self.folder / "start", *options],
-            cwd="/",
-            env={**os.environ, "PYTHON": sys.executable},
-            stderr=subprocess.PIPE,
-        )
-
-    def stop(self):
-        if self.bank is not None:
-            self.bank.terminate()
-            self.bank.communicate(timeout=DEADLINE_S)
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with RunningCluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        config = cluster.folder / "cluster.yaml"
-        port = cluster.ports["60053"]
-        config.write_text(
-            config.read_text().replace(
-                f"    address: localhost:{port}\n", f"    address: 127.0.0.2:{port}\n    runs: elsewhere\n"
-            )
-        )
+        move_sbi_elsewhere(cluster)
         yield cluster
 
 
@@ -133,9 +100,7 @@ def test_the_bank_recovers_on_its_host_and_is_readmitted_from_an_operator_direct
     host.stop()
     shutil.rmtree(host.folder / "state")
     assert "start --recover" in cluster.run(*readmit, expect=1).stderr
-    host.start("--recover")
-    _, errors = host.bank.communicate(timeout=DEADLINE_S)
-    assert host.bank.returncode == 0, errors
+    host.recover()
     wait_until(lambda: not cluster.nodes()["SBI"].is_responding, "SBI is seen to be down")
     host.start()
     wait_until(lambda: cluster.nodes()["SBI"].is_responding, "SBI responds")
