@@ -19,6 +19,7 @@ ROUNDS = 30, 120
 DECISIONS_PER_ROUND = 3
 SMALL_BUFFERS = {
     "RECORDS_PAGE": 8,
+    "DECISIONS_PAGE": 3,
     "_RECORDS_MAX": 8,
     "_ENTRIES_MAX": 8,
     "_MERGE_THRESHOLD": 8,
@@ -35,7 +36,9 @@ def _small_buffers():
     with pytest.MonkeyPatch.context() as patched:
         for name, module in list(sys.modules.items()):
             for constant, value in (
-                SMALL_BUFFERS.items() if name.startswith(("nodes.storage", "orchestrator.recovery")) else ()
+                SMALL_BUFFERS.items()
+                if name.startswith(("nodes.bank", "nodes.recovery", "nodes.storage", "orchestrator.recovery"))
+                else ()
             ):
                 if hasattr(module, constant):
                     patched.setattr(module, constant, value)
