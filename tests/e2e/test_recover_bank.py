@@ -97,7 +97,7 @@ def test_a_bank_moves_to_postgresql_and_is_recovered_there(cluster, postgres):
     target = postgres.create_database()
     with nobody_else_notices(cluster):
         cluster.run("migrate", "HDFC", "--to", target.url, "--password-file", str(target.password_file))
-    assert "cluster down" not in cluster.run("up").stderr
+    assert "banks.HDFC" not in cluster.run("up").stderr
     with nobody_else_notices(cluster):
         cluster.run("chaos", "wipe", "HDFC")
         assert cluster.report(*RECOVER)["was_readmitted"]

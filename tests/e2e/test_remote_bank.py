@@ -100,6 +100,7 @@ def test_the_bank_recovers_on_its_host_and_is_readmitted_from_an_operator_direct
     host.stop()
     shutil.rmtree(host.folder / "state")
     assert "start --recover" in cluster.run(*readmit, expect=1).stderr
+    host.copy(cluster)  # The renewed certificate was on the lost disk.
     host.recover()
     wait_until(lambda: not cluster.nodes()["SBI"].is_responding, "SBI is seen to be down")
     host.start()
