@@ -22,6 +22,7 @@ from nodes.bank import snapshot as accounts_snapshot
 from nodes.core import ledger, participant, registry
 from nodes.core.hash_chain import HashChain
 from nodes.core.limits import UserLimits
+from nodes.core.roles import Role
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway import engine
 from nodes.gateway.banks import handshake, stream
@@ -56,7 +57,7 @@ from tests.simulation.simulator.process import Process, SuspendingStore, finish,
 from tests.simulation.simulator.replicas import ReplicaSet
 from tests.simulation.simulator.shell import OUTBOX, OUTBOX_IMAGE, Shell
 from tests.simulation.simulator.streams import Frame
-from tests.support.registry import declare, seed_registry
+from tests.support.registry import seed_registry
 
 OPENING_MINOR = 300
 _OPENING_MINOR = dict.fromkeys(USERS, OPENING_MINOR)
@@ -87,7 +88,10 @@ def _make_bank_image(name: str, *, has_accounts: bool = True) -> bytes:
 def _make_registry_image(opening_minor: int) -> bytes:
     """Return a gateway's disk with the registry from which a rebuilt ledger takes its opening balances."""
     disk = Disk(_IMAGES[GATEWAY])
-    users = [declare(user, accounts={RECOVERING: opening_minor}) for user in USERS]
+    users = [
+        registry.DeclaredUser(user, Role.CUSTOMER, "no salt", accounts={RECOVERING: opening_minor})
+        for user in USERS
+    ]
     chain = HashChain(read_head(disk))
     if opening_minor:  # No decision has opened these accounts, so only a checkpoint shows that they exist.
         chain.add_checkpoint(RECOVERING, read_head(Disk(_IMAGES[RECOVERING])))
@@ -558,7 +562,7 @@ class World:
                 receiver.read()
 
 
-_HASH = re.compile(r""",? hash(?:=b|: )(['"])(?:\\.|(?!\1).)*\1""")
+_HASH = re.compile(r""",? (?:hash|proof)(?:=b|: )(['"])(?:\\.|(?!\1).)*\1""")
 _ID = re.compile(r"b'(\\x..|\\.|.)\1{15}'")
 _MEMBER = re.compile(r"<(\w+\.\w+): \d+>")
 
