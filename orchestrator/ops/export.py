@@ -53,7 +53,7 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
             raise CommandError(f"{path} is missing: run `cluster up` to create it")
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
     require_private(target)
-    for directory in (export.certs, export.logs, export.audit_log(name).parent):
+    for directory in (export.certs, export.state, export.logs, export.audit_log(name).parent):
         directory.mkdir(mode=0o700, exist_ok=True)
     if source.key(node) not in copies and source.certificate(node) in copies:
         _remove_replaced_key(export, node, source.certificate(node))

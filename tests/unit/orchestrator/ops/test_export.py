@@ -31,6 +31,7 @@ def test_an_export_has_only_the_banks_own_files_and_relative_paths(config, tmp_p
         assert flag in script
     files = {path.name for path in (tmp_path / "export").rglob("*") if path.is_file()}
     assert files == {"start", "SBI.crt", "SBI.key", "ca.crt", "revoked.json"}
+    assert (tmp_path / "export/state").is_dir()  # The operator copies an existing database into it.
 
 
 def test_only_a_remote_bank_with_certificates_can_be_exported(config, tmp_path):
