@@ -342,7 +342,10 @@ def make_receipt(user: str, request: PaymentOrder, outcome: Outcome | None) -> C
 def describe_money(report: AuditReport | Contents) -> str:
     """Return ``OK`` or ``FAILED`` for the conservation of money, followed by the total of each currency."""
     money = report.money.items()
-    amounts = ", ".join(f"{format_amount(totals.paid_in, currency)} {currency}" for currency, totals in money)
+    amounts = ", ".join(
+        f"{format_amount(totals.paid_in - totals.due_to_unread, currency)} {currency}"
+        for currency, totals in money
+    )
     if uncounted := sorted({*report.own_ledgers, *report.absent}):
         amounts += f", not counting the balances at {', '.join(uncounted)}"
     return f"{'OK' if all(totals.is_conserved for _, totals in money) else 'FAILED'} {escape_unprintable(amounts)}"

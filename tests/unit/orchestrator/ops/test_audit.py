@@ -61,6 +61,11 @@ def test_no_node_starts_while_its_database_is_audited(config, monkeypatch):
     assert not is_held(lock)
 
 
+def test_the_total_excludes_the_money_that_was_paid_to_an_absent_bank():
+    money = {"INR": MoneyTotals(paid_in=5000, customers=4970, in_transit=0, due_to_unread=30)}
+    assert audit.describe_money(report_with()._replace(money=money)).startswith("OK 49.70 INR")
+
+
 def test_a_forged_currency_cannot_control_the_terminal():
     summary = audit.describe_money(report_with()._replace(money={"\x1b[2JOK": MoneyTotals(0, 1, 0)}))
     assert summary.startswith("FAILED")
