@@ -5,7 +5,10 @@ from collections.abc import Sequence
 from nodes.common.errors import ConfigError, RecoveryNeeded, TransientError
 from nodes.core.hash_chain import ChainHead
 
-DAMAGE_REMEDY = "run `cluster down`, and then `cluster recover --reason WHY`"
+DAMAGE_REMEDY = (
+    "run `cluster recover BANK --reason WHY` for a bank, or else run `cluster down`, and then"
+    " `cluster recover --reason WHY`"
+)
 
 
 class DatabaseError(ConfigError):

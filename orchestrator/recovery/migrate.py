@@ -35,14 +35,14 @@ from nodes.storage.interface import Database, Store
 from nodes.storage.webhooks import copy_webhooks
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import API, require_certificates
+from orchestrator.config.paths import API, POSTGRES, require_certificates
 from orchestrator.ops.audit import refuse_stale_files
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import ensure_cluster_id
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.recovery.restore import stopped
 from orchestrator.supervisor import postgres
-from orchestrator.supervisor.control import is_responding
+from orchestrator.supervisor.control import fetch_nodes, is_responding
 from orchestrator.supervisor.maintenance import bank_stopped, wait_for_bank
 
 
@@ -140,6 +140,11 @@ def _target(config: ClusterConfig, node: str, url: str, password_file: Path | No
         example = "postgres: {address: localhost:5433}"
         raise CommandError(
             f"--to {SUPERVISED} requires a PostgreSQL server: add `{example}` to {config.folder.config}"
+        )
+    socket = config.folder.control_socket
+    if is_responding(socket) and not any(process.name == POSTGRES for process in fetch_nodes(socket)):
+        raise CommandError(
+            "the cluster was started without its PostgreSQL server: run `cluster down`, and repeat this command"
         )
     return config.supervised_database(node)
 

@@ -55,7 +55,8 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
     """Recover every database of a stopped cluster that needs it. Raises `CommandError` and `DatabaseError`."""
     if (folder.root / MANIFEST).exists():
         raise CommandError(f"{folder.root} is a backup: run this command elsewhere, and pass it with --backup")
-    with stopped(folder), _scratch(folder) as scratch:
+    advice = "run `cluster recover BANK` to recover one bank while the others pay, or run `cluster down` first"
+    with stopped(folder, advice), _scratch(folder) as scratch:
         filled, order = _prepare(folder, options, scratch if options.dry_run else None)
         config = filled.config
         if not options.dry_run:

@@ -143,14 +143,14 @@ class RestoreResult(NamedTuple):
 
 
 @contextmanager
-def stopped(folder: ClusterFolder) -> Iterator[None]:
+def stopped(folder: ClusterFolder, advice: str = "run `cluster down` first") -> Iterator[None]:
     """Require that the cluster is stopped, and prevent it from starting until the block exits.
 
     SIGTERM is treated like Ctrl-C, so the block can clean up before the lock is released.
     """
     with sigterm_as_ctrl_c(), cluster_lock(folder.state):
         if is_held(folder.supervisor_lock):
-            raise CommandError("the cluster is up: run `cluster down` first")
+            raise CommandError(f"the cluster is up: {advice}")
         yield
 
 

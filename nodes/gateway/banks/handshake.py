@@ -89,9 +89,8 @@ class DivergenceCheck:
         self._checked.add(bank)
         if evidence := check_bank(challenge, response):
             return (
-                f"{bank}'s database is stale or was replaced ({evidence}): restore the newest copy of the"
-                f" database or, if that copy is lost, run `cluster recover {bank} --reason WHY`, which does not"
-                " stop the other banks"
+                f"{bank}'s database is stale or was replaced ({evidence}): put its current database back, or run"
+                f" `cluster recover {bank} --reason WHY`, which does not stop the other banks"
             )
         if evidence := await _check_gateway(state.store, bank, response):
             self._reporters.add(bank)

@@ -186,3 +186,12 @@ def test_a_restore_in_a_new_folder_leaves_the_original_database_alone(folder, mi
         ).stderr
     )
     assert not (folder.root / "rehearsal/certs").exists()
+
+
+def test_a_server_that_was_added_to_a_running_cluster_needs_a_restart(folder, run, monkeypatch):
+    folder.config.write_text(CONFIG + "postgres: {address: 'localhost:9004'}\n")
+    for module in ("recovery.migrate", "supervisor.postgres"):
+        monkeypatch.setattr(f"orchestrator.{module}.is_responding", lambda _: True)
+    monkeypatch.setattr("orchestrator.recovery.migrate.fetch_nodes", lambda _: [])
+    refused = run("migrate", "HDFC", "--to", "supervised")
+    assert (refused.code, "`cluster down`" in refused.stderr) == (1, True)
