@@ -66,6 +66,8 @@ def retire(
     )
     if response.obstacles:
         lines = [f"{bank} cannot be retired yet:", *(f"  - {obstacle.text}" for obstacle in response.obstacles)]
+    elif dry_run and bank in config.retired_banks:
+        lines = [f"{bank} is already listed under `retired_banks`. Nothing was changed: this is a dry run."]
     elif dry_run:
         lines = [f"{bank} can be retired, which would end {ended}. Nothing was changed: this is a dry run."]
     else:

@@ -48,13 +48,17 @@ def test_a_bank_leaves_for_good(tmp_path):
             with pytest.raises(interbank.InvalidArgument):
                 shop.create_payment_request("shop@SBI", "1.00", "INR")
         assert "bank/SBI" in (tmp_path / "certs/ca/revoked.json").read_text()
+        assert not any("SBI" in user["banks"] for user in cluster.report("user", "ls")["users"])
+        config, current = tmp_path / "cluster.yaml", (tmp_path / "cluster.yaml").read_text()
+        config.write_text((before / "cluster.yaml").read_text())
+        assert "retired_banks" in cluster.run("up", expect=1).stderr
+        config.write_text(current)
         assert_works_without_sbi(cluster)
         cluster.run("backup")
         cluster.run("recover", "--rehearse")
 
         cluster.run("down")
         shutil.rmtree(tmp_path / "state")
-        config, current = tmp_path / "cluster.yaml", (tmp_path / "cluster.yaml").read_text()
         config.write_text((before / "cluster.yaml").read_text())
         refused = cluster.run("recover", "--backup", str(before), "--reason", "disk lost", expect=1)
         assert "retired_banks: [SBI]" in refused.stderr

@@ -606,6 +606,7 @@ class ApplyBanksResponse(google.protobuf.message.Message):
     ACCOUNTS_OPENING_FIELD_NUMBER: builtins.int
     SECOND_APPROVER_FIELD_NUMBER: builtins.int
     HAS_PROVIDER_OPTIONS_FIELD_NUMBER: builtins.int
+    RETIRED_BANKS_FIELD_NUMBER: builtins.int
     users_digest: builtins.str
     """The digest of the last `users.json` that was applied completely. It is empty if there is none."""
     accounts_opening: builtins.int
@@ -626,6 +627,10 @@ class ApplyBanksResponse(google.protobuf.message.Message):
         being opened.
         """
 
+    @property
+    def retired_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The banks that have been retired. The gateway ignores a declared bank that has one of these names."""
+
     def __init__(
         self,
         *,
@@ -635,8 +640,9 @@ class ApplyBanksResponse(google.protobuf.message.Message):
         accounts_opening: builtins.int = ...,
         second_approver: builtins.bool = ...,
         has_provider_options: builtins.bool = ...,
+        retired_banks: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "has_provider_options", b"has_provider_options", "notes", b"notes", "second_approver", b"second_approver", "users_digest", b"users_digest"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "has_provider_options", b"has_provider_options", "notes", b"notes", "retired_banks", b"retired_banks", "second_approver", b"second_approver", "users_digest", b"users_digest"]) -> None: ...
 
 Global___ApplyBanksResponse: typing_extensions.TypeAlias = ApplyBanksResponse
 

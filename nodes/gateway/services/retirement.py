@@ -183,7 +183,7 @@ async def find_obligations(query: RunQuery, bank: str) -> list[Obstacle]:
             if bank in (debt.debtor, debt.creditor)
         ]
 
-    advice = "run `cluster settlement close` and `cluster settlement settle`"
+    advice = f"close and settle those windows with `cluster settlement`, while a node of {bank} is serving"
     obstacles, ids = _list_obstacle("debts", "unsettled debts", await query(list_debts), advice), list[str]()
     async for page in _read_open(query, bank, Kind.AUTHORIZATION):
         ids = [*ids, *(format_transaction_id(*authorization.key) for authorization in page)][: _LISTED_MAX + 1]
