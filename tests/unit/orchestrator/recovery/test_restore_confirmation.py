@@ -36,7 +36,7 @@ def test_the_discarded_payments_are_counted_from_the_database_or_the_log(
 ):
     for name in lost.split():
         shutil.rmtree(folder.root / name)
-    assert restore_backup(folder, backup).plan == (payments, is_complete, None)
+    assert restore_backup(folder, backup).plan == (payments, is_complete, None, [])
 
 
 @pytest.mark.parametrize(("is_terminal", "answer"), [(False, "y"), (True, "n"), (True, ""), (True, "y")])
