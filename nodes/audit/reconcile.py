@@ -149,7 +149,9 @@ class Reconciliation:
     def _check_posted(self, bank: str, key: IdempotencyKey, entry: Entry) -> None:
         if commit := self._commit_of(key, entry.epoch):
             actual, expected = actual_posting(entry), expected_posting(bank, commit.transaction)
-            if actual != expected:
+            if bank not in banks_of(commit.transaction):
+                self._report("atomicity", bank, key, "this bank posted it, but is not one of its banks")
+            elif actual != expected:
                 message = (
                     f"this bank posted it as {_describe(actual)}, but the gateway committed it as"
                     f" {_describe(expected)}"

@@ -51,7 +51,7 @@ def test_an_untouched_cluster_has_no_findings(cluster):
     cluster.stop()
     report = cluster.audit()
     assert report.findings == []
-    assert report.money == {"INR": (PAID_IN, PAID_IN, 0, 0)}
+    assert report.money == {"INR": (PAID_IN, PAID_IN, 0, 0, 0)}
     assert (report.decisions, report.in_doubt) == (3, 0)
     assert not (cluster.paths["HDFC"].parent / "HDFC.db-shm").exists()
 
@@ -62,7 +62,7 @@ def test_a_decision_that_has_not_reached_a_bank_yet_is_money_in_transit(cluster,
     cluster.stop()
     report = cluster.audit()
     assert report.findings == []
-    assert report.money["INR"] == (PAID_IN, PAID_IN - in_transit, in_transit, 0)
+    assert report.money["INR"] == (PAID_IN, PAID_IN - in_transit, in_transit, 0, 0)
     assert report.in_doubt == 1
 
 

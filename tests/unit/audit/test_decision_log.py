@@ -23,7 +23,7 @@ def history(tmp_path_factory):
 
 def test_the_money_follows_deposits_and_withdrawals_and_is_not_changed_by_settlements(history):
     report = history.cluster.audit()
-    assert (report.findings, report.money) == ([], {"INR": (5500, 5500, 0, 0)})
+    assert (report.findings, report.money) == ([], {"INR": (5500, 5500, 0, 0, 0)})
 
 
 @pytest.mark.parametrize(("missed_by", "sign"), [("HDFC", 1), ("ICICI", -1)])
