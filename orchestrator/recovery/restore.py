@@ -190,7 +190,7 @@ def restore_backup(  # noqa: PLR0913 - one for each option
         heads = Heads(staged.config.commit_logs(folder), keys.commit_log, unauthenticated=unauthenticated)
         notes = review_revocations(staged.config.folder, keys, heads, is_accepted=choice is not None)
         try:
-            rolled = asyncio.run(_roll_absent(backup, staging, staged.config))
+            rolled, refused = asyncio.run(_roll_absent(backup, staging, staged.config))
             plan, access, position = asyncio.run(
                 _restore_access(staging, replaced, heads, staged, actor, choice, rolled=rolled)
             )
@@ -198,7 +198,7 @@ def restore_backup(  # noqa: PLR0913 - one for each option
             raise CommandError(str(error)) from error
         if contents.absent:
             since = None if unauthenticated else read_checkpoint(backup, backup.nodes)
-            report = audit_copy(staging, backup.nodes, since)
+            report = audit_copy(staging, backup.nodes, since, refused)
             require_clean(report, f"{backup.path} was not restored, because a rebuilt ledger is inconsistent")
             contents = replace(Contents.of(report), decisions=contents.decisions)
         for bank, ledger in rolled.items():
@@ -206,6 +206,8 @@ def restore_backup(  # noqa: PLR0913 - one for each option
                 f"The backup could not read {bank}, so its ledger was rebuilt from the gateway's decisions."
             )
             notes += [] if ledger.has_own_ledger else ledger.next_steps(bank)
+        for bank, cause in refused.items():
+            notes.append(f"{bank} keeps an older ledger, because its ledger cannot be rebuilt: {cause}.")
         confirm(plan)
 
         _merge_outbox(staging.outbox, folder.outbox)
@@ -256,18 +258,29 @@ def _stage_databases(backup: Backup, staging: ClusterFolder, *, needs_audit: boo
     return Contents.of(report)
 
 
-async def _roll_absent(backup: Backup, staging: ClusterFolder, config: ClusterConfig) -> dict[str, RolledLedger]:
-    """Roll forward the ledgers that the backup could not read, except those of banks that had never connected."""
-    rolled = {}
+async def _roll_absent(
+    backup: Backup, staging: ClusterFolder, config: ClusterConfig
+) -> tuple[dict[str, RolledLedger], dict[str, str]]:
+    """Roll forward the ledgers that the backup could not read, except those of banks that had never connected.
+
+    Also returns the cause for each ledger that cannot be rebuilt. A bank can bring that about by voting for an
+    overdraft, so it must not stop the restore. The bank keeps its older copy, which the handshake refuses.
+    """
+    rolled, refused = {}, {}
     for bank in sorted(backup.manifest.contents.absent.keys() & config.banks.keys()):
-        async with (
-            await database_at(staging.database(GATEWAY)).open_gateway() as gateway,
-            await database_at(staging.database(bank)).open_bank(bank) as ledger,
-        ):
-            if await gateway.newest_checkpoint(bank) or await gateway.newest_committed(bank):
-                history = BankHistory(gateway, bank, backup.read_checkpoint())
-                rolled[bank] = await roll_forward(ledger, history, True if config.banks[bank].ledger else None)
-    return rolled
+        try:
+            async with (
+                await database_at(staging.database(GATEWAY)).open_gateway() as gateway,
+                await database_at(staging.database(bank)).open_bank(bank) as ledger,
+            ):
+                if await gateway.newest_checkpoint(bank) or await gateway.newest_committed(bank):
+                    history = BankHistory(gateway, bank, backup.read_checkpoint())
+                    rolled[bank] = await roll_forward(ledger, history, True if config.banks[bank].ledger else None)
+        except RecoveryError as error:
+            refused[bank] = str(error)
+            staging.database(bank).unlink()
+            backup.copy_databases([bank], staging)
+    return rolled, refused
 
 
 async def _prepare_databases(staging: ClusterFolder, banks: Iterable[str]) -> None:

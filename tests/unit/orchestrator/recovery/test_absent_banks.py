@@ -8,8 +8,10 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from nodes.bank.batch import open_accounts
 from nodes.core.hash_chain import HashChain, genesis_head
 from nodes.core.ledger import LedgerChanges
+from nodes.core.models import DecisionMessage, Prepare
 from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.paths import ClusterFolder
@@ -133,13 +135,17 @@ def test_a_backup_without_a_bank_brings_back_a_history_of_every_kind(folder, has
     assert_behaves_like(history, folder.state)
 
 
-@pytest.mark.parametrize("lie", ["balance", "checkpoint"])
+@pytest.mark.parametrize("lie", ["balance", "checkpoint", "opening"])
 def test_a_running_bank_that_lies_raises_an_alarm_but_does_not_prevent_a_backup(folder, run_banks, lie):
     declare(folder)
     monday = save(folder, "monday")
     pay(folder)
     if lie == "balance":
         alter(folder.database("HDFC"), "UPDATE account SET posted = posted + 1 WHERE name = 'alice'")
+    elif lie == "opening":  # The ledger balances, so this lie shows only in the sum of all banks' money.
+        cluster = InProcessCluster(folder.state)
+        complete(open_accounts(cluster.banks["HDFC"], {"@SBI/INR": 5}, "INR", cluster.now_us))
+        cluster.stop()
     else:
         with open_store(folder.database("HDFC")) as store:
             chain = HashChain(complete(store.chain_head()))
@@ -152,6 +158,34 @@ def test_a_running_bank_that_lies_raises_an_alarm_but_does_not_prevent_a_backup(
     result = json.loads(done.stdout)
     assert (done.exit_code, list(result["absent_banks"]), result["previous"]) == (8, ["HDFC"], str(monday))
     assert restore_and_audit(folder, tuesday) == 2
+
+
+def test_a_bank_that_posts_a_payment_between_other_banks_is_blamed(folder):
+    cluster = InProcessCluster(folder.state)
+    [decision] = complete(cluster.gateway.store.read_decisions(0, 1))
+    cluster.send("SBI", [Prepare(decision.transaction, decision.epoch)], [])
+    cluster.send("SBI", [], [DecisionMessage(*decision.transaction.key, decision.epoch, True)])
+    cluster.stop()
+    assert [(finding.check, finding.node) for finding in audit_copy(folder, BANKS).findings] == [
+        ("atomicity", "SBI")
+    ]
+
+
+def test_a_bank_that_voted_for_an_overdraft_does_not_prevent_the_restore_of_the_others(folder, run_banks):
+    declare(folder)
+    monday = save(folder, "monday")
+    cluster = InProcessCluster(folder.state)
+    [account] = complete(cluster.banks["HDFC"].store.load_accounts(["alice"]))
+    cluster.banks["HDFC"].participant.ledger.accounts["alice"] = replace(account, posted=5000)
+    cluster.pay(5000, payer_bank="HDFC", payee_bank="SBI")
+    cluster.stop()
+    run_banks(list)
+    assert list(back_up(folder, "tuesday").report.absent) == ["HDFC"]
+    lose_databases(folder)
+    assert list(restore_backup(folder, monday.with_name("tuesday")).contents.absent) == ["HDFC"]
+    report = audit_copy(folder, BANKS, absent={"HDFC": "refused"})
+    assert (report.findings, report.decisions, list(report.recoveries)) == ([], 2, [])
+    assert folder.database("HDFC").read_bytes() == ClusterFolder(monday).database("HDFC").read_bytes()
 
 
 def test_a_running_gateway_with_altered_records_is_not_backed_up_at_the_banks_expense(folder, run_banks):

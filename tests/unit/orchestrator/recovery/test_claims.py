@@ -4,6 +4,7 @@ import pytest
 
 from nodes.bank import batch as bank_batch
 from nodes.core.hash_chain import ChainHead
+from nodes.core.ledger import Account
 from nodes.core.models import DecisionMessage, Prepare, Transaction
 from nodes.gateway.banks.head_proofs import HeadProofs
 from orchestrator.recovery.access import AccessChoice
@@ -52,6 +53,20 @@ def test_a_false_claim_costs_only_the_ledger_that_makes_it(tmp_path, lie, is_gat
     nodes.paths["SBI"].unlink()
     result = recover_files(nodes.paths, cluster.location)
     assert (result.is_exact, list(result.banks)) == (True, ["SBI"])
+
+
+def test_a_recovery_can_leave_out_a_bank_that_voted_for_an_overdraft(tmp_path):
+    cluster = Logged(tmp_path)
+    with cluster.running() as nodes:
+        declare_accounts(nodes.gateway.store, dict.fromkeys(("alice", "bob"), OPENING_MINOR), nodes.gateway.chain)
+        nodes.banks["SBI"].participant.ledger.accounts["alice"] = Account("alice", "INR", 5000)
+        nodes.pay(5000, payer_bank="SBI")
+    cluster.database.unlink()
+    with pytest.raises(RecoveryError, match="SBI"):
+        recover_files(nodes.paths, cluster.location)
+    del nodes.paths["SBI"]
+    result = recover_files(nodes.paths, cluster.location, remote_banks=["SBI"])
+    assert (result.is_exact, result.decisions) == (True, 1)
 
 
 def test_a_proof_outlasts_late_messages_and_a_kill_and_is_void_after_the_recovery_that_it_causes(tmp_path):
