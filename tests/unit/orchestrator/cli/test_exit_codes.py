@@ -13,8 +13,8 @@ def checks(*statuses):
     return [CheckResult("disk", status, "") for status in statuses]
 
 
-def settlement(due_minor):
-    return Mock(positions={"HDFC": {"INR": Mock(due_to={"SBI": due_minor})}}, to_json=dict)
+def settlement(due_minor, absent=()):
+    return Mock(positions={"HDFC": {"INR": Mock(due_to={"SBI": due_minor})}}, absent=absent, to_json=dict)
 
 
 def gateway_without(*banks):
@@ -30,6 +30,7 @@ def gateway_without(*banks):
         ("indoubt ls", "in_doubt.list_in_doubt", {0: ([], {}), 1: ([], {"SBI": "down"})}),
         ("account ls", "admin_client.connect_gateway", {0: gateway_without(), 1: gateway_without("SBI")}),
         ("settlement positions", "settlement.current_settlement", {0: settlement(0), 8: settlement(1)}),
+        ("settlement positions", "settlement.current_settlement", {9: settlement(1, {"SBI": "down"})}),
         ("apply", "apply.apply_declarations", {1: FailedPrecondition("refused"), 7: OutcomeUnknown("lost")}),
         ("apply", "apply.apply_declarations", {7: Unavailable("down"), 130: KeyboardInterrupt()}),
         ("status", "status.describe_nodes", {64: Unavailable("down"), 130: KeyboardInterrupt()}),
