@@ -10,7 +10,7 @@ before it responds.
 This module contains no networking code, so `nodes.bank.engine` and the simulator can both run it.
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -247,6 +247,14 @@ async def knows_committed(state: BankState, attempt: AttemptKey) -> bool:
         return hold.epoch == attempt.epoch
     entry = (await state.store.load_entries([attempt.key])).get(attempt.key)
     return entry is not None and entry.outcome is Outcome.COMMITTED
+
+
+async def lacks_prepared(state: BankState, attempts: Sequence[AttemptKey]) -> bool:
+    """Return whether this bank has lost one of the ``attempts``, for all of which it has voted yes."""
+    holds = state.participant.ledger.holds
+    entries = await state.store.load_entries([attempt.key for attempt in attempts])
+    records = ((attempt, holds.get(attempt.key) or entries.get(attempt.key)) for attempt in attempts)
+    return any(record is None or record.epoch < attempt.epoch for attempt, record in records)
 
 
 async def _apply_with_own_ledger(

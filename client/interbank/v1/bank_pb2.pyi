@@ -709,6 +709,7 @@ class CompareHeadsRequest(google.protobuf.message.Message):
 
     NUMBER_FIELD_NUMBER: builtins.int
     COMMITTED_FIELD_NUMBER: builtins.int
+    PREPARED_FIELD_NUMBER: builtins.int
     DESCRIBE_LEDGER_FIELD_NUMBER: builtins.int
     number: builtins.int
     """The entry number in the gateway's newest checkpoint of the bank's hash chain. It is 0 if the gateway has no
@@ -722,15 +723,22 @@ class CompareHeadsRequest(google.protobuf.message.Message):
         been none.
         """
 
+    @property
+    def prepared(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
+        """The other attempts for which the bank may have voted yes after its vote on `committed`, and which have committed
+        or may still commit.
+        """
+
     def __init__(
         self,
         *,
         number: builtins.int = ...,
         committed: Global___TransactionKey | None = ...,
+        prepared: collections.abc.Iterable[Global___TransactionKey] | None = ...,
         describe_ledger: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["committed", b"committed"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["committed", b"committed", "describe_ledger", b"describe_ledger", "number", b"number"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["committed", b"committed", "describe_ledger", b"describe_ledger", "number", b"number", "prepared", b"prepared"]) -> None: ...
 
 Global___CompareHeadsRequest: typing_extensions.TypeAlias = CompareHeadsRequest
 
@@ -744,12 +752,15 @@ class CompareHeadsResponse(google.protobuf.message.Message):
     PEER_CHECKPOINT_FIELD_NUMBER: builtins.int
     KNOWS_COMMITTED_FIELD_NUMBER: builtins.int
     POSTED_FIELD_NUMBER: builtins.int
+    LACKS_PREPARED_FIELD_NUMBER: builtins.int
     TIME_FIELD_NUMBER: builtins.int
     PROOF_FIELD_NUMBER: builtins.int
     LEDGER_FIELD_NUMBER: builtins.int
     IN_DOUBT_FIELD_NUMBER: builtins.int
     knows_committed: builtins.bool
     """True if the bank has posted, or still has a hold for, the transaction in the request's `committed` field."""
+    lacks_prepared: builtins.bool
+    """True if the bank has neither a hold nor a journal entry for one of the request's `prepared` attempts."""
     proof: builtins.bytes
     """The newest proof of a chain head that the bank has received from the gateway, if any. A gateway that lacks this
     chain entry stops. If only `peer_checkpoint` or `posted` is unknown to the gateway, it refuses only this bank.
@@ -789,13 +800,14 @@ class CompareHeadsResponse(google.protobuf.message.Message):
         peer_checkpoint: Global___ChainHead | None = ...,
         knows_committed: builtins.bool = ...,
         posted: Global___TransactionKey | None = ...,
+        lacks_prepared: builtins.bool = ...,
         time: interbank.v1.clock_pb2.GetTimeResponse | None = ...,
         proof: builtins.bytes = ...,
         ledger: Global___BankSnapshot | None = ...,
         in_doubt: collections.abc.Iterable[Global___TransactionKey] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["entry", b"entry", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entry", b"entry", "in_doubt", b"in_doubt", "knows_committed", b"knows_committed", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "proof", b"proof", "time", b"time"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["entry", b"entry", "in_doubt", b"in_doubt", "knows_committed", b"knows_committed", "lacks_prepared", b"lacks_prepared", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "proof", b"proof", "time", b"time"]) -> None: ...
 
 Global___CompareHeadsResponse: typing_extensions.TypeAlias = CompareHeadsResponse
 

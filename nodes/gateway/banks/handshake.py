@@ -1,7 +1,7 @@
 """Detects a stale database, at a bank or at the gateway, before the two nodes exchange transactions.
 
 A database that was truncated, recreated or restored from an old copy is missing something that its peer has
-recorded. That is either the peer's newest checkpoint of the node's hash chain, or the newest transaction between
+recorded. That is either the peer's newest checkpoint of the node's hash chain, or a recent transaction between
 the two nodes. The gateway does not connect to a bank with a stale database until the database is repaired.
 
 If a bank proves that the gateway's own database is stale (`nodes.gateway.banks.head_proofs`), the gateway
@@ -27,6 +27,10 @@ from nodes.gateway.batch import GatewayState
 from nodes.storage.interface import GatewayStore
 from nodes.wire.codec import head_from_proto, key_to_proto, keys_from_proto
 
+_SEARCH_PAGE = 100
+_SEARCH_MAX = 5000
+"""The most decisions that a handshake reads, because payments wait meanwhile."""
+
 
 class StaleDatabaseError(ConnectionError):
     """The bank's or the gateway's database is missing something that the other node has recorded."""
@@ -42,12 +46,15 @@ class Challenge(Record, frozen=True):
 
     checkpoint: PeerCheckpoint | None
     committed: AttemptKey | None
+    prepared: tuple[AttemptKey, ...] = ()
+    """The yes votes that count, and may be newer than ``committed``. No checkpoint covers their holds."""
 
     def to_proto(self) -> pb.CompareHeadsRequest:
         """Encode the challenge."""
         return pb.CompareHeadsRequest(
             number=self.checkpoint.number if self.checkpoint else 0,
             committed=key_to_proto(self.committed) if self.committed else None,
+            prepared=map(key_to_proto, self.prepared),
         )
 
 
@@ -76,7 +83,8 @@ class DivergenceCheck:
         if not committed and (sequence := state.coordinator.totals.newest.get(bank)):
             for decision in await state.store.read_decisions(sequence - 1, sequence):
                 committed = AttemptKey(*decision.transaction.key, decision.epoch)
-        return Challenge(checkpoint, committed)
+        concurrent = await _concurrent_commits(state.store, bank, committed) if committed else []
+        return Challenge(checkpoint, committed, (*state.coordinator.prepared_at(bank), *concurrent))
 
     async def check(
         self, state: GatewayState, bank: str, challenge: Challenge, response: pb.CompareHeadsResponse
@@ -124,6 +132,22 @@ class DivergenceCheck:
         return error
 
 
+async def _concurrent_commits(store: GatewayStore, bank: str, committed: AttemptKey) -> list[AttemptKey]:
+    """Return the attempts of ``bank`` that committed while the attempt ``committed`` was collecting its votes."""
+    newest, found = (await store.load_decisions([committed.key]))[committed.key], list[AttemptKey]()
+    for until in range(newest.sequence - 1, max(newest.sequence - _SEARCH_MAX, 0), -_SEARCH_PAGE):
+        page = await store.read_decisions(max(until - _SEARCH_PAGE, 0), until)
+        recent = [decision for decision in page if decision.decided_at_us >= newest.created_at_us]
+        found += [
+            AttemptKey(*decision.transaction.key, decision.epoch)
+            for decision in recent
+            if decision.is_committed and bank in decision.transaction.banks
+        ]
+        if len(recent) < len(page):
+            break
+    return found
+
+
 async def check_gateway_checkpoint(
     store: GatewayStore, recoveries: Sequence[Recovery], bank: str, checkpoint: PeerCheckpoint
 ) -> str:
@@ -167,6 +191,8 @@ def check_bank(challenge: Challenge, response: pb.CompareHeadsResponse) -> str:
             return evidence
     if challenge.committed and not response.knows_committed:
         return f"it lacks {_describe(challenge.committed)}, which was committed"
+    if response.lacks_prepared:
+        return "it lacks a payment for which the bank has voted"
     return ""
 
 

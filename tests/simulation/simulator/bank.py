@@ -56,6 +56,7 @@ async def compare(state: BankState, asked: Challenge) -> pb.CompareHeadsResponse
         entry=head_to_proto(entry) if entry else None,
         peer_checkpoint=pb.ChainHead(number=checkpoint.number, hash=checkpoint.hash) if checkpoint else None,
         knows_committed=asked.committed is None or await bank_batch.knows_committed(state, asked.committed),
+        lacks_prepared=await bank_batch.lacks_prepared(state, asked.prepared),
         posted=key_to_proto(posted) if posted else None,
         proof=state.proof,
     )

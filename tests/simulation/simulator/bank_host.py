@@ -234,17 +234,11 @@ class BankHost:
         require(recorded, "I34 the gateway's chain records each readmission", ledger.head)
 
     def _admit(self) -> None:
-        """Check a database that has passed the handshake, and let it serve.
-
-        The handshake asks only for a checkpoint and the newest commit, so a very recent copy can pass without
-        another hold. That is a documented limit, and the simulated operator rolls such a copy forward first.
-        """
+        """Check a database that has passed the handshake, and let it serve."""
         self._check_unreplaced(self.database)
         lacking = self._list_lacking(self.database)
-        newest = committed_transactions(self._world.observer.decided.values(), RECOVERING)[-1:]
-        require(lacking.isdisjoint(newest), "I34 the handshake refuses a copy without the newest commit", newest)
-        if not lacking:
-            self._world.attach(RECOVERING, self.database)
+        require(not lacking, "I34 an accepted copy lacks no commit, and no vote that still counts", lacking)
+        self._world.attach(RECOVERING, self.database)
 
     def _list_lacking(self, image: bytes) -> set[AttemptKey]:
         """Return the commits, and the yes votes that still count, which a ledger neither has posted nor holds."""

@@ -825,6 +825,8 @@ MUTANTS = [
 
     # One bank's trouble
     Mutant("accepts a replaced chain without a readmission", handshake, "check_bank", "if challenge.checkpoint:", "if False:"),
+    Mutant("accepts a copy that lacks a vote in flight", handshake.DivergenceCheck, "challenge", "*state.coordinator.prepared_at(bank), *concurrent", "*concurrent,"),
+    Mutant("accepts a copy that lacks a commit with a later vote", handshake, "_concurrent_commits", "return found", "return []"),
     Mutant("accepts a copy that lacks the newest commit", handshake, "check_bank", "not response.knows_committed", "False"),
     Mutant("readmits a bank without storing its new head", readmission, "readmit", "chain.replace_checkpoint(", "chain.add_checkpoint("),
     Mutant("readmits a bank without a record", readmission, "readmit", "recoveries=[recovery], ", ""),

@@ -85,6 +85,31 @@ def a_copy_that_lacks_a_payment_within_the_bank_must_be_rolled_forward(cluster: 
     recovery.recover()
 
 
+@catches("accepts a copy that lacks a vote in flight", has_recoveries=True)
+def a_copy_without_the_hold_of_a_payment_in_flight_is_refused(cluster: Cluster) -> None:
+    recovery = _begin(cluster)
+    copy = recovery.host.back_up()
+    cluster.prepare(cluster.payment())
+    cluster.deliver(cluster.intercept("receive_response", RECOVERING))
+    recovery.host.replace_database(copy)
+    recovery.connect()
+    recovery.recover()
+
+
+@catches("accepts a copy that lacks a commit with a later vote", has_recoveries=True)
+def a_copy_without_a_payment_that_overtook_the_newest_commit_is_refused(cluster: Cluster) -> None:
+    recovery = _begin(cluster)
+    cluster.prepare(cluster.payment())
+    late_vote = cluster.intercept("receive_response", "HDFC")
+    cluster.deliver(cluster.intercept("receive_response", RECOVERING))
+    copy = recovery.host.back_up()
+    cluster.decide(cluster.payment(payer=_NEIGHBOUR))
+    cluster.deliver(late_vote)
+    recovery.host.replace_database(copy)
+    recovery.connect()
+    recovery.recover()
+
+
 @catches("readmits a bank whose vote still counts", has_recoveries=True)
 def a_readmission_waits_for_the_payments_in_flight(cluster: Cluster) -> None:
     recovery = _begin(cluster)
