@@ -56,8 +56,6 @@ KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
         # The bank's entries get the times of the gateway's decisions, and do not say why the bank voted no.
         Difference("transactions/*/banks/*/{at_us,held_at_us}", another),
         Difference("transactions/*/banks/*/reason", "DECLINE_REASON_UNSPECIFIED"),
-        # The bank records an abort even for a decline that had never reached it.
-        Difference("transactions/*:{over-*,second-approval,*:185000}/banks/{HDFC,ICICI}", added),
     ],
 }
 
