@@ -146,7 +146,7 @@ def test_a_password_in_the_url_is_refused_and_not_shown(folder, run):
     [
         ("/migrated", "/typo", "", '"typo" does not exist'),
         ("node@", "nobody@", "", "password authentication failed"),
-        ("?sslrootcert=", "?port=1&sslrootcert=", "", "is unavailable"),
+        ("/migrated?", "/elsewhere?port=1&", "", "is unavailable"),
         ("?sslrootcert=", "?sslrootcert=/missing", "", "certificate"),
         ("", "", "UPDATE node SET cluster_id = 'other'", "belongs to another cluster"),
         ("", "", "UPDATE node SET name = 'SBI'", "is the ledger of SBI, not of HDFC"),
