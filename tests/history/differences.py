@@ -33,10 +33,6 @@ def another(old: Any, new: Any) -> bool:
     return all(value not in (ABSENT, None, "", "0") for value in (old, new))
 
 
-def added(old: Any, _: Any) -> bool:
-    return old == ABSENT
-
-
 _SESSIONS_END = [
     # This is intended, because a backup contains no sessions.
     Difference("credentials/live-session", "Unauthenticated"),

@@ -285,6 +285,9 @@ class LocalBank:
     async def inspect(self, _address: str, **fields: bool) -> tuple[str, bank_pb2.CompareHeadsResponse]:
         return "", await self.service.CompareHeads(bank_pb2.CompareHeadsRequest(**fields), None)
 
+    async def flush(self) -> None:
+        await self.engine.query(lambda state: state.store.chain_head())
+
     async def list_balances(self, after: str, limit: int) -> bank_pb2.ListBalancesResponse:
         return await self.service.ListBalances(bank_pb2.ListBalancesRequest(after=after, limit=limit), None)
 
