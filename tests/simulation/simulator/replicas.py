@@ -103,6 +103,12 @@ class ReplicaSet:
         self._previous: Server | None = None
         self._world = world
 
+    def reopen(self) -> None:
+        """Start afresh on the node's disk. The set is changed in place, because a scenario may be using it."""
+        self.primary, self._previous = Server(self.node, self._world.disks[self.node], self._world), None
+        for replica in self.members:
+            replica.follow()
+
     def list_deposed(self) -> list[Any]:
         """Return the processes that have lost the lease without noticing."""
         return [each.process for each in self.members if each.process and each.process.is_deposed]

@@ -430,9 +430,7 @@ class World:
         for process in self.list_deposed(bank):
             self.end_process(process)
         if self.replicas:
-            for replica in self.replicas[bank].members:
-                replica.follow()
-            self.replicas[bank] = ReplicaSet(bank, self)
+            self.replicas[bank].reopen()
         self.detached.add(bank)
 
     def attach(self, bank: str, image: bytes) -> None:
@@ -443,7 +441,7 @@ class World:
         self.disks[bank].restore(image)
         self.observer.database_replaced(bank)
         if self.replicas:
-            self.replicas[bank] = ReplicaSet(bank, self)
+            self.replicas[bank].reopen()
         if bank in self.institutions:
             self.institutions[bank].checks.disturb()
 
