@@ -174,7 +174,7 @@ HistoryQuery = (
 
 
 def _disclose(decisions: Iterable[Decision], bank: str) -> list[Decision]:
-    """Return the decisions that are known to have reached ``bank``, with only the fields of their prepares.
+    """Return the decisions whose prepares were sent to ``bank``, with only the fields of those prepares.
 
     The fields are listed, so that a new field stays private. A reason may be another bank's, and is then omitted.
     """
@@ -206,12 +206,12 @@ def _disclose(decisions: Iterable[Decision], bank: str) -> list[Decision]:
             decision.decided_at_us,
         )
         for decision in decisions
-        if bank in (transaction := decision.transaction).banks and _has_reached(decision, bank)
+        if bank in (transaction := decision.transaction).banks and _was_sent(decision)
     ]
 
 
-def _has_reached(decision: Decision, bank: str) -> bool:
-    # A decline that was inferred from the ledgers has no times of votes, but its prepares had been sent.
-    transaction = decision.transaction
-    voted_at_us = decision.payer_voted_at_us if transaction.payer_bank == bank else decision.payee_voted_at_us
-    return bool(voted_at_us) or decision.is_committed or transaction.memo == LOST_MEMO
+def _was_sent(decision: Decision) -> bool:
+    # The prepares are sent together, so one vote shows that both were. A decline that was inferred from the
+    # ledgers has no times of votes, but its prepares had been sent.
+    has_vote = bool(decision.payer_voted_at_us or decision.payee_voted_at_us)
+    return has_vote or decision.is_committed or decision.transaction.memo == LOST_MEMO

@@ -135,7 +135,7 @@ def test_every_balance_is_restored_and_the_gateway_accepts_the_bank_again(cluste
         assert "`cluster recover HDFC --reason WHY`" in handshake(cluster)
     result = recover(cluster)
     assert read_accounts(cluster) == before
-    assert (result.committed, result.declined, result.in_doubt) == ((4, 2, 0) if is_old else (5, 1, 0))
+    assert (result.committed, result.declined, result.in_doubt) == ((4, 2, 0) if is_old else (5, 2, 0))
     assert (result.opened, result.opened_minor) == ((0, 0) if is_old else (2, 2 * OPENING_MINOR))
     assert handshake(cluster) == ""
     report = cluster.audit()
