@@ -186,6 +186,9 @@ def test_a_recovery_outlasts_a_kill_of_the_gateway(cluster, point):
 def test_on_postgresql_a_recovery_outlasts_failovers_of_the_gateway_and_kills_of_the_rebuild(tmp_path):
     with ReplicatedCluster(tmp_path, is_test=True, lease_duration="5s") as cluster:
         cluster.run("up")
+        # A clean stop stores the buffered checkpoint. Otherwise, the next leader might know only SBI's empty
+        # chain, and the rebuilt ledger would need no readmission.
+        cluster.run("restart", "gateway")
         with (
             wiped(cluster, retry=True) as load,
             killed_at(cluster, "gateway.readmit.after-commit"),
