@@ -28,6 +28,7 @@ from msgspec import DecodeError, json
 from msgspec.structs import replace
 
 from interbank.money import format_amount
+from nodes.core.activation import Activation
 from nodes.core.api_keys import ApiKey, KeyStatus, describe_keys, keep_revocations
 from nodes.core.limits import UserLimits
 from nodes.core.models import Record
@@ -161,6 +162,8 @@ class User(Record, frozen=True):
     """
     passkeys: tuple[Passkey, ...] = ()
     """The user's passkeys, oldest first. They replace a password."""
+    activation: Activation | None = None
+    """The user's unused activation link, which may have expired."""
 
     @property
     def enrolled_by(self) -> str:
@@ -348,7 +351,7 @@ def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
     user = User(
         declared.name,
         declared.role,
-        digest_password(password_hash),
+        password_hash and digest_password(password_hash),
         sha256(credentials.encode()).hexdigest()[:16],
         is_disabled=declared.is_disabled,
         limits=declared.limits,

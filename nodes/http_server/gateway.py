@@ -13,6 +13,7 @@ from interbank.resolver import resolve
 from interbank.tls import Tls, dial
 from interbank.v1 import (
     account_pb2_grpc,
+    activation_pb2_grpc,
     admin_pb2_grpc,
     api_key_pb2_grpc,
     checkout_pb2_grpc,
@@ -72,6 +73,7 @@ class Stubs:
         self.api_keys = api_key_pb2_grpc.ApiKeyServiceStub(channel)
         self.api_key_admin = api_key_pb2_grpc.ApiKeyAdminServiceStub(channel)
         self.oidc = oidc_pb2_grpc.OidcServiceStub(channel)
+        self.activation = activation_pb2_grpc.ActivationServiceStub(channel)
         self.passkeys = passkey_pb2_grpc.PasskeyServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
         self.proposals = proposal_pb2_grpc.ProposalServiceStub(channel)

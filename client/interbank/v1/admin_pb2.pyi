@@ -10,6 +10,7 @@ import google.protobuf.internal.containers
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
 import interbank.v1.access_pb2
+import interbank.v1.activation_pb2
 import interbank.v1.checkout_pb2
 import interbank.v1.passkey_pb2
 import interbank.v1.payment_pb2
@@ -131,6 +132,7 @@ class User(google.protobuf.message.Message):
     PROVIDER_FIELD_NUMBER: builtins.int
     SUBJECT_FIELD_NUMBER: builtins.int
     NEEDS_PASSWORD_FIELD_NUMBER: builtins.int
+    LINK_EXPIRES_AT_FIELD_NUMBER: builtins.int
     PASSKEYS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The user name, which is unique in the cluster."""
@@ -157,7 +159,7 @@ class User(google.protobuf.message.Message):
     """
     needs_password: builtins.bool
     """True if the user cannot log in because they have no password, passkey or provider. This is the case after
-    `SecureUser`, until an operator sets a new password.
+    an invitation, a promotion or `SecureUser`, until the user follows an activation link or is given a password.
     """
     @property
     def limits(self) -> Global___UserLimits:
@@ -174,6 +176,10 @@ class User(google.protobuf.message.Message):
     @property
     def merchant(self) -> Global___Merchant:
         """The user's merchant registration. It is not set if the user is not a merchant."""
+
+    @property
+    def link_expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The time at which the user's unused activation link expires or expired. It is not set if there is no link."""
 
     @property
     def passkeys(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.passkey_pb2.Passkey]:
@@ -195,10 +201,11 @@ class User(google.protobuf.message.Message):
         provider: builtins.str = ...,
         subject: builtins.str = ...,
         needs_password: builtins.bool = ...,
+        link_expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         passkeys: collections.abc.Iterable[interbank.v1.passkey_pb2.Passkey] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -663,6 +670,7 @@ class AddUserRequest(google.protobuf.message.Message):
     MERCHANT_FIELD_NUMBER: builtins.int
     SUBJECT_FIELD_NUMBER: builtins.int
     OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
+    INVITE_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the new user. Required. It consists of 1 to 64 letters, digits, underscores, hyphens and single
     inner dots, starts with a letter or a digit, and is converted to lower case.
@@ -670,7 +678,9 @@ class AddUserRequest(google.protobuf.message.Message):
     role: interbank.v1.access_pb2.Role.ValueType
     """The role of the new user. Required."""
     password_hash: builtins.str
-    """The new user's password, as an Argon2id hash in PHC string format. Set either this field or `subject`."""
+    """The new user's password, as an Argon2id hash in PHC string format. It is required unless `subject` or `invite`
+    is set, and is accepted only with the operator's certificate.
+    """
     actor: builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
@@ -688,6 +698,10 @@ class AddUserRequest(google.protobuf.message.Message):
     operator_password: builtins.str
     """The password of the operator who makes this change at the web console. Leave it empty if that operator logs in
     through an OpenID Connect provider or with a passkey, or if the call uses the operator's certificate.
+    """
+    invite: builtins.bool
+    """If true, the response contains an activation link (see `ActivationService`). It cannot be combined with
+    `password_hash`.
     """
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
@@ -717,9 +731,10 @@ class AddUserRequest(google.protobuf.message.Message):
         merchant: Global___Merchant | None = ...,
         subject: builtins.str = ...,
         operator_password: builtins.str = ...,
+        invite: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "idempotency_key", b"idempotency_key", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "idempotency_key", b"idempotency_key", "invite", b"invite", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
 
 Global___AddUserRequest: typing_extensions.TypeAlias = AddUserRequest
 
@@ -730,17 +745,23 @@ class AddUserResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     USER_FIELD_NUMBER: builtins.int
+    LINK_FIELD_NUMBER: builtins.int
     @property
     def user(self) -> Global___User:
         """The new user."""
+
+    @property
+    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+        """The activation link that `invite` requested. It is not set if the call repeats an idempotency key."""
 
     def __init__(
         self,
         *,
         user: Global___User | None = ...,
+        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["user", b"user"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["link", b"link", "user", b"user"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["link", b"link", "user", b"user"]) -> None: ...
 
 Global___AddUserResponse: typing_extensions.TypeAlias = AddUserResponse
 
@@ -768,13 +789,14 @@ class ChangeUserRequest(google.protobuf.message.Message):
     OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
     KEEP_MANDATES_FIELD_NUMBER: builtins.int
     REMOVE_PASSKEYS_FIELD_NUMBER: builtins.int
+    INVITE_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the user to change. Required."""
     role: interbank.v1.access_pb2.Role.ValueType
     """The user's new role. If it is not set, the role is unchanged."""
     password_hash: builtins.str
     """The user's new password, as an Argon2id hash in PHC string format. If it is not set, the password is
-    unchanged.
+    unchanged. It is accepted only with the operator's certificate.
     """
     is_disabled: builtins.bool
     """True to disable the user, or false to enable the user. If it is not set, the status is unchanged."""
@@ -815,6 +837,11 @@ class ChangeUserRequest(google.protobuf.message.Message):
     """If true, removes all of the user's passkeys. Use it, together with `password_hash`, for a user who has lost
     their passkeys. Without this flag, the gateway refuses to set a password for a user who has a passkey.
     """
+    invite: builtins.bool
+    """If true, the response contains a new activation link (see `ActivationService`), which voids any earlier link.
+    The user's credentials remain valid until the link is used. The user must be enabled. It cannot be combined
+    with `password_hash`.
+    """
     @property
     def limits(self) -> Global___UserLimits:
         """The payment limits to set. A limit that is not set here is unchanged. To remove a limit, use
@@ -852,9 +879,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
         operator_password: builtins.str = ...,
         keep_mandates: builtins.bool = ...,
         remove_passkeys: builtins.bool = ...,
+        invite: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_is_disabled", b"_is_disabled"]) -> typing.Literal["is_disabled"] | None: ...
     @typing.overload
@@ -874,6 +902,7 @@ class ChangeUserResponse(google.protobuf.message.Message):
 
     USER_FIELD_NUMBER: builtins.int
     REVOKED_MANDATES_FIELD_NUMBER: builtins.int
+    LINK_FIELD_NUMBER: builtins.int
     @property
     def user(self) -> Global___User:
         """The user after the change."""
@@ -882,14 +911,19 @@ class ChangeUserResponse(google.protobuf.message.Message):
     def revoked_mandates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.checkout_pb2.Mandate]:
         """The mandates that this call revoked because it set a new password."""
 
+    @property
+    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+        """The activation link that `invite` requested. It is not set if the call repeats an idempotency key."""
+
     def __init__(
         self,
         *,
         user: Global___User | None = ...,
         revoked_mandates: collections.abc.Iterable[interbank.v1.checkout_pb2.Mandate] | None = ...,
+        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["user", b"user"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["revoked_mandates", b"revoked_mandates", "user", b"user"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["link", b"link", "user", b"user"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["link", b"link", "revoked_mandates", b"revoked_mandates", "user", b"user"]) -> None: ...
 
 Global___ChangeUserResponse: typing_extensions.TypeAlias = ChangeUserResponse
 
