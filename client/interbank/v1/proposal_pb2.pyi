@@ -12,6 +12,7 @@ import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
+import interbank.v1.activation_pb2
 import sys
 import typing
 
@@ -46,7 +47,7 @@ class _ProposalStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     PROPOSAL_STATE_EXPIRED: _ProposalState.ValueType  # 7
     """The proposal was neither accepted nor rejected within one hour."""
     PROPOSAL_STATE_CANCELLED: _ProposalState.ValueType  # 8
-    """The gateway cancelled the proposal, for example because its proposer was disabled."""
+    """The gateway cancelled the proposal, for example because its subject changed or its proposer was disabled."""
 
 class ProposalState(_ProposalState, metaclass=_ProposalStateEnumTypeWrapper):
     """The state of a proposal. Every state except `PROPOSAL_STATE_WAITING` and `PROPOSAL_STATE_RUNNING` is final."""
@@ -69,7 +70,7 @@ PROPOSAL_STATE_REJECTED: ProposalState.ValueType  # 6
 PROPOSAL_STATE_EXPIRED: ProposalState.ValueType  # 7
 """The proposal was neither accepted nor rejected within one hour."""
 PROPOSAL_STATE_CANCELLED: ProposalState.ValueType  # 8
-"""The gateway cancelled the proposal, for example because its proposer was disabled."""
+"""The gateway cancelled the proposal, for example because its subject changed or its proposer was disabled."""
 Global___ProposalState: typing_extensions.TypeAlias = ProposalState
 
 @typing.final
@@ -108,6 +109,10 @@ class Proposal(google.protobuf.message.Message):
     DECIDED_BY_FIELD_NUMBER: builtins.int
     EXPLANATION_FIELD_NUMBER: builtins.int
     TRANSACTION_ID_FIELD_NUMBER: builtins.int
+    DUPLICATE_PROPOSAL_IDS_FIELD_NUMBER: builtins.int
+    DUPLICATE_TRANSACTION_IDS_FIELD_NUMBER: builtins.int
+    LINK_FIELD_NUMBER: builtins.int
+    INVITED_USER_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the proposal. It is random, so it never refers to a different request, even after the gateway
     restarts.
@@ -126,6 +131,8 @@ class Proposal(google.protobuf.message.Message):
     """For a change to an account, the ID of the transaction that the request creates. It is empty for other
     requests.
     """
+    invited_user: builtins.str
+    """The name of the user whom the request invites. It is empty if the request creates no activation link."""
     @property
     def details(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Proposal.Detail]:
         """A description of every field of the request that has an effect. Passwords and password hashes are never
@@ -140,6 +147,26 @@ class Proposal(google.protobuf.message.Message):
     def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The time at which the proposal expires if it is still waiting."""
 
+    @property
+    def duplicate_proposal_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """While the proposal is waiting, the IDs of the other listed proposals with the same subject and title that are
+        waiting, have taken effect, or may have taken effect.
+        """
+
+    @property
+    def duplicate_transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """While a deposit or a withdrawal is waiting, the IDs of the committed transactions of the last 24 hours with the
+        same kind, account and amount, except those of `duplicate_proposal_ids`. Only the 100 newest transactions of
+        the account's owner are searched.
+        """
+
+    @property
+    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+        """The caller's part of the activation link that the request created. The proposer receives only the `token`, and
+        the operator who accepted the proposal only the `code`. It is absent for every other caller, and once the link
+        has been used or voided, or either operator has been changed.
+        """
+
     def __init__(
         self,
         *,
@@ -153,9 +180,13 @@ class Proposal(google.protobuf.message.Message):
         decided_by: builtins.str = ...,
         explanation: builtins.str = ...,
         transaction_id: builtins.str = ...,
+        duplicate_proposal_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        duplicate_transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
+        invited_user: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["expires_at", b"expires_at", "proposed_at", b"proposed_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decided_by", b"decided_by", "details", b"details", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["expires_at", b"expires_at", "link", b"link", "proposed_at", b"proposed_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_user", b"invited_user", "link", b"link", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___Proposal: typing_extensions.TypeAlias = Proposal
 

@@ -17,10 +17,13 @@ from functools import cache
 import grpc
 from google.protobuf.message import Message
 
+from interbank.names import fold_user, split_account
 from interbank.v1 import access_pb2
 from interbank.v1.account_pb2 import ChangeAccountRequest
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_FREEZE
+from interbank.v1.settlement_pb2 import SettleWindowRequest
 from nodes.core.registry import User
 from nodes.core.roles import Role
 from nodes.rpc.errors import FailedPrecondition
@@ -80,9 +83,24 @@ def refuse_operator_change(request: AddUserRequest | ChangeUserRequest, user: Us
         )
 
 
-class ApprovalGate(Interceptor):
-    """Passes each call that `needs_approval` to ``handle``, even if the cluster requires no second approver.
+def subject_of(request: Message) -> str:
+    """Return the name of what a request changes, such as "the account bob@HDFC". The request may be invalid."""
+    match request:
+        case ChangeAccountRequest():
+            return f"the account {'@'.join(split_account(request.account) or ())}"
+        case AddUserRequest() | ChangeUserRequest():
+            return f"the user {fold_user(request.name)}"
+        case SettleWindowRequest():
+            return f"window {request.number}"
+        case ResolveInDoubtRequest():
+            return f"the transaction {request.transaction.payment_id.hex()} of {request.transaction.payer}"
+    return ""
 
+
+class ApprovalGate(Interceptor):
+    """Passes every call of a method that `may_need_approval` to ``handle``.
+
+    That includes the calls that need no approval, because they may change the subject of a waiting proposal.
     This is the last interceptor, so ``proceed`` runs only the method itself.
     """
 
@@ -102,5 +120,5 @@ class ApprovalGate(Interceptor):
         return await super().intercept_service(continuation, handler_call_details)
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
-        """Run a call, or pass it to ``handle``."""
-        return await (self._handle(call, proceed) if needs_approval(call) else proceed(call))
+        """Pass a call to ``handle``."""
+        return await self._handle(call, proceed)

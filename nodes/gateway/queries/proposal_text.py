@@ -6,6 +6,7 @@ RPC would reject as invalid is therefore rejected before another operator is ask
 
 from collections.abc import Iterator
 from functools import partial
+from operator import attrgetter
 from typing import NamedTuple
 
 from google.protobuf.message import Message
@@ -17,12 +18,14 @@ from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import Balance
 from interbank.v1.settlement_pb2 import SettleWindowRequest
+from nodes.common.clock import clock
 from nodes.core.kinds import FROM_BANK
 from nodes.core.ledger import counterparty_bank
-from nodes.core.models import Kind
+from nodes.core.models import Kind, Transaction
 from nodes.core.registry import NO_LIMITS, User
 from nodes.core.roles import Role
 from nodes.gateway.banks.connection import BankConnection, fan_out
+from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs import admin as codec
 from nodes.gateway.codecs.operator import parse_change, validate_justification, validate_settlement
 from nodes.gateway.codecs.payments import keys_from_request
@@ -34,6 +37,8 @@ from nodes.wire.codec import hold_from_proto
 
 _Detail = tuple[str, str]
 
+_DUPLICATE_AGE_MAX_US = 24 * 3600 * 10**6
+_DUPLICATE_SEARCH_MAX = 100
 _ACCOUNT_CHANGES = {
     Kind.DEPOSIT: ("Deposit {amount} into {account}", "The account's owner can spend the money immediately."),
     Kind.WITHDRAWAL: ("Withdraw {amount} from {account}", "The money is taken from the available balance."),
@@ -85,6 +90,23 @@ def _describe_account_change(request: ChangeAccountRequest) -> Description:
     details = [("Account", account), *([("Amount", amount)] if change.amount_minor else []), ("Effect", effect)]
     details += [("Transaction", format_transaction_id(*change.key)), ("Reason", change.memo)]
     return Description(title.format(amount=amount, account=account), details)
+
+
+async def find_duplicates(change: Transaction, state: GatewayState) -> set[str]:
+    """Return the IDs of the recent transactions that had the same effect as a proposed deposit or withdrawal.
+
+    Unlike the list of proposals, the history survives a failover, and includes changes made with the certificate.
+    """
+    owner = change.payee if change.kind in FROM_BANK else change.payer
+    effect_of = attrgetter("kind", "payer_bank", "amount_minor", "currency")
+    recent = await state.store.history(owner, state.coordinator.last_sequence + 1, _DUPLICATE_SEARCH_MAX)
+    return {
+        format_transaction_id(*decision.transaction.key)
+        for decision in recent
+        if decision.is_committed
+        and effect_of(decision.transaction) == effect_of(change)
+        and clock.now_us() - decision.decided_at_us < _DUPLICATE_AGE_MAX_US
+    }
 
 
 async def _describe_new_user(
