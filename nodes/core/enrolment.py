@@ -74,7 +74,7 @@ def relink(user: User, old_subject: str, identity: ProviderIdentity) -> User:
             f"{user.name} is a merchant, and can be relinked only while disabled: ask the cluster's operator to"
             " disable the user, then relink the user and ask the operator to enable the user again"
         )
-    return replace(user, identity=identity)
+    return replace(user, identity=identity, passkeys=())
 
 
 def name_taken(name: str) -> RegistryError:

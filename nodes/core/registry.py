@@ -105,6 +105,11 @@ def is_relinked(old: ProviderIdentity, new: ProviderIdentity) -> bool:
     return (old.claim, old.subject) != (new.claim, new.subject)
 
 
+def is_same_login(old: ProviderIdentity | None, new: ProviderIdentity | None) -> bool:
+    """Return whether a user's passkeys remain valid when the user's identity changes from ``old`` to ``new``."""
+    return not is_relinked(old, new) if old and new else old == new
+
+
 class Declaration(Record, frozen=True):
     """A user's declaration in users.json, as it was last applied."""
 
@@ -161,7 +166,7 @@ class User(Record, frozen=True):
     A webhook endpoint that was created before this time cannot be confirmed.
     """
     passkeys: tuple[Passkey, ...] = ()
-    """The user's passkeys, oldest first. They replace a password."""
+    """The user's passkeys, oldest first. They replace a password. With an ``identity``, they cannot log in."""
     activation: Activation | None = None
     """The user's unused activation link, which may have expired."""
 
@@ -609,7 +614,7 @@ def reconcile(one: User, other: User) -> User:
     user = replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
     # The identity, the passkeys and the password may have come from different records, as may the role and the
     # merchant. Remove any combination that is not allowed.
-    user = replace(user, passkeys=()) if user.identity else user
+    user = user if is_same_login(last.identity, user.identity) else replace(user, passkeys=())
     user = replace(user, password_digest="") if user.identity or user.passkeys else user
     return user if user.role == Role.CUSTOMER else replace(user, merchant=None)
 

@@ -252,7 +252,7 @@ def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
     locked_out, without_passkey, hosts = [], [], config.passkey_hosts
     with suppress(ClientError):  # `_check_nodes` reports a gateway that does not respond.
         for user in list_users(config) if is_running(config) else ():
-            if user.is_disabled or user.provider:
+            if user.is_disabled:
                 continue
             if user.passkeys and not any(passkey.host in hosts for passkey in user.passkeys):
                 locked_out.append(user.name)
@@ -260,12 +260,10 @@ def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
                 without_passkey.append(user.name)
     if locked_out:
         detail = (
-            "these users cannot log in, because none of their passkeys is for a host name of the console:"
+            "these users cannot log in or pay, because none of their passkeys is for a host name of the console:"
             f" {_first_names(locked_out)}"
         )
-        advice = (
-            "restore the previous host name in cluster.yaml, or run `cluster user passwd NAME --remove-passkeys`"
-        )
+        advice = "restore the previous host name in cluster.yaml, or run `cluster user invite NAME`"
         yield CheckResult("passkeys", "warn", detail, advice)
     if without_passkey:
         detail = f"these operators and auditors have no passkey yet: {_first_names(without_passkey)}"

@@ -8,8 +8,12 @@ browser returns from another site.
 Each login has its own cookie, named after the ``state`` parameter that the provider returns, so logins in several
 tabs do not interfere with each other. After a login completes, its cookie is kept without the ticket, so that a
 repeated callback still leads to the right page.
+
+A login that the user makes to add a first passkey ends on a page that contains the gateway's challenge. Only the
+response to the callback contains that challenge, so a thief cannot obtain it with the session's cookie.
 """
 
+import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from contextlib import suppress
 from typing import Annotated
@@ -39,6 +43,8 @@ _COOKIE_LIFETIME_S = 6 * TICKET_LIFETIME_S
 """The cookie outlasts the ticket, so that a browser that returns too late is still sent to the right page."""
 _COMPLETED = "completed"
 """Replaces the ticket in the cookie of a login that has succeeded."""
+_FIRST_PASSKEY = "/security?add=passkey"
+"""The target of a login that the user makes to add a first passkey."""
 _PROVIDER_ALLOWANCE_S = 15.0
 """This is longer than the gateway waits for a provider, so that the page can show the gateway's error."""
 
@@ -83,6 +89,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
         state=parameters.get("state", ""),
         issuer=parameters.get("iss", ""),
         scope=login_scope(console, target),
+        passkey_origin=_origin(request) if target == _FIRST_PASSKEY else "",
     )
     try:
         _require_audience(console, provider)
@@ -95,7 +102,13 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
             )
     except ClientError as error:
         return await _show_failure(request, console, target, error)
-    response = adopt_session(request, console, done.login, _continue_to(request, target), target)
+    csrf_token = secrets.token_hex(32)
+    if done.passkey_options:
+        form = {"user": done.login.user, "options": done.passkey_options, "csrf_token": csrf_token}
+        response: Response = page(request, "first_passkey.html.j2", 200, **form)
+    else:
+        response = _continue_to(request, target)
+    adopt_session(request, console, done.login, response, target, csrf_token=csrf_token)
     cookie_jar.set_cookie(request, response, name, _encode_login(_COMPLETED, target), max_age_s=_COOKIE_LIFETIME_S)
     return response
 
@@ -135,8 +148,12 @@ def _require_audience(console: Console, provider: str) -> None:
         raise NotFound("this console is only for customers")
 
 
+def _origin(request: Request) -> str:
+    return f"{request.url.scheme}://{request.url.netloc}"
+
+
 def _redirect_uri(request: Request, provider: str) -> str:
-    return f"{request.url.scheme}://{request.url.netloc}/login/{provider}/callback"
+    return f"{_origin(request)}/login/{provider}/callback"
 
 
 def _metadata(request: Request) -> tuple[tuple[str, str], ...]:

@@ -59,17 +59,23 @@ async def log_in(
 
 
 @router.post(f"{_SECURITY}/passkeys")
-async def add_passkey(
+async def add_passkey(  # noqa: PLR0913
     request: Request,
     console: CurrentConsole,
     session: CurrentSession,
     *,
     name: _Field = "",
     password: _Field = "",
+    options: _Field = "",
     x_passkey_created: _Header = "",
 ) -> Response:
-    """Ask the browser to create a passkey, and register it. Adding the first passkey starts a new session."""
+    """Ask the browser to create a passkey, and register it. Adding the first passkey starts a new session.
+
+    The form contains ``options`` if the gateway has already issued them, after a login at a provider.
+    """
     if not x_passkey_created:
+        if options:
+            raise PasskeyPrompt("create", options)
         origin = request.headers.get("origin", "")
         query = pb.BeginPasskeyRegistrationRequest(origin=origin, password=password, name=name)
         try:

@@ -26,7 +26,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/oidc.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\x16\n\x14ListProvidersRequest\"*\n\x15ListProvidersResponse\x12\x11\n\tproviders\x18\x01 \x03(\t\";\n\x11\x42\x65ginLoginRequest\x12\x10\n\x08provider\x18\x01 \x01(\t\x12\x14\n\x0credirect_uri\x18\x02 \x01(\t\"K\n\x12\x42\x65ginLoginResponse\x12\x1f\n\x11\x61uthorization_url\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x14\n\x06ticket\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"\xb8\x01\n\x14\x43ompleteLoginRequest\x12\x10\n\x08provider\x18\x01 \x01(\t\x12\x14\n\x0credirect_uri\x18\x02 \x01(\t\x12\x14\n\x06ticket\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04\x63ode\x18\x04 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x13\n\x05state\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0e\n\x06issuer\x18\x06 \x01(\t\x12)\n\x05scope\x18\x07 \x01(\x0e\x32\x1a.interbank.v1.SessionScope\"C\n\x15\x43ompleteLoginResponse\x12*\n\x05login\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.LoginResponse2\xb0\x02\n\x0bOidcService\x12\x63\n\rListProviders\x12\".interbank.v1.ListProvidersRequest\x1a#.interbank.v1.ListProvidersResponse\"\t\x90\x02\x01\xaa\xbb\x18\x02\x1a\x00\x12Z\n\nBeginLogin\x12\x1f.interbank.v1.BeginLoginRequest\x1a .interbank.v1.BeginLoginResponse\"\t\x90\x02\x01\xaa\xbb\x18\x02\x1a\x00\x12`\n\rCompleteLogin\x12\".interbank.v1.CompleteLoginRequest\x1a#.interbank.v1.CompleteLoginResponse\"\x06\xaa\xbb\x18\x02\x1a\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/oidc.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\x16\n\x14ListProvidersRequest\"*\n\x15ListProvidersResponse\x12\x11\n\tproviders\x18\x01 \x03(\t\";\n\x11\x42\x65ginLoginRequest\x12\x10\n\x08provider\x18\x01 \x01(\t\x12\x14\n\x0credirect_uri\x18\x02 \x01(\t\"K\n\x12\x42\x65ginLoginResponse\x12\x1f\n\x11\x61uthorization_url\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x14\n\x06ticket\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"\xd0\x01\n\x14\x43ompleteLoginRequest\x12\x10\n\x08provider\x18\x01 \x01(\t\x12\x14\n\x0credirect_uri\x18\x02 \x01(\t\x12\x14\n\x06ticket\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04\x63ode\x18\x04 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x13\n\x05state\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0e\n\x06issuer\x18\x06 \x01(\t\x12)\n\x05scope\x18\x07 \x01(\x0e\x32\x1a.interbank.v1.SessionScope\x12\x16\n\x0epasskey_origin\x18\x08 \x01(\t\"b\n\x15\x43ompleteLoginResponse\x12*\n\x05login\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.LoginResponse\x12\x1d\n\x0fpasskey_options\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x32\xb0\x02\n\x0bOidcService\x12\x63\n\rListProviders\x12\".interbank.v1.ListProvidersRequest\x1a#.interbank.v1.ListProvidersResponse\"\t\x90\x02\x01\xaa\xbb\x18\x02\x1a\x00\x12Z\n\nBeginLogin\x12\x1f.interbank.v1.BeginLoginRequest\x1a .interbank.v1.BeginLoginResponse\"\t\x90\x02\x01\xaa\xbb\x18\x02\x1a\x00\x12`\n\rCompleteLogin\x12\".interbank.v1.CompleteLoginRequest\x1a#.interbank.v1.CompleteLoginResponse\"\x06\xaa\xbb\x18\x02\x1a\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,6 +43,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_COMPLETELOGINREQUEST'].fields_by_name['code']._serialized_options = b'\260\273\030\001'
   _globals['_COMPLETELOGINREQUEST'].fields_by_name['state']._loaded_options = None
   _globals['_COMPLETELOGINREQUEST'].fields_by_name['state']._serialized_options = b'\260\273\030\001'
+  _globals['_COMPLETELOGINRESPONSE'].fields_by_name['passkey_options']._loaded_options = None
+  _globals['_COMPLETELOGINRESPONSE'].fields_by_name['passkey_options']._serialized_options = b'\260\273\030\001'
   _globals['_OIDCSERVICE'].methods_by_name['ListProviders']._loaded_options = None
   _globals['_OIDCSERVICE'].methods_by_name['ListProviders']._serialized_options = b'\220\002\001\252\273\030\002\032\000'
   _globals['_OIDCSERVICE'].methods_by_name['BeginLogin']._loaded_options = None
@@ -58,9 +60,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BEGINLOGINRESPONSE']._serialized_start=225
   _globals['_BEGINLOGINRESPONSE']._serialized_end=300
   _globals['_COMPLETELOGINREQUEST']._serialized_start=303
-  _globals['_COMPLETELOGINREQUEST']._serialized_end=487
-  _globals['_COMPLETELOGINRESPONSE']._serialized_start=489
-  _globals['_COMPLETELOGINRESPONSE']._serialized_end=556
-  _globals['_OIDCSERVICE']._serialized_start=559
-  _globals['_OIDCSERVICE']._serialized_end=863
+  _globals['_COMPLETELOGINREQUEST']._serialized_end=511
+  _globals['_COMPLETELOGINRESPONSE']._serialized_start=513
+  _globals['_COMPLETELOGINRESPONSE']._serialized_end=611
+  _globals['_OIDCSERVICE']._serialized_start=614
+  _globals['_OIDCSERVICE']._serialized_end=918
 # @@protoc_insertion_point(module_scope)

@@ -114,6 +114,7 @@ class CompleteLoginRequest(google.protobuf.message.Message):
     STATE_FIELD_NUMBER: builtins.int
     ISSUER_FIELD_NUMBER: builtins.int
     SCOPE_FIELD_NUMBER: builtins.int
+    PASSKEY_ORIGIN_FIELD_NUMBER: builtins.int
     provider: builtins.str
     """The name of the provider, taken from the URL to which the browser returned. Required."""
     redirect_uri: builtins.str
@@ -132,6 +133,10 @@ class CompleteLoginRequest(google.protobuf.message.Message):
     """Restricts who may log in and what the new session may do. By default, any user may log in, and the session has
     all the permissions of the user's role.
     """
+    passkey_origin: builtins.str
+    """If the user is logging in to add their first passkey, the origin of the web page that shows the passkey
+    prompt, such as `https://pay.example.org`.
+    """
     def __init__(
         self,
         *,
@@ -142,8 +147,9 @@ class CompleteLoginRequest(google.protobuf.message.Message):
         state: builtins.str = ...,
         issuer: builtins.str = ...,
         scope: interbank.v1.payment_pb2.SessionScope.ValueType = ...,
+        passkey_origin: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "issuer", b"issuer", "provider", b"provider", "redirect_uri", b"redirect_uri", "scope", b"scope", "state", b"state", "ticket", b"ticket"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "issuer", b"issuer", "passkey_origin", b"passkey_origin", "provider", b"provider", "redirect_uri", b"redirect_uri", "scope", b"scope", "state", b"state", "ticket", b"ticket"]) -> None: ...
 
 Global___CompleteLoginRequest: typing_extensions.TypeAlias = CompleteLoginRequest
 
@@ -154,6 +160,12 @@ class CompleteLoginResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     LOGIN_FIELD_NUMBER: builtins.int
+    PASSKEY_OPTIONS_FIELD_NUMBER: builtins.int
+    passkey_options: builtins.str
+    """The options with which the browser creates a passkey for `PasskeyService.AddPasskey` in the new session. They
+    are set only if the request has a `passkey_origin` and the user has no passkey yet. No other call returns
+    them, so a stolen session cannot add the first passkey.
+    """
     @property
     def login(self) -> interbank.v1.payment_pb2.LoginResponse:
         """The new session and its tokens."""
@@ -162,8 +174,9 @@ class CompleteLoginResponse(google.protobuf.message.Message):
         self,
         *,
         login: interbank.v1.payment_pb2.LoginResponse | None = ...,
+        passkey_options: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["login", b"login"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["login", b"login"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["login", b"login", "passkey_options", b"passkey_options"]) -> None: ...
 
 Global___CompleteLoginResponse: typing_extensions.TypeAlias = CompleteLoginResponse

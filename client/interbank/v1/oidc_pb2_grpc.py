@@ -91,6 +91,7 @@ class OidcServiceServicer(object):
 
         - `UNAUTHENTICATED`: the login was rejected. The error message explains why.
         - `NOT_FOUND`: there is no provider with this name.
+        - `FAILED_PRECONDITION`: passkeys cannot be used at `passkey_origin`.
         - `UNAVAILABLE`: the provider did not respond correctly.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

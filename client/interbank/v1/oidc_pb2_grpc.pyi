@@ -134,6 +134,7 @@ class OidcServiceStub(typing.Generic[_OidcServiceListProvidersType, _OidcService
 
     - `UNAUTHENTICATED`: the login was rejected. The error message explains why.
     - `NOT_FOUND`: there is no provider with this name.
+    - `FAILED_PRECONDITION`: passkeys cannot be used at `passkey_origin`.
     - `UNAVAILABLE`: the provider did not respond correctly.
     """
 
@@ -196,6 +197,7 @@ class OidcServiceServicer(metaclass=abc.ABCMeta):
 
         - `UNAUTHENTICATED`: the login was rejected. The error message explains why.
         - `NOT_FOUND`: there is no provider with this name.
+        - `FAILED_PRECONDITION`: passkeys cannot be used at `passkey_origin`.
         - `UNAVAILABLE`: the provider did not respond correctly.
         """
 

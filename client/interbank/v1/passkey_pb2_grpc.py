@@ -109,12 +109,13 @@ class PasskeyServiceServicer(object):
     def BeginPasskeyRegistration(self, request, context):
         """Starts adding a passkey, and returns the options with which the browser creates it. To add their first
         passkey, the caller must send their password. To add another, the caller must confirm this call with an
-        existing passkey.
+        existing passkey. A user of an OpenID Connect provider receives the options for the first passkey from
+        `OidcService.CompleteLogin` instead.
 
         Errors:
 
         - `PERMISSION_DENIED`: the password is missing or wrong.
-        - `FAILED_PRECONDITION`: the caller logs in through an OpenID Connect provider, already has 10 passkeys or
+        - `FAILED_PRECONDITION`: the caller needs a new login at their provider, already has 10 passkeys or
         must confirm the call, or passkeys cannot be used at the given origin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

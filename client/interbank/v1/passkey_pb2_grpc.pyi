@@ -7,7 +7,8 @@ passkeys.
 A user who has a passkey has no password. In a session, such a user must use the passkey to confirm every
 transaction that involves a bank, the creation of an API key, and the addition or removal of a passkey. An
 operator must also confirm every administrative change, except protective changes such as freezing an account or
-disabling a user.
+disabling a user. A user of an OpenID Connect provider confirms calls in the same way, but cannot log in with a
+passkey.
 
 Confirming a call takes three steps:
 
@@ -248,12 +249,13 @@ class PasskeyServiceStub(typing.Generic[_PasskeyServiceBeginPasskeyLoginType, _P
     BeginPasskeyRegistration: _PasskeyServiceBeginPasskeyRegistrationType
     """Starts adding a passkey, and returns the options with which the browser creates it. To add their first
     passkey, the caller must send their password. To add another, the caller must confirm this call with an
-    existing passkey.
+    existing passkey. A user of an OpenID Connect provider receives the options for the first passkey from
+    `OidcService.CompleteLogin` instead.
 
     Errors:
 
     - `PERMISSION_DENIED`: the password is missing or wrong.
-    - `FAILED_PRECONDITION`: the caller logs in through an OpenID Connect provider, already has 10 passkeys or
+    - `FAILED_PRECONDITION`: the caller needs a new login at their provider, already has 10 passkeys or
       must confirm the call, or passkeys cannot be used at the given origin.
     """
 
@@ -360,12 +362,13 @@ class PasskeyServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse, collections.abc.Awaitable[interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse]]:
         """Starts adding a passkey, and returns the options with which the browser creates it. To add their first
         passkey, the caller must send their password. To add another, the caller must confirm this call with an
-        existing passkey.
+        existing passkey. A user of an OpenID Connect provider receives the options for the first passkey from
+        `OidcService.CompleteLogin` instead.
 
         Errors:
 
         - `PERMISSION_DENIED`: the password is missing or wrong.
-        - `FAILED_PRECONDITION`: the caller logs in through an OpenID Connect provider, already has 10 passkeys or
+        - `FAILED_PRECONDITION`: the caller needs a new login at their provider, already has 10 passkeys or
           must confirm the call, or passkeys cannot be used at the given origin.
         """
 

@@ -61,7 +61,7 @@ class StepUp:
         """
         assert caller.principal is not None
         name = caller.principal.user
-        if caller.principal.needs_passkey:
+        if self.is_passkey_fresh(caller):
             return self.confirm_request(caller, request)
         if password and not self._sessions.provider_of(name):
             try:
@@ -111,6 +111,14 @@ class StepUp:
         passkey = self._passkeys.confirm(caller, user, digest)
         self._registry.audit.record(caller, "confirm", passkey=passkey.id, **about)
         return user
+
+    def is_passkey_fresh(self, caller: Caller) -> bool:
+        """Return whether the caller has a passkey whose confirmation counts as fresh authentication.
+
+        A passkey proves no more than the login with which it was added, so `can_log_in_afresh` must be true.
+        """
+        assert caller.principal is not None
+        return caller.principal.needs_passkey and self.can_log_in_afresh(caller.principal.user)
 
     def is_login_fresh(self, caller: Caller, purpose: object = None) -> bool:
         """Return whether the caller's login counts as fresh authentication.

@@ -38,7 +38,17 @@ class OidcService(oidc_pb2_grpc.OidcServiceServicer):
         check_field("code", 0 < len(request.code) <= _CODE_MAX, f"must be 1 to {_CODE_MAX} characters long")
         caller, host = current_caller(), peer_host(context)
         scope = parse_session_scope(request.scope)
+        if request.passkey_origin:
+            self._access.passkeys.require_origin(request.passkey_origin)
         user = await self._access.oidc.complete(request, host, scope)
         result = await self._access.sessions.log_in_verified(user, caller, scope)
         self._audit.record(caller, "login", user=result.user, session=result.token_id, provider=request.provider)
-        return pb.CompleteLoginResponse(login=result.to_proto())
+        response = pb.CompleteLoginResponse(login=result.to_proto())
+        if request.passkey_origin and not user.passkeys:
+            owner = caller._replace(
+                principal=self._access.authenticator.authenticate(result.token, caller.binding)
+            )
+            response.passkey_options = self._access.passkeys.begin_registration(
+                owner, user, request.passkey_origin
+            )
+        return response

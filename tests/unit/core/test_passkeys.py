@@ -98,10 +98,14 @@ def test_a_passkey_that_was_added_after_a_removal_is_kept_without_the_removed_on
     assert ways_in(WITHOUT_PHONE, added(WITH_BOTH, "laptop", 50)) == ["key", "laptop"]
 
 
-def test_a_restore_leaves_no_passkey_to_a_user_of_a_provider():
+def test_a_restore_keeps_only_the_passkeys_that_were_added_under_the_current_identity():
     identity = ProviderIdentity("staff", "https://id.example", "1")
     linked = changed(WITH_PASSWORD, 15, role=Role.AUDITOR, identity=identity, password_digest="")
     assert ways_in(linked, WITH_PHONE) == []
+    with_laptop = added(linked, "laptop", 50)
+    assert ways_in(linked, with_laptop) == ["laptop"]
+    for other in (None, replace(identity, subject="2")):
+        assert ways_in(changed(linked, 40, identity=other), with_laptop) == []
 
 
 def test_users_json_changes_the_other_fields_but_sets_no_password_beside_a_passkey():

@@ -54,6 +54,19 @@ class Passkeys(Services):
         added = await self.call(session, "AddPasskey", device.create(begun.options), name="Phone")
         return self.as_token(added.login.token), device
 
+    async def log_in_to_add(self, provider):
+        """Return a new session of the provider's user with the subject "subject", and the passkey's options."""
+        request = self.enrolling.provider.log_in(provider, await self.enrolling.begin(provider), "subject")
+        request.passkey_origin = ORIGIN
+        set_caller(CONSOLE)
+        done = await self.enrolling.oidc.CompleteLogin(request, CONTEXT)
+        return self.as_token(done.login.token), done.passkey_options
+
+    async def add_first_at(self, provider):
+        (session, options), device = await self.log_in_to_add(provider), Authenticator(ORIGIN)
+        added = await self.call(session, "AddPasskey", device.create(options), name="Phone")
+        return self.as_token(added.login.token), device
+
     async def add_further(self, session, known, origin=ORIGIN):
         device = Authenticator(origin)
         begun = await self.confirm(session, known, "BeginPasskeyRegistration", origin=origin, name="Key")
@@ -122,11 +135,51 @@ async def test_no_password_returns_through_a_reset_or_users_json(switch):
     assert switch.as_token(alice.token)
 
 
-async def test_a_user_of_a_provider_can_have_no_passkey(switch):
+async def test_a_session_from_a_provider_cannot_add_the_first_passkey_however_recent_it_is(switch):
     await switch.enrolling.enrol("HDFC", carol="subject")
-    carol = switch.as_token(await switch.enrolling.log_in("HDFC", "subject"))
+    await switch.enrolling.enrol("ICICI", mallory="subject")
+    (stolen, _), (_, own_options) = await switch.log_in_to_add("HDFC"), await switch.log_in_to_add("ICICI")
     with pytest.raises(FailedPrecondition, match="provider"):
-        await switch.call(carol, "BeginPasskeyRegistration", origin=ORIGIN, name="Phone")
+        await switch.call(stolen, "BeginPasskeyRegistration", origin=ORIGIN, name="Phone")
+    with pytest.raises(PermissionDenied, match="another session"):
+        await switch.call(stolen, "AddPasskey", Authenticator(ORIGIN).create(own_options), name="Phone")
+
+
+async def test_the_passkey_of_a_providers_user_confirms_but_does_not_log_in(switch):
+    await switch.enrolling.enrol("HDFC", carol="subject")
+    _, device = await switch.add_first_at("HDFC")
+    await switch.enrolling.enrol("HDFC", carol="subject")
+    await switch.fail_over()
+    carol, options = await switch.log_in_to_add("HDFC")
+    assert not options
+    await switch.challenge(carol, "Pay", **payment() | {"payer_account": "carol@HDFC"})
+    assert (await switch.confirm(carol, device, "CreateApiKey", name="Shop", scopes=["SCOPE_READ"])).secret
+    with pytest.raises(PermissionDenied):
+        await switch.log_in_with(device)
+
+
+async def test_a_passkey_gives_no_lasting_access_if_the_providers_logins_are_never_fresh(switch):
+    await switch.enrolling.declare(HDFC={"fresh_login": "FRESH_LOGIN_NEVER"})
+    await switch.enrolling.enrol("HDFC", carol="subject")
+    carol, device = await switch.add_first_at("HDFC")
+    await switch.add_further(carol, device)
+    with pytest.raises(PermissionDenied, match="fresh login"):
+        await switch.call(carol, "CreateApiKey", name="Shop", scopes=["SCOPE_READ"])
+
+
+async def test_a_relinked_customer_has_no_passkey(switch):
+    await switch.enrolling.enrol("HDFC", carol="subject")
+    await switch.add_first_at("HDFC")
+    await switch.enrolling.relink("HDFC", carol=("subject", "another"))
+    assert not switch.as_token(await switch.enrolling.log_in("HDFC", "another")).principal.needs_passkey
+
+
+@pytest.mark.parametrize(("subject", "kept"), [("subject", 1), ("another", 0), ("", 0)])
+async def test_staff_keep_their_passkeys_only_with_the_same_subject(switch, subject, kept):
+    await switch.enrolling.declare()
+    await switch.gateway.add("heidi", role=Role.OPERATOR, subject="subject", password_hash="")
+    await switch.add_first_at("staff")
+    assert len((await switch.gateway.change("heidi", subject=subject)).passkeys) == kept
 
 
 async def test_a_name_of_64_characters_fits_the_user_handle_which_differs_between_clusters(switch):
@@ -427,7 +480,7 @@ async def test_an_operator_replaces_lost_passkeys_with_a_password(switch, is_sec
     assert await switch.gateway.log_in("alice", "new")
 
 
-async def test_only_staff_with_a_password_must_add_the_passkey_that_the_cluster_requires(switch):
+async def test_only_staff_must_add_the_passkey_that_the_cluster_requires(switch):
     earlier = await switch.log_in("dave", CONSOLE)
     await switch.gateway.add("erin", role=Role.AUDITOR)
     await switch.enrolling.declare()
@@ -436,8 +489,6 @@ async def test_only_staff_with_a_password_must_add_the_passkey_that_the_cluster_
     await switch.fail_over()
     assert switch.as_token(earlier.token).principal.must_add_passkey
     assert (await switch.log_in("erin")).principal.must_add_passkey
-    heidi, (dave, _) = (
-        switch.as_token(await switch.enrolling.log_in("staff", "subject")),
-        await switch.add_first("dave"),
-    )
+    assert switch.as_token(await switch.enrolling.log_in("staff", "subject")).principal.must_add_passkey
+    (heidi, _), (dave, _) = await switch.add_first_at("staff"), await switch.add_first("dave")
     assert not any(session.principal.must_add_passkey for session in (heidi, dave, await switch.log_in("alice")))
