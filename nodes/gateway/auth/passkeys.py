@@ -83,7 +83,7 @@ class PasskeyVerifier:
 
     Every method that takes a credential raises `PermissionDenied` if verification fails, with a message that tells
     the user what to do. Failures count towards the login rate limit of their source. Once that limit is reached,
-    the method raises `ResourceExhausted`.
+    a failure raises `ResourceExhausted` instead. A valid credential is accepted regardless of the limit.
     """
 
     def __init__(self, settings: PasskeySettings, limiter: LoginLimiter, monotonic: Callable[[], float]) -> None:
@@ -107,9 +107,8 @@ class PasskeyVerifier:
         return pb.PasskeyChallenge(options=webauthn.request_options(self._issue("", _LOGIN)))
 
     def read_login(self, caller: Caller, text: str) -> Credential:
-        """Parse the response to a login challenge. The attempt counts as failed until `verify_login` succeeds."""
-        self._limiter.charge(*_limit_keys(caller))
-        return self._parse(text)
+        """Parse the response to a login challenge. Pass the result to `verify_login`."""
+        return self._parse(caller, text)
 
     def verify_login(self, caller: Caller, credential: Credential, passkeys: Sequence[Passkey]) -> Passkey:
         """Return the passkey that signed the credential. ``passkeys`` belong to the user that it identifies."""
@@ -127,8 +126,7 @@ class PasskeyVerifier:
 
     def verify_registration(self, caller: Caller, text: str, name: str, now_us: int) -> Passkey:
         """Return the passkey that the browser has created with the options from `begin_registration`."""
-        self._limiter.charge(*_limit_keys(caller))
-        credential = self._parse(text)
+        credential = self._parse(caller, text)
         with self._spending(caller, credential, _session_of(caller), _REGISTRATION):
             return Passkey(webauthn.verify_creation(credential), passkey_host(credential.origin), name, now_us)
 
@@ -140,8 +138,7 @@ class PasskeyVerifier:
         if not caller.passkey_credential:
             options = webauthn.request_options(self._issue(_session_of(caller), digest), user.passkeys)
             raise PasskeyRequired(pb.PasskeyChallenge(options=options))
-        self._limiter.charge(*_limit_keys(caller))
-        credential = self._parse(caller.passkey_credential)
+        credential = self._parse(caller, caller.passkey_credential)
         with self._spending(caller, credential, _session_of(caller), digest):
             return webauthn.verify_signature(credential, user.passkeys)
 
@@ -152,12 +149,14 @@ class PasskeyVerifier:
     def _authentication_code(self, body: bytes, session: str) -> bytes:
         return hmac.digest(self._key, body + session.encode(), "sha256")
 
-    def _parse(self, text: str) -> Credential:
+    def _parse(self, caller: Caller, text: str) -> Credential:
         try:
             return webauthn.parse_credential(text)
         except CredentialError as error:
-            raise _refusal(
-                "the browser's passkey response cannot be read: try again, or use another browser", str(error)
+            raise self._count_failure(
+                caller,
+                "the browser's passkey response cannot be read: try again, or use another browser",
+                str(error),
             ) from None
 
     @contextmanager
@@ -165,24 +164,27 @@ class PasskeyVerifier:
         """Check the challenge and the origin, and spend the challenge if the block verifies the credential."""
         body, code = credential.challenge[: _BODY.size], credential.challenge[_BODY.size :]
         if not hmac.compare_digest(code, self._authentication_code(body, session)):
-            raise _refusal(
-                "this passkey prompt belongs to another session, or was issued before a restart: try again"
+            raise self._count_failure(
+                caller, "this passkey prompt belongs to another session, or was issued before a restart: try again"
             )
         _, deadline_s, signed_digest = _BODY.unpack(body)
         if deadline_s <= self._elapsed_s():
-            raise _refusal(f"this passkey prompt has expired after {CEREMONY_S // 60} minutes: try again")
+            raise self._count_failure(
+                caller, f"this passkey prompt has expired after {CEREMONY_S // 60} minutes: try again"
+            )
         if body in self._spent:
-            raise _refusal("the answer to this passkey prompt has already been used: try again")
+            raise self._count_failure(caller, "the answer to this passkey prompt has already been used: try again")
         if signed_digest != digest:
-            raise _refusal("the passkey confirmed something other than this request: try again")
+            raise self._count_failure(caller, "the passkey confirmed something other than this request: try again")
         if credential.origin not in self._origins:
-            raise _refusal(self._explain_origin())
+            raise self._count_failure(caller, self._explain_origin())
         try:
             yield
         except CredentialError as error:
-            raise _refusal(_NOT_ADDED if digest == _REGISTRATION else _NOT_ACCEPTED, str(error)) from None
+            raise self._count_failure(
+                caller, _NOT_ADDED if digest == _REGISTRATION else _NOT_ACCEPTED, str(error)
+            ) from None
         self._spent[body] = None
-        self._limiter.refund(*_limit_keys(caller))
 
     def _explain_origin(self) -> str:
         if not self._origins:
@@ -192,9 +194,10 @@ class PasskeyVerifier:
             )
         return f"passkeys do not work at this address: open this page at {self._origins[0]}"
 
-
-def _refusal(message: str, cause: str = "") -> PermissionDenied:
-    return PermissionDenied(message, [(PASSKEY_FIELD, message)], cause=cause)
+    def _count_failure(self, caller: Caller, message: str, cause: str = "") -> PermissionDenied:
+        """Return the error for an invalid credential. Raises `ResourceExhausted` after too many of them."""
+        self._limiter.charge(*_limit_keys(caller))
+        return PermissionDenied(message, [(PASSKEY_FIELD, message)], cause=cause)
 
 
 def _session_of(caller: Caller) -> str:
@@ -205,8 +208,8 @@ def _session_of(caller: Caller) -> str:
 def _limit_keys(caller: Caller) -> tuple[str, str]:
     """Return the user and the source for the login limit.
 
-    A signature cannot be guessed, so the limit only saves work. It counts no real user, whom strangers could
-    otherwise keep out. A session is its own source, so that failed logins at its address stop no payment.
+    A signature cannot be guessed, so the limit only tells a failing client to back off. It counts no real user,
+    whom strangers could otherwise keep out. A session is its own source.
     """
     source = caller.principal.token_id if caller.principal else f"{caller.identity.uri} {source_of(caller.host)}"
     return f"passkeys at {source}", source

@@ -405,7 +405,11 @@ async def test_wrong_answers_are_limited_by_address_and_strangers_keep_nobody_ou
             await switch.call(stranger, "CompletePasskeyLogin", forger.sign(options))
     with pytest.raises(ResourceExhausted):
         await switch.call(stranger, "CompletePasskeyLogin", forger.sign(options))
-    assert (await switch.call(CONSOLE, "CompletePasskeyLogin", device.sign(options))).login.user == "alice"
+    assert (await switch.call(stranger, "CompletePasskeyLogin", device.sign(options))).login.user == "alice"
+    with pytest.raises(ResourceExhausted):
+        await switch.call(stranger, "CompletePasskeyLogin", forger.sign(options))
+    with pytest.raises(PermissionDenied):
+        await switch.call(CONSOLE, "CompletePasskeyLogin", forger.sign(options))
     paid = await switch.confirm(alice._replace(host=stranger.host), device, "Pay", **payment())
     assert paid.outcome == COMMITTED
 
