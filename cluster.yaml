@@ -65,6 +65,7 @@ banks:
     # example. By default, there is no cap. `cluster up` applies a new cap without restarting the cluster. Limits
     # for individual users are set in users.json. See docs/how-to/limits.md.
     #   net_debit_cap: 50,000.00
+    # A cluster that is exported or reachable from other hosts must give every bank a cap, or the value `none`.
     # To identify the bank in payment files and statements, give it a BIC, such as `bic: HDFCINBB`.
     # To keep the bank's money in the institution's own ledger, add the key `ledger`. See
     # docs/how-to/own-ledger-operations.md.
@@ -146,6 +147,9 @@ console:
 
 # If you add `second_approver: true`, a change that an operator makes in the console takes effect only after a
 # second operator accepts it. See docs/how-to/second-approver.md.
+
+# A cluster that is exported or reachable from other hosts must set both of the previous settings, to true or
+# false. See docs/how-to/configuration.md.
 
 # Whether the cluster may be exported, or accept logins from other hosts, while users.json still contains the
 # publicly known demo passwords. Never enable this setting in a cluster that handles real money.

@@ -242,7 +242,7 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     from interbank import ClientError
     from orchestrator.chaos.demo import Demo, choose_accounts
     from orchestrator.chaos.harness.cluster import ClusterHandle
-    from orchestrator.config.users import refuse_demo_passwords
+    from orchestrator.config.safeguards import require_safeguards
     from orchestrator.ops.status import exit_code, print_status
     from orchestrator.supervisor.control import all_ready
     from orchestrator.supervisor.preflight import require_databases
@@ -251,7 +251,7 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     cluster = ClusterHandle(folder, os.environ.get("CLUSTER_PASSWORD", ""))
     accounts = choose_accounts(cluster.config)
     require_databases(cluster.config)
-    refuse_demo_passwords(cluster.config)
+    require_safeguards(cluster.config)
     nodes, _ = bring_up(cluster.config, TIMEOUT_S)
     if not all_ready(nodes):
         code = exit_code(nodes)

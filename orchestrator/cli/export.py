@@ -32,7 +32,8 @@ def export() -> None:
     """Generate the files that run the cluster, or one remote bank, without the supervisor.
 
     An export fails if an enabled user in users.json still has a demo password, unless cluster.yaml contains
-    `allow_demo_passwords: true`.
+    `allow_demo_passwords: true`. It also fails until cluster.yaml sets `second_approver`,
+    `require_staff_passkeys` and each bank's `net_debit_cap`.
 
     \b
     Examples:
@@ -189,10 +190,10 @@ def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: Clu
 
 def _load_exportable(folder: ClusterFolder) -> "ClusterConfig":
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.config.users import refuse_demo_passwords
+    from orchestrator.config.safeguards import require_safeguards
 
     config = load_config(folder.config)
-    refuse_demo_passwords(config, is_export=True)
+    require_safeguards(config, is_export=True)
     return config
 
 

@@ -76,6 +76,7 @@ URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 """The parameters of a PostgreSQL URL whose values are paths."""
 SUPERVISED = "supervised"
 """The value of ``database`` that selects the PostgreSQL server that the supervisor runs."""
+_NO_CAP = "none"
 _DEFAULT_CURRENCY = "INR"
 _DURATION_MAX_S = 3600.0
 IDLE_TIMEOUT_DEFAULT_S = 900.0
@@ -509,11 +510,12 @@ class BankConfig(_NodeConfig):
     on another host, from the files that `cluster export bank NAME` writes, and that host must be able to reach
     `gateway.address`. A cluster with `profile: test` does not allow `elsewhere`. The default is `here`.
     """
-    net_debit_cap: str | None = None
+    net_debit_cap: Annotated[str | None, BeforeValidator(lambda text: None if text == _NO_CAP else text)] = None
     """The maximum net amount that this bank may owe the other banks before it settles. A payment, an authorization
     or a refund that would exceed the cap is declined with the reason `bank_limit_exceeded`. Write an amount of
     zero or more in the cluster's currency, such as `50,000.00`. `cluster apply` and `cluster up` apply a change
-    without restarting any node. By default, there is no cap.
+    without restarting any node. Write `none` for no cap, which is the default. A cluster that is exported or
+    reachable from other hosts must set this key for every bank.
     """
     bic: Annotated[str, AfterValidator(normalize_bic)] = ""
     """The Business Identifier Code (BIC) of this bank, which has 8 or 11 characters, such as `HDFCINBB`. Payment
@@ -895,12 +897,15 @@ class ClusterConfig(_Section):
     else. Staff who log in through `staff_oidc` are not affected. The value `true` requires a console whose
     `address` or `public_url` has a host name, because browsers do not allow passkeys at IP addresses. The default
     is `false`.
+
+    A cluster that is exported or reachable from other hosts must set this key.
     """
-    second_approver: bool | None = None
+    second_approver: Annotated[bool | None, BeforeValidator(lambda text: None if text == "keep" else text)] = None
     """Whether a change that an operator makes in the console takes effect only after a second operator accepts it.
     Write `true` or `false`, and run `cluster apply`; no node restarts. The setting is off in a new cluster. If you
     omit the key, the gateway keeps its current setting, so that applying an older copy of cluster.yaml cannot turn
-    it off by accident.
+    it off by accident. The value `keep` has the same effect, and a recovery on a new machine writes it in place of
+    `false`. A cluster that is exported or reachable from other hosts must set this key.
     """
     clients: tuple[ClientName, ...] = ()
     """The names of the programs that connect to the gateway with their own client certificate, such as
@@ -1009,9 +1014,10 @@ class ClusterConfig(_Section):
             for key, address in (("address", server.address), ("listen", server.listen))
             if address and not _LOOPBACK_HOST.fullmatch(split_address(address)[0])
         ]
-        url = self.console.public_url if self.console else ""
-        if url and not _LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
-            found.append(f"console.public_url is {url}")
+        for name, server in servers.items():
+            url = getattr(server, "public_url", "")
+            if url and not _LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
+                found.append(f"{name}.public_url is {url}")
         return found
 
     @property
@@ -1438,10 +1444,10 @@ def _check_caps(document: YamlDocument) -> None:
         return  # reported with its own key
     for name in document.section("banks"):
         try:
-            if isinstance(cap := document.section("banks", name).get("net_debit_cap"), str):
+            if isinstance(cap := document.section("banks", name).get("net_debit_cap"), str) and cap != _NO_CAP:
                 parse_amount(cap, currency)
         except ValueError as error:
-            document.report(("banks", name, "net_debit_cap"), str(error))
+            document.report(("banks", name, "net_debit_cap"), f"{error}; for no cap, write `{_NO_CAP}`")
 
 
 def _check_bics(document: YamlDocument, nodes: Mapping[KeyPath, object]) -> None:

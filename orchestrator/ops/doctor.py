@@ -27,6 +27,7 @@ from orchestrator.config.lock import LockHeld, file_lock, is_held
 from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
+from orchestrator.config.safeguards import require_choices
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
 from orchestrator.ops.admin_client import connect_gateway, load_operator_tls
 from orchestrator.ops.drift import check_drift
@@ -79,6 +80,11 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         yield CheckResult(
             "configuration", "warn", "`demo: true` allows users of the console to kill nodes", advice
         )
+    try:
+        require_choices(config)
+    except CommandError as error:
+        advice = "`cluster apply --dry-run` shows the lines to add to cluster.yaml"
+        yield CheckResult("safeguards", "fail", str(error).splitlines()[0], advice)
     checks: dict[str, Callable[[ClusterConfig], Iterator[CheckResult]]] = {
         "commit log": _check_commit_log,
         "users": _check_users,

@@ -135,9 +135,9 @@ def _stage_settings(
             yield f"{folder.config} is used instead of the backup's {folder.config_name}."
     text = config.folder.config.read_bytes()
     if original and config.second_approver is False:
-        # Applying this line would turn off a second approver that has been required since. Without the line,
-        # the database decides.
-        text = re.sub(rb"(?m)^(?=[\"']?second_approver\b)", b"# ", text)
+        # Applying this line would turn off a second approver that has been required since. With `keep`, the
+        # database decides, and an exposed cluster still has the explicit choice that it needs in order to start.
+        text = re.sub(rb"(?m)^([^#\n]*\bsecond_approver[\"']? *:\s+[\"']?)\w+", rb"\1keep", text)
     atomic_write(staged.config, text)
     users, name = (original or config).users, config.folder.relative(config.users)
     if name and users.exists():

@@ -14,6 +14,7 @@ import httpx
 from interbank import Client, __version__
 from tests.containers.compose import TIMEOUT_S, Project
 from tests.containers.image import BUILDAH, CONTAINER, ROOT
+from tests.support.safeguards import decline_safeguards
 
 _CAP_SETUID = 1 << 7
 _SERVICES = {"gateway", "hdfc", "icici", "sbi", "api", "console"}
@@ -106,6 +107,7 @@ def main(folder: Path) -> None:
     os.chdir(folder)
     with Path("cluster.yaml").open("a") as config:
         config.write("allow_demo_passwords: true\n")
+    decline_safeguards(Path("cluster.yaml"))
     _cluster("export", "compose")
     project = Project(folder / "compose")
     for check in (

@@ -32,6 +32,7 @@ from orchestrator.ops.certificates import ask_processes
 from orchestrator.pki import certificates
 from orchestrator.portal.cookies import Cookie, write_cookie
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, call, environment
+from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -47,6 +48,7 @@ class Deployed(RunningCluster):
         self.root, self.children = root, {}
         path = self.folder / "cluster.yaml"
         path.write_text(f"{path.read_text()}\nclients: [till, shop, kiosk]\n")
+        decline_safeguards(path)
         if has_two_consoles:
             settings = yaml.safe_load(path.read_text())
             settings["console"]["replicas"] = [settings["console"].pop("address"), f"localhost:{reserve_port()}"]

@@ -19,6 +19,7 @@ from tests.support.own_ledger import assert_reconciles, example_balances, execut
 from tests.support.payment_files import csv_file
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, call, environment, require_postgres
+from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -240,6 +241,7 @@ def test_a_bank_joins_with_a_key_and_a_ledger_that_the_operator_never_sees(tmp_p
         config.write_text(
             config.read_text().replace(f"localhost:{port}", f"127.0.0.2:{port}\n    runs: elsewhere")
         )
+        decline_safeguards(config)
         assert call(host, "certs", "request", "SBI").returncode == 0
         cluster.run("up")
         cluster.run("certs", "sign", "SBI", str(host / "SBI.csr"))

@@ -16,6 +16,7 @@ from interbank import MandateTerms, Unauthenticated
 from tests.support.browser import assert_finished, button, confirm
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import RunningCluster
+from tests.support.safeguards import decline_safeguards
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -365,6 +366,7 @@ def test_moving_the_console_to_another_host_is_warned_of_before_it_takes_effect(
     address = cluster.console_url.removeprefix("http://")
     moved = f"address: {address.replace('localhost', '127.0.0.1')}\n  public_url: https://pay.example"
     config.write_text(config.read_text().replace(f"address: {address}", moved))
+    decline_safeguards(config)
     warning = "moves the console away from localhost"
     report = cluster.run("doctor", expect=None).stdout
     assert warning in report

@@ -17,6 +17,7 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.up import prepare
 from tests.support.processes import is_alive
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, environment
+from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -39,6 +40,7 @@ needs_namespaces = pytest.mark.skipif(not can_unshare(), reason="needs root, uns
 
 def set_address(cluster, default_port, replacement):
     config = cluster.folder / "cluster.yaml"
+    decline_safeguards(config)
     config.write_text(config.read_text().replace(f"localhost:{cluster.ports[default_port]}", replacement, 1))
 
 

@@ -18,6 +18,7 @@ from orchestrator.ops.status import NEEDS_ATTENTION
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -32,6 +33,7 @@ def cluster(tmp_path_factory):
         config, port = cluster.folder / "cluster.yaml", cluster.ports["5080"]
         keys = f"  listen: 0.0.0.0\n  public_url: {PUBLIC_URL}\n  trusted_proxies: [127.0.0.1/32]\n"
         config.write_text(config.read_text().replace(f":{port}\n", f":{port}\n{keys}"))
+        decline_safeguards(config)
         cluster.console_url = f"https://localhost:{port}"
         with socket.create_server(("127.0.0.1", int(cluster.ports["5443"]))):
             cluster.first_up = cluster.run("up", expect=None)

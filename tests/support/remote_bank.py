@@ -6,11 +6,13 @@ import subprocess
 import sys
 
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.safeguards import decline_safeguards
 
 
 def move_sbi_elsewhere(cluster: RunningCluster) -> None:
     """Declare, before the cluster's first start, that SBI runs on another host."""
     config, port = cluster.folder / "cluster.yaml", cluster.ports["60053"]
+    decline_safeguards(config)
     config.write_text(
         config.read_text().replace(f"localhost:{port}\n", f"127.0.0.2:{port}\n    runs: elsewhere\n")
     )

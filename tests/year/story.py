@@ -43,15 +43,17 @@ _HOSTS = ("gateway", "api", "hdfc", "icici", "sbi", "operator", "office")
 """At 10.0.0.1 and so on."""
 _CLUSTER_YAML = f"""\
 name: payments.example
+second_approver: false
+require_staff_passkeys: false
 clients: [till, kiosk, webshop]
 gateway: {{address: {GATEWAY_ADDRESS}, payment_timeout: 10s}}  # a busy machine must not cause declines
 api: {{address: {API_ADDRESS}, webhooks: {{allow: [{BRIDGE_IP}/32]}}}}
 bank_firewall: {{allow: [10.0.0.6/32, 10.0.0.7/32]}}  # the operator and the office
 banks:
-  HDFC: {{address: 10.0.0.3:60051}}
-  ICICI: {{address: 10.0.0.4:60052}}
+  HDFC: {{address: 10.0.0.3:60051, net_debit_cap: none}}
+  ICICI: {{address: 10.0.0.4:60052, net_debit_cap: none}}
 """
-_THIRD_BANK = "  SBI: {address: 10.0.0.5:60053}\n"
+_THIRD_BANK = "  SBI: {address: 10.0.0.5:60053, net_debit_cap: none}\n"
 _NEW_PASSWORD = "another long phrase"
 _LOG_IS_COMPLETE = "--uncertain-access keep"
 """A copied commit log cannot prove that it is complete, but the operator copied it from a stopped gateway."""

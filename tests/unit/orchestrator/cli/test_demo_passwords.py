@@ -9,7 +9,13 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.config.users import DEMO_HASHES, find_demo_passwords
 
-BANKS = "banks: {HDFC: {address: 'localhost:1'}, ICICI: {address: 'localhost:2'}, SBI: {address: 'localhost:3'}}"
+SETTINGS = """
+second_approver: false
+require_staff_passkeys: false
+banks:
+  HDFC: {address: 'localhost:1', net_debit_cap: none}
+  ICICI: {address: 'localhost:2', net_debit_cap: none}
+  SBI: {address: 'localhost:3', net_debit_cap: none}"""
 PUBLIC = "console: {listen: 0.0.0.0}"
 REFUSAL = "demo passwords for alice, bob, charlie, dave, eve, shop"
 
@@ -17,7 +23,7 @@ REFUSAL = "demo passwords for alice, bob, charlie, dave, eve, shop"
 @pytest.fixture
 def configure(tmp_path):
     path, _ = init_folder(tmp_path)
-    return lambda *lines: path.write_text("\n".join([BANKS, *lines]))
+    return lambda *lines: path.write_text("\n".join([SETTINGS, *lines]))
 
 
 @pytest.mark.parametrize(
@@ -45,6 +51,7 @@ def test_a_refusal_says_what_to_do_and_writes_nothing(run, configure, tmp_path, 
         "console: {public_url: 'https://pay.example.org'}",
         "console: {address: '127.0.0.1.example.org:80'}",
         "api: {address: 'pay.example.org:443', listen: 127.0.0.1}",
+        "api: {public_url: 'https://api.example.org'}",
         "gateway: {listen: '[::]'}",
         "gateway: {replicas: ['localhost:4', '10.0.0.1:5'], database: 'postgresql://a@localhost/a'}",
         "envoy: {address: 'pay.example.org:443'}",

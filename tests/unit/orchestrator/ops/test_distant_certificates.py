@@ -9,12 +9,14 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops import certificates
 from orchestrator.ops.certificate_client import CallFailed, Unreachable
 from tests.support.running_cluster import RunningCluster
+from tests.support.safeguards import decline_safeguards
 
 
 @pytest.fixture
 def processes(run, tmp_path, monkeypatch):
     """Return the fake `CertificateClient` of each process, by name."""
     RunningCluster(tmp_path, has_sbi=False)
+    decline_safeguards(tmp_path / "cluster.yaml")
     assert run("export", "systemd").code == 0
     folder = load_config(tmp_path / "cluster.yaml").folder
     fakes = {name: Mock() for name in ("gateway", "HDFC", "ICICI")}

@@ -324,7 +324,7 @@ def test_the_configuration_of_a_backup_turns_no_second_approver_off(folder):
     shutil.rmtree(folder.certs)
     folder.config.unlink()
     restore_backup(folder, backup, keys_file=keys)
-    assert folder.config.read_text() == f"{CONFIG}\n# second_approver: false\n"
+    assert folder.config.read_text() == f"{CONFIG}\nsecond_approver: keep\n"
 
 
 def test_a_new_folder_receives_the_configuration_and_keys_even_if_its_state_is_on_another_disk(folder):

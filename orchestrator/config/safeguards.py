@@ -1,0 +1,47 @@
+"""The check that an exposed cluster has every safeguard, unless its operator has explicitly declined it."""
+
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.users import refuse_demo_passwords
+from orchestrator.output.errors import CommandError
+
+
+def require_safeguards(config: ClusterConfig, *, is_export: bool = False) -> None:
+    """Raise one `CommandError` for all the demo passwords and missing choices of an exposed cluster."""
+    problems = []
+    for check in (refuse_demo_passwords, require_choices):
+        try:
+            check(config, is_export=is_export)
+        except CommandError as error:
+            problems.append(str(error))
+    if problems:
+        raise CommandError("\n".join(problems))
+
+
+def require_choices(config: ClusterConfig, *, is_export: bool = False) -> None:
+    """Raise `CommandError`, with the lines to add, if an exposed cluster leaves a safeguard off by omission.
+
+    The first line of the message is complete by itself, because `status` and `doctor` show only that line.
+    """
+    if not (is_export or config.deployment or config.exposures):
+        return
+    suggestions = {
+        "second_approver": "true  # or false, which lets a single operator create money",
+        "require_staff_passkeys": (
+            "true  # or false, which lets staff work with only a password"
+            if config.passkey_hosts
+            else "false  # true needs a console with a host name"
+        ),
+    }
+    missing = [key for key in suggestions if key not in config.model_fields_set]
+    lines = [f"{key}: {suggestions[key]}" for key in missing]
+    if banks := [name for name, bank in config.banks.items() if "net_debit_cap" not in bank.model_fields_set]:
+        missing += [f"banks.{name}.net_debit_cap" for name in banks]
+        lines.append("banks:  # add each cap to the bank's existing entry")
+        for name in banks:
+            lines += [f"  {name}:", "    net_debit_cap: 50000  # the most that it may owe the others, or none"]
+    if missing:
+        reason = f"other hosts can log in ({config.exposures[0]})" if config.exposures else "it is exported"
+        raise CommandError(
+            f"this cluster needs an explicit choice for {', '.join(missing)}, because {reason}\n"
+            f"add these lines to {config.folder.config}, with the values that you choose:\n\n" + "\n".join(lines)
+        )
