@@ -658,8 +658,9 @@ class CreatePaymentRequestRequest(google.protobuf.message.Message):
     """
     idempotency_key: builtins.str
     """The text from which the caller derived `request_id`, such as `order-1042`: up to 255 characters on one line.
-    Optional. The gateway returns it to the caller exactly as written, and the payer never sees it. The
-    introduction to `payment.proto` explains the derivation.
+    Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
+    payer can test guesses against the derived ID.
+    The introduction to `payment.proto` explains the derivation.
     """
     is_manual_capture: builtins.bool
     """If true, the payer's approval only reserves the amount for 7 days, and the merchant must then capture or void
@@ -1022,8 +1023,9 @@ class ApproveRequest(google.protobuf.message.Message):
     """
     idempotency_key: builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
-    Optional. The gateway returns it to the caller exactly as written, and the other party never sees it. The
-    introduction to `payment.proto` explains the derivation.
+    Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
+    other party can test guesses against the derived ID.
+    The introduction to `payment.proto` explains the derivation.
     """
     password: builtins.str
     """The caller's password. It is needed only to grant a mandate, which requires fresh authentication:
@@ -1141,8 +1143,9 @@ class ChargeRequest(google.protobuf.message.Message):
     """
     idempotency_key: builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
-    Optional. The gateway returns it to the caller exactly as written, and the other party never sees it. The
-    introduction to `payment.proto` explains the derivation.
+    Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
+    other party can test guesses against the derived ID.
+    The introduction to `payment.proto` explains the derivation.
     """
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:

@@ -845,8 +845,9 @@ class PayRequest(google.protobuf.message.Message):
     """
     idempotency_key: builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
-    Optional. The gateway returns it to the caller exactly as written, and the other party never sees it. The
-    introduction to `payment.proto` explains the derivation.
+    Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
+    other party can test guesses against the derived ID.
+    The introduction to `payment.proto` explains the derivation.
     """
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
@@ -1134,8 +1135,9 @@ class RefundRequest(google.protobuf.message.Message):
     """
     idempotency_key: builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
-    Optional. The gateway returns it to the caller exactly as written, and the other party never sees it. The
-    introduction to `payment.proto` explains the derivation.
+    Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
+    other party can test guesses against the derived ID.
+    The introduction to `payment.proto` explains the derivation.
     """
     request_id: builtins.str
     """The request ID or transaction ID of one of the caller's payment requests, whose payment is to be refunded. If
@@ -1249,8 +1251,9 @@ class AuthorizeRequest(google.protobuf.message.Message):
     """An optional note that both the payer and the payee see: up to 140 characters on one line."""
     idempotency_key: builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
-    Optional. The gateway returns it to the caller exactly as written, and the other party never sees it. The
-    introduction to `payment.proto` explains the derivation.
+    Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
+    other party can test guesses against the derived ID.
+    The introduction to `payment.proto` explains the derivation.
     """
     @property
     def duration(self) -> google.protobuf.duration_pb2.Duration:
@@ -1374,8 +1377,9 @@ class CaptureRequest(google.protobuf.message.Message):
     """
     idempotency_key: builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
-    Optional. The gateway returns it to the caller exactly as written, and the other party never sees it. The
-    introduction to `payment.proto` explains the derivation.
+    Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
+    other party can test guesses against the derived ID.
+    The introduction to `payment.proto` explains the derivation.
     """
     request_id: builtins.str
     """The request ID or transaction ID of one of the caller's payment requests. It selects the authorization that
@@ -1494,8 +1498,9 @@ class VoidRequest(google.protobuf.message.Message):
     """An optional note about the void: up to 140 characters on one line."""
     idempotency_key: builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
-    Optional. The gateway returns it to the caller exactly as written, and the other party never sees it. The
-    introduction to `payment.proto` explains the derivation.
+    Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
+    other party can test guesses against the derived ID.
+    The introduction to `payment.proto` explains the derivation.
     """
     request_id: builtins.str
     """The request ID or transaction ID of one of the caller's payment requests. It selects the authorization that
@@ -1721,7 +1726,7 @@ class Payment(google.protobuf.message.Message):
     """
     idempotency_key: builtins.str
     """The text from which `payment_id` was derived, if that text was sent with the transaction. Only the user who
-    ordered the transaction sees it.
+    ordered the transaction receives this field, but the other party can test guesses against `payment_id`.
     """
     request_transaction_id: builtins.str
     """The transaction ID of the payment request that this transaction belongs to. It is set for the payer's approval
