@@ -710,6 +710,17 @@ class ConsoleConfig(_WebConfig):
         """The host names in `origins` at which passkeys work. Browsers do not allow passkeys at IP addresses."""
         return sorted(set(filter(None, map(passkey_host, self.origins))))
 
+    def activation_url(self, token: str, *, is_staff: bool = False) -> str:
+        """Return the URL of an activation link, at a console where the link's user can log in.
+
+        The token is in the fragment, which browsers send neither to servers nor in the header Referer.
+        """
+        staff = [
+            replica.address for replica in self.replicas if (replica.audience or self.audience) != "customers"
+        ]
+        has_own_console = is_staff and 0 < len(staff) < len(self.replicas)
+        return f"{self.url_at(staff[0]) if has_own_console else self.checkout_url}/activate#{token}"
+
     def audience_of(self, name: str) -> Audience:
         """Return the audience of the process with this name, such as ``console`` or ``console-2``."""
         own = {f"{CONSOLE}-{number}": each.audience for number, each in enumerate(self.replicas, 1)}
