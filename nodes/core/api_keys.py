@@ -3,7 +3,7 @@
 A key is active until it is revoked, expires or is invalidated. All three changes are permanent.
 
 Like a session, a key is invalidated when its user's password, role or status changes, and when the user adds their
-first passkey.
+first passkey. The exception is `nodes.core.registry.lock`, which suspends the key until the user is enabled.
 """
 
 from collections.abc import Sequence

@@ -45,6 +45,7 @@ ACCESS_FIELDS = (
     "role",
     "password_digest",
     "is_disabled",
+    "locked_at_us",
     "limits",
     "merchant",
     "api_keys",
@@ -134,7 +135,7 @@ class User(Record, frozen=True):
     credential_digest: str
     """A value that changes whenever the user's password, role or status changes, and never repeats.
 
-    When it changes, the user's sessions, API keys and webhook grants become invalid.
+    When it changes, the user's sessions, API keys and webhook grants become invalid. A `lock` does not change it.
     """
     credential_version: int = 0
     """The counter that release 1.0.1 used instead of ``credential_digest``.
@@ -165,6 +166,8 @@ class User(Record, frozen=True):
 
     A webhook endpoint that was created before this time cannot be confirmed.
     """
+    locked_at_us: int = 0
+    """When the user was last disabled by `lock`, or 0 if the user's status has been set in another way since."""
     passkeys: tuple[Passkey, ...] = ()
     """The user's passkeys, oldest first. They replace a password. With an ``identity``, they cannot log in."""
     activation: Activation | None = None
@@ -188,9 +191,14 @@ class User(Record, frozen=True):
         """Whether the user may log in."""
         return not (self.is_disabled or self.is_removed or self.is_unenrolled)
 
+    @property
+    def is_enabled_or_locked(self) -> bool:
+        """Whether nothing other than a `lock` prevents the user from logging in."""
+        return not ((self.is_disabled and not self.locked_at_us) or self.is_removed or self.is_unenrolled)
+
     def status_of(self, key: ApiKey, now_us: int) -> KeyStatus:
-        """Return the status of one of the user's API keys."""
-        return key.status(self.credential_digest if self.is_enabled else "", now_us)
+        """Return the status of one of the user's API keys. An active key works only if the user `is_enabled`."""
+        return key.status(self.credential_digest if self.is_enabled_or_locked else "", now_us)
 
     def account_at(self, bank: str) -> UserAccount | None:
         """Return the user's account at ``bank``, or None."""
@@ -427,6 +435,7 @@ def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str
         role=_merge_field(user.role, old.role, new.role),
         password_digest="" if user.passkeys else password_digest,
         is_disabled=new.is_disabled if is_status_set else user.is_disabled,
+        locked_at_us=0 if is_status_set else user.locked_at_us,
         limits=None if limits == NO_LIMITS else limits,
         accounts=_merge_accounts(user, declared, pending, actor, currency),
         merchant=_merge_field(user.merchant, old.merchant, new.merchant),
@@ -478,9 +487,17 @@ def set_disabled(user: User, is_disabled: bool) -> User:
 
     If a user who was removed from users.json is enabled again, the file no longer manages that user.
     """
-    return replace(
-        user, is_disabled=is_disabled, declared=None if user.is_removed and not is_disabled else user.declared
-    )
+    declared = None if user.is_removed and not is_disabled else user.declared
+    return replace(user, is_disabled=is_disabled, locked_at_us=0, declared=declared)
+
+
+def lock(user: User, now_us: int) -> User:
+    """Return the user disabled reversibly: the user's API keys work again once the user is enabled.
+
+    Keys that an earlier change has invalidated stay invalid. Locking a user again changes the record, so that a
+    waiting proposal to enable the user lapses.
+    """
+    return replace(user, is_disabled=True, locked_at_us=max(now_us, user.locked_at_us + 1))
 
 
 def secure(user: User, now_us: int) -> User:
@@ -494,6 +511,7 @@ def secure(user: User, now_us: int) -> User:
         password_digest="",
         passkeys=(),
         is_disabled=user.is_disabled or user.identity is not None,
+        locked_at_us=0,
         secured_at_us=max(now_us, user.secured_at_us + 1),
     )
 
@@ -632,7 +650,7 @@ def _credentials(user: User) -> tuple[object, ...]:
     # ``disabled_at``.
     disabled_at = user.declared.disabled_at if user.declared else ""
     login = user.password_digest, user.identity, bool(user.passkeys)
-    return user.role, login, user.is_enabled, disabled_at, user.secured_at_us
+    return user.role, login, user.is_enabled_or_locked, disabled_at, user.secured_at_us
 
 
 def describe_change(old: User | None, new: User) -> str:
@@ -654,7 +672,8 @@ def describe_change(old: User | None, new: User) -> str:
     changed = [name for name, attribute in fields.items() if getattr(old, attribute) != getattr(new, attribute)]
     if new.is_removed and not old.is_removed:
         return "disabled, because the user was removed from the file"
-    status = [] if old.is_enabled == new.is_enabled else ["enabled" if new.is_enabled else "disabled"]
+    is_same_status = (old.is_enabled, old.locked_at_us) == (new.is_enabled, new.locked_at_us)
+    status = [] if is_same_status else ["enabled" if new.is_enabled else "disabled"]
     keys = *describe_passkeys(old.passkeys, new.passkeys), *describe_keys(old.api_keys, new.api_keys)
     return ", ".join([*status, *(f"{name} changed" for name in changed), *keys])
 

@@ -8,6 +8,7 @@ from interbank import ClientError
 from interbank.deadlines import deadlines
 from interbank.v1 import operator_pb2
 from interbank.v1 import settlement_pb2 as pb
+from nodes.http_server.gateway import Proposed
 from nodes.wire.codec import positions_from_proto
 from orchestrator.console.state import CurrentStaffConsole, StaffConsole
 from orchestrator.ops.settlement import Settlement, describe_debt, report_to_json, summary_to_json
@@ -90,7 +91,10 @@ async def close(console: CurrentStaffConsole, session: CurrentSession, number: N
     The URL includes its number, so a repeated request cannot close the next window.
     """
     order = pb.CloseWindowRequest(number=number)
-    await session.call(console, lambda gateway: gateway.settlement.CloseWindow, order)
+    try:
+        await session.call(console, lambda gateway: gateway.settlement.CloseWindow, order)
+    except Proposed as proposed:  # The form is in a live region, whose next update would remove the usual notice.
+        return load_page(f"/proposals/{proposed.proposal.id}")
     return load_page(f"/settlement/{number}")
 
 

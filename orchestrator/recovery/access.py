@@ -459,7 +459,7 @@ async def _review_users(
         uncertain.users += [user.name for user in enabled]
         uncertain.api_keys += [
             f"{key.id} ({user.name})"
-            for user in enabled
+            for user in users
             for key in user.api_keys
             if user.status_of(key, now_us) is KeyStatus.ACTIVE
         ]

@@ -117,14 +117,18 @@ def test_a_refusal_by_the_bank_is_explained_to_both_operators(cluster, open_page
     expect(dave.locator(".answer")).to_contain_text("Declined: the available balance is less than that")
 
 
-def test_one_operator_closes_a_window_but_two_settle_it(cluster, open_page):
+def test_it_takes_two_operators_to_close_a_window_and_to_settle_it(cluster, open_page):
     cluster.shell("alice", "pay bob@HDFC 7 from ICICI")
     dave = open_page(cluster, "dave", "/settlement")
-    assert post(dave, "/settlement/1/close").ok
+    button(dave, "Close window 1").click()
+    dave.wait_for_url("**/proposals/*")
+    olga = open_page(cluster, "olga", f"/proposals/{dave.url.rpartition('/')[2]}")
+    button(olga, "Accept").click()
+    expect(olga.locator(".notice")).to_contain_text("The change has taken effect")
     dave.goto("/settlement/1")
     dave.get_by_label("Reference").fill("RTGS 4711")
     button(dave, "Settle window 1").click()
-    olga = open_page(cluster, "olga", proposal_link(dave))
+    olga.goto(proposal_link(dave))
     assert {"Debt": "ICICI has paid HDFC ₹7.00", "Reference": "RTGS 4711"}.items() <= facts(olga).items()
     button(olga, "Accept").click()
     expect(olga.locator(".notice")).to_contain_text("The change has taken effect")

@@ -162,7 +162,7 @@ class AccessRule(google.protobuf.message.Message):
     one_operator_suffices: builtins.bool
     """If true, the RPC never needs approval by a second operator. By default, in a cluster that requires a second
     approver, an RPC needs approval if an operator's token may call it and an auditor's token may not. Set this
-    option only if the RPC can neither move money nor grant access.
+    option only if the RPC can neither move money nor grant access, and destroys nothing.
     """
     before_required_passkey: builtins.bool
     """If true, an operator or an auditor may call the RPC even though the cluster requires staff to have a passkey

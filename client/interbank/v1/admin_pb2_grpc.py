@@ -203,6 +203,9 @@ class AdminServiceServicer(object):
         2. It revokes the user's sessions and API keys, and suspends the user's webhook endpoints.
         3. It revokes the mandates that the user has granted, and cancels the user's open payment requests.
 
+        If the call needs a second approver, it disables the user immediately, and these steps wait for the approval.
+        Until then, enabling the user restores the user's credentials, API keys and mandates.
+
         The call fails with `NOT_FOUND` if the user does not exist. If it fails partway, call it again to complete the
         remaining steps.
         """

@@ -1,4 +1,4 @@
-"""Lets an operator revoke a user's mandates and cancel the user's payment requests.
+"""Lets an operator lock a user, revoke the user's mandates and cancel the user's payment requests.
 
 Mandates and payment requests stay valid after the credentials that created them are revoked. To be sure that none
 is missed, revoke the user's credentials first. Each handler checks its caller's session again just before it
@@ -14,20 +14,44 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from interbank.v1 import checkout_pb2, payment_pb2
+from interbank.v1 import admin_pb2, checkout_pb2, payment_pb2
 from nodes.common.clock import clock
 from nodes.core import mandates
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_requests import cancellation_of
+from nodes.core.registry import User, lock
+from nodes.gateway.access import Access
 from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.batch import GatewayState
+from nodes.gateway.codecs import admin as codec
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.mandates import describe_mandates
 from nodes.gateway.queries.views import describe_payments
-from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
+from nodes.rpc.context import Caller
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable
 
 PAGE_SIZE = 200
 _POLL_INTERVAL_S = 0.02
+
+
+async def lock_user(
+    access: Access, caller: Caller, request: admin_pb2.SecureUserRequest, state: GatewayState
+) -> User:
+    """Carry out the reversible part of ``request``, and return the locked user.
+
+    Call this in an engine query. Raises `RpcError` if the request is invalid or the user does not exist.
+    """
+    name, why = codec.parse_name(request.name), (request.actor, codec.parse_reason(request.reason))
+    codec.check_field("idempotency_key", codec.is_key(request.idempotency_key), codec.KEY_RULE)
+    if (old := (await state.store.registry.load_users([name])).get(name)) is None:
+        raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")
+    # With the request's own key, the approved request would be mistaken for a repeat, and would erase nothing.
+    key = request.idempotency_key and f"lock {request.idempotency_key}"
+    if key and old.is_disabled and old.idempotency_key == key:
+        return old
+    access.authenticator.require_current(caller)
+    new = replace(lock(old, clock.now_us()), idempotency_key=key)
+    return (await access.registry.commit_users(state, caller, why, [(old, new)], {}))[0]
 
 
 class Revoker:

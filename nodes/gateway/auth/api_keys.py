@@ -121,6 +121,8 @@ class ApiKeyVerifier:
         key_id, status = key.id, user.status_of(key, int(now * 1e6))
         if status in _ENDINGS:
             raise Unauthenticated(f"the API key {key_id} {_ENDINGS[status]}: create a new one", about=user.name)
+        if not user.is_enabled:
+            raise Unauthenticated(f"the user {user.name} is disabled: contact the operator", about=user.name)
         if not self._registry.admits(user):
             raise Unauthenticated(
                 f"the login provider of {user.name} was withdrawn from this cluster, so the API key is not"

@@ -6,7 +6,8 @@ In a cluster that requires a second approver, a call is handled as follows:
     is made with the operator's certificate                     runs
     is also allowed for auditors                                runs
     has ``one_operator_suffices`` in its access rule            runs
-    only freezes an account, or only withdraws a user's access  runs
+    only freezes an account, or only suspends a user's access   runs
+    secures a user                                              locks the user, and then waits
     could let the caller log in as another operator             is refused (`refuse_operator_change`)
     is any other call, even to a newly added method             waits (`nodes.gateway.services.proposals`)
 """
@@ -20,10 +21,11 @@ from google.protobuf.message import Message
 from interbank.names import fold_user, split_account
 from interbank.v1 import access_pb2
 from interbank.v1.account_pb2 import ChangeAccountRequest
-from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, RevokeUserMandateRequest, SecureUserRequest
+from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_FREEZE
-from interbank.v1.settlement_pb2 import SettleWindowRequest
+from interbank.v1.settlement_pb2 import CloseWindowRequest, SettleWindowRequest
 from nodes.core.registry import User
 from nodes.core.roles import Role
 from nodes.rpc.errors import FailedPrecondition
@@ -56,7 +58,7 @@ def needs_approval(call: Call) -> bool:
 
 
 def is_protective(request: Message) -> bool:
-    """Return whether a request only freezes an account, or only withdraws a user's access."""
+    """Return whether a request only freezes an account, or only suspends a user's access."""
     if isinstance(request, ChangeAccountRequest):
         return request.kind == TRANSACTION_KIND_FREEZE
     return isinstance(request, ChangeUserRequest) and not _unprotective_fields(request)
@@ -83,14 +85,18 @@ def refuse_operator_change(request: AddUserRequest | ChangeUserRequest, user: Us
         )
 
 
-def subject_of(request: Message) -> str:
+def subject_of(request: Message) -> str:  # noqa: PLR0911 - one return for each kind of subject
     """Return the name of what a request changes, such as "the account bob@HDFC". The request may be invalid."""
     match request:
         case ChangeAccountRequest():
             return f"the account {'@'.join(split_account(request.account) or ())}"
-        case AddUserRequest() | ChangeUserRequest():
+        case AddUserRequest() | ChangeUserRequest() | SecureUserRequest():
             return f"the user {fold_user(request.name)}"
-        case SettleWindowRequest():
+        case RevokeUserApiKeyRequest():
+            return f"the API key {request.id}"
+        case RevokeUserMandateRequest():
+            return f"the mandate {request.mandate_id}"
+        case CloseWindowRequest() | SettleWindowRequest():
             return f"window {request.number}"
         case ResolveInDoubtRequest():
             return f"the transaction {request.transaction.payment_id.hex()} of {request.transaction.payer}"

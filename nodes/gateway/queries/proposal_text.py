@@ -14,24 +14,33 @@ from google.protobuf.message import Message
 from interbank.money import format_money
 from interbank.names import format_transaction_id
 from interbank.v1.account_pb2 import ChangeAccountRequest
-from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, RevokeUserMandateRequest, SecureUserRequest
+from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import Balance
-from interbank.v1.settlement_pb2 import SettleWindowRequest
+from interbank.v1.settlement_pb2 import CloseWindowRequest, SettleWindowRequest
 from nodes.common.clock import clock
 from nodes.core.kinds import FROM_BANK
 from nodes.core.ledger import counterparty_bank
+from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Kind, Transaction
 from nodes.core.registry import NO_LIMITS, User
 from nodes.core.roles import Role
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs import admin as codec
-from nodes.gateway.codecs.operator import parse_change, validate_justification, validate_settlement
+from nodes.gateway.codecs.checkout import parse_mandate_id
+from nodes.gateway.codecs.operator import (
+    parse_change,
+    validate_justification,
+    validate_number_and_actor,
+    validate_settlement,
+)
 from nodes.gateway.codecs.payments import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.attempts import find_prepared
 from nodes.gateway.queries.lookup import find_window
+from nodes.gateway.queries.mandates import find_grant
 from nodes.rpc.errors import FailedPrecondition, NotFound
 from nodes.wire.codec import hold_from_proto
 
@@ -59,7 +68,7 @@ class Description(NamedTuple):
     details: list[_Detail]
 
 
-async def describe_request(
+async def describe_request(  # noqa: PLR0911 - one return for each type of request
     request: Message, user: User | None, engine: PaymentEngine, currency: str
 ) -> Description:
     """Describe a request for the second approver.
@@ -74,6 +83,14 @@ async def describe_request(
             return await _describe_new_user(request, user, engine, currency)
         case ChangeUserRequest():
             return _describe_user_change(request, user, currency)
+        case SecureUserRequest():
+            return _describe_securing(request)
+        case RevokeUserApiKeyRequest():
+            return await _describe_key_revocation(request, engine)
+        case RevokeUserMandateRequest():
+            return await _describe_mandate_revocation(request, engine)
+        case CloseWindowRequest():
+            return await _describe_closing(request, engine)
         case SettleWindowRequest():
             return await _describe_settlement(request, engine)
         case ResolveInDoubtRequest():
@@ -160,6 +177,8 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
         details.append(("New role", _ROLES[codec.parse_role(request.role)]))
     if request.HasField("is_disabled"):
         status = "Disabled: the user cannot log in." if request.is_disabled else "Enabled: the user can log in."
+        if user.locked_at_us and not request.is_disabled:
+            status += " The user's credentials, API keys and mandates work again, including any that a thief has."
         details.append(("Status", status))
     if request.HasField("password_hash"):
         details.append(_describe_password(request))
@@ -232,6 +251,55 @@ def _describe_common_fields(
         yield "Merchant sites", f"Payers can be sent back to {', '.join(merchant.origins) or 'no site'}"
     codec.check_field("idempotency_key", codec.is_key(request.idempotency_key), codec.KEY_RULE)
     yield "Reason", codec.parse_reason(request.reason)
+
+
+def _describe_securing(request: SecureUserRequest) -> Description:
+    name = codec.parse_name(request.name)
+    effect = (
+        "The user's password and passkeys are erased, the user's API keys, webhook endpoints and granted mandates"
+        " are revoked, and the user's open payment requests are cancelled. This cannot be undone."
+    )
+    status = "The user is already disabled, and stays disabled whether you accept or reject this proposal."
+    details = [
+        ("User", name),
+        ("Status", status),
+        ("Effect", effect),
+        ("Reason", codec.parse_reason(request.reason)),
+    ]
+    return Description(f"Erase the credentials of {name}, who is now locked out", details)
+
+
+async def _describe_key_revocation(request: RevokeUserApiKeyRequest, engine: PaymentEngine) -> Description:
+    name, reason = codec.parse_name(request.user), codec.parse_reason(request.reason)
+    users = await engine.query(lambda state: state.store.registry.load_users([name]))
+    key = next((key for user in users.values() for key in user.api_keys if key.id == request.id), None)
+    if key is None:
+        raise NotFound(f"{name} has no API key with this ID: list the keys to find the ID, which begins with key_")
+    effect = "The key stops working. This cannot be undone."
+    details = [("User", name), ("API key", f"{key.id} ({key.name})"), ("Effect", effect), ("Reason", reason)]
+    return Description(f"Revoke the API key {key.id} of {name}", details)
+
+
+async def _describe_mandate_revocation(request: RevokeUserMandateRequest, engine: PaymentEngine) -> Description:
+    mandate, name = parse_mandate_id(request.mandate_id), codec.parse_name(request.user)
+    grant = (await engine.query(partial(find_grant, mandate, name))).transaction
+    details = [
+        ("Mandate", format_mandate_id(mandate)),
+        ("Effect", f"{grant.payee} can make no more charges under this mandate. This cannot be undone."),
+        ("Reason", codec.parse_reason(request.reason)),
+    ]
+    return Description(f"Revoke a mandate from {grant.payer}@{grant.payer_bank} to {grant.payee}", details)
+
+
+async def _describe_closing(request: CloseWindowRequest, engine: PaymentEngine) -> Description:
+    validate_number_and_actor(request)
+    window = await engine.query(partial(find_window, number=request.number))
+    if window.closed_at_us:
+        raise FailedPrecondition(f"window {window.number} is already closed")
+    effect = (
+        "The window's debts become final, and later payments belong to the next window. This cannot be undone."
+    )
+    return Description(f"Close window {window.number}", [("Effect", effect)])
 
 
 async def _describe_settlement(request: SettleWindowRequest, engine: PaymentEngine) -> Description:

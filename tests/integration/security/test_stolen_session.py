@@ -58,11 +58,7 @@ READS = names("""
     ApiKeyService/GetCurrentApiKey FeedService/GetDailySales
 """)
 LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
-PROTECTIVE = names("""
-    AdminService/SecureUser AdminService/RevokeUserMandate ApiKeyAdminService/RevokeUserApiKey
-    OperatorService/RetryInDoubt OperatorService/AuthorizeChaos SettlementService/CloseWindow
-    ProposalService/RejectProposal
-""")
+PROTECTIVE = names("OperatorService/RetryInDoubt OperatorService/AuthorizeChaos ProposalService/RejectProposal")
 """What an operator's session can do without the passkey."""
 _WHY = {"reason": "why", "operator_password": "dave123"}
 _NEW_PASSWORD = {"password_hash": cached_hash("the thief's")}

@@ -164,7 +164,7 @@ def test_these_are_all_the_changes_that_one_operator_can_make_alone():
         if access_pb2.ROLE_OPERATOR in roles_of(method) and access_pb2.ROLE_AUDITOR not in roles_of(method)
     }
     assert {name for name in changes if not may_need_approval(path_of(name))} == {
-        *("SecureUser", "RevokeUserMandate", "RevokeUserApiKey", "CloseWindow", "RetryInDoubt", "AuthorizeChaos"),
+        *("RetryInDoubt", "AuthorizeChaos"),
         *("AcceptProposal", "RejectProposal"),
     }
 
@@ -204,7 +204,7 @@ async def test_protective_changes_and_the_certificate_need_nobody_else(desk):
     for caller, order in ((desk.dave, freeze), (OPERATOR, DEPOSIT | {"actor": "root"})):
         await desk.finish(await desk.begin(desk.call(caller, "ChangeAccount", **order)))
     await desk.call(desk.dave, "ChangeUser", name="olga", is_disabled=True, end_sessions=True, reason="why")
-    await desk.call(desk.dave, "SecureUser", name="bob", reason="why")
+    await desk.call(OPERATOR, "SecureUser", name="bob", actor="root", reason="why")
     users = await desk.gateway.users()
     assert (len(await desk.transactions()), users["olga"].is_disabled, users["bob"].needs_password) == (
         2,
@@ -295,7 +295,7 @@ async def test_a_proposal_ends_when_its_user_is_no_longer_as_described(desk, cha
     reset = partial(desk.propose, "ChangeUser", name="bob", password_hash=KNOWN_HASH, **AS_DAVE)
     proposal = await reset(remove_per_day_limit=True)
     if change == "secure":
-        await desk.call(desk.dave, "SecureUser", name="bob", reason="why")
+        await desk.call(OPERATOR, "SecureUser", name="bob", actor="root", reason="why")
     else:
         await desk.gateway.change("bob", **change)
     assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_CANCELLED
@@ -487,7 +487,7 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
     input_type = METHODS[method].input_type
     assert set(list_fields(input_type)) == set(variants), "describe the field in proposal_text.py, and add it here"
     for number in (1, 2):
-        await desk.call(desk.dave, "CloseWindow", number=number)
+        await desk.accept(await desk.propose("CloseWindow", number=number))
     hold = bank_pb2.BankTransaction(
         debit_account="bob", credit_account="@ICICI/INR", amount_minor=5, currency="INR"
     )
