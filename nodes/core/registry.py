@@ -15,6 +15,7 @@ it with the version that was last applied:
     a user was removed                         the user is disabled, and the name is never reassigned
     a user was never in the file               the user is not changed
     a user with a passkey has a new password   the password is ignored
+    a user was promoted                        the user's earlier credentials are removed (`set_role`)
 
 Source: Kubernetes, Declarative Management of Kubernetes Objects (the three-way merge).
 """
@@ -429,10 +430,10 @@ def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str
         _merge_field(had.per_day_minor, was.per_day_minor, now.per_day_minor),
     )
     is_status_set = (old.is_disabled, old.disabled_at) != (new.is_disabled, new.disabled_at)
+    user = set_role(user, _merge_field(user.role, old.role, new.role))
     password_digest = _merge_field(user.password_digest, old.password_digest, new.password_digest)
     merged = replace(
         user,
-        role=_merge_field(user.role, old.role, new.role),
         password_digest="" if user.passkeys else password_digest,
         is_disabled=new.is_disabled if is_status_set else user.is_disabled,
         locked_at_us=0 if is_status_set else user.locked_at_us,
@@ -482,6 +483,32 @@ def remove(user: User) -> User:
     return replace(user, declared=replace(user.declared, is_removed=True), accounts=accounts)
 
 
+def _is_promotion(old: Role, new: Role) -> bool:
+    ranks = Role.CUSTOMER, Role.AUDITOR, Role.OPERATOR
+    return ranks.index(new) > ranks.index(old)
+
+
+def set_role(user: User, role: Role) -> User:
+    """Return the user with ``role``. A promotion removes the password, the passkeys and any staff subject.
+
+    Those credentials were handed out with the care that the lesser role needed, so an operator may hold them.
+    """
+    if _is_promotion(user.role, role):
+        user = replace(user, password_digest="", passkeys=(), identity=user.identity if user.enrolled_by else None)
+    return replace(user, role=role)
+
+
+def activate(user: User, credential: Passkey | str) -> User:
+    """Return the user after using an activation link, with one passkey or password hash as the only credential."""
+    # An empty digest makes `stamp` revoke the sessions and API keys, even if one passkey replaces another.
+    user = replace(user, activation=None, credential_digest="", password_digest="", passkeys=())
+    if isinstance(credential, str):
+        return replace(user, password_digest=digest_password(credential))
+    # A restore must see that the passkey is newer than earlier records, even if the clock was set back.
+    created_at_us = max(credential.created_at_us, user.changed_at_us)
+    return replace(user, passkeys=(replace(credential, created_at_us=created_at_us),))
+
+
 def set_disabled(user: User, is_disabled: bool) -> User:
     """Return the user, disabled or enabled.
 
@@ -524,6 +551,7 @@ def bypasses_staff_provider(old: User | None, new: User) -> bool:
         old is None
         or (old.role, old.password_digest, old.identity) != (new.role, new.password_digest, None)
         or (new.is_enabled and not old.is_enabled)
+        or new.activation not in (None, old.activation)
     )
 
 
@@ -554,7 +582,7 @@ def check_user(user: User) -> User:
     if user.passkeys and user.password_digest:
         raise RegistryError(
             f"{user.name} logs in with a passkey, and therefore cannot have a password: if the user has lost all"
-            f" passkeys, run `cluster user passwd {user.name} --remove-passkeys`"
+            f" passkeys, run `cluster user invite {user.name}`, or add --remove-passkeys"
         )
     if user.merchant and user.role != Role.CUSTOMER:
         raise RegistryError(
@@ -597,15 +625,18 @@ def stamp(old: User | None, new: User, actor: str, now_us: int) -> User:
     """Return the record to store for a change from ``old`` to ``new``, stamped with the actor and the time.
 
     If the user's credentials changed, the record gets a new ``credential_digest``, which invalidates everything
-    that was issued under the old digest.
+    that was issued under the old digest. Any change of credentials, role or status voids an earlier activation
+    link.
     """
     if old is None:
         return replace(new, changed_at_us=now_us, changed_by=actor)
     at_us = max(now_us, old.changed_at_us + 1)
     changed = {name: at_us for name in ACCESS_FIELDS if getattr(old, name) != getattr(new, name)}
-    if _credentials(old) != _credentials(new):
+    if _credentials(old) != _credentials(new) or not new.credential_digest:
         digest = sha256(f"{old.credential_digest} {at_us}".encode()).hexdigest()[:16]
         new, changed = replace(new, credential_digest=digest), changed | {"credential_digest": at_us}
+    if new.activation == old.activation and changed.keys() & {"credential_digest", "passkeys", "is_disabled"}:
+        new = replace(new, activation=None)
     return replace(new, changed_at_us=at_us, changed_by=actor, set_at_us={**new.set_at_us, **changed})
 
 
@@ -630,6 +661,14 @@ def reconcile(one: User, other: User) -> User:
     fields["passkeys"] = keep_removals(last.passkeys, earlier.passkeys, earlier.set_at_us.get("passkeys", 0))
     accounts = (*newer.accounts, *(account for account in older.accounts if not newer.account_at(account.bank)))
     user = replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
+    for lesser, promoted in ((one, other), (other, one)):
+        if _is_promotion(lesser.role, user.role):  # A credential of the lesser role must not gain the new role.
+            user = replace(
+                user,
+                password_digest=user.password_digest if user.password_digest == promoted.password_digest else "",
+                passkeys=tuple(passkey for passkey in user.passkeys if passkey in promoted.passkeys),
+                identity=user.identity if user.identity == promoted.identity else None,
+            )
     # The identity, the passkeys and the password may have come from different records, as may the role and the
     # merchant. Remove any combination that is not allowed.
     user = user if is_same_login(last.identity, user.identity) else replace(user, passkeys=())
@@ -675,7 +714,10 @@ def describe_change(old: User | None, new: User) -> str:
     is_same_status = (old.is_enabled, old.locked_at_us) == (new.is_enabled, new.locked_at_us)
     status = [] if is_same_status else ["enabled" if new.is_enabled else "disabled"]
     keys = *describe_passkeys(old.passkeys, new.passkeys), *describe_keys(old.api_keys, new.api_keys)
-    return ", ".join([*status, *(f"{name} changed" for name in changed), *keys])
+    notes = [] if new.activation in (None, old.activation) else ["activation link created"]
+    if _is_promotion(old.role, new.role) and not (notes or new.password_digest or new.identity):
+        notes = [f"credentials removed by the promotion (run `cluster user invite {new.name}`)"]
+    return ", ".join([*status, *(f"{name} changed" for name in changed), *keys, *notes])
 
 
 def retire_bank(settings: RegistryChange, bank: str) -> RegistryChange:

@@ -58,6 +58,9 @@ class Access:
         limiter = LoginLimiter(monotonic)
         self.passwords = PasswordVerifier(registry, self.sessions, query, limiter)
         self.passkeys = PasskeyVerifier(passkeys, limiter, monotonic)
+        self.requires_staff_passkeys = passkeys.is_required_for_staff
+        self.code_limiter = LoginLimiter(monotonic)
+        """Limits guesses of activation codes. It is separate, so that invented links evict no login's bucket."""
         self.step_up = StepUp(
             registry, self.sessions, self.authenticator, self.passwords, self.passkeys, tokens=issuer, clock=clock
         )

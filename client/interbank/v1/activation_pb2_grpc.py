@@ -30,7 +30,7 @@ class ActivationServiceStub(object):
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
     Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many such failures, the error is `RESOURCE_EXHAUSTED`.
+    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
     """
 
     def __init__(self, channel):
@@ -56,7 +56,7 @@ class ActivationServiceServicer(object):
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
     Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many such failures, the error is `RESOURCE_EXHAUSTED`.
+    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
     """
 
     def CheckActivation(self, request, context):
@@ -106,7 +106,7 @@ class ActivationService(object):
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
     Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many such failures, the error is `RESOURCE_EXHAUSTED`.
+    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
     """
 
     @staticmethod

@@ -62,7 +62,7 @@ class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
     Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many such failures, the error is `RESOURCE_EXHAUSTED`.
+    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
     """
 
     @typing.overload
@@ -119,7 +119,7 @@ class ActivationServiceServicer(metaclass=abc.ABCMeta):
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
     Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many such failures, the error is `RESOURCE_EXHAUSTED`.
+    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
     """
 
     @abc.abstractmethod

@@ -752,7 +752,9 @@ class AddUserResponse(google.protobuf.message.Message):
 
     @property
     def link(self) -> interbank.v1.activation_pb2.ActivationLink:
-        """The activation link that `invite` requested. It is not set if the call repeats an idempotency key."""
+        """The activation link that `invite` requested. If the call repeats an idempotency key, it is set only for the
+        operator's certificate, and only if the earlier link is unused. The new link then replaces the earlier one.
+        """
 
     def __init__(
         self,
@@ -913,7 +915,9 @@ class ChangeUserResponse(google.protobuf.message.Message):
 
     @property
     def link(self) -> interbank.v1.activation_pb2.ActivationLink:
-        """The activation link that `invite` requested. It is not set if the call repeats an idempotency key."""
+        """The activation link that `invite` requested. If the call repeats an idempotency key, it is set only for the
+        operator's certificate, and only if the earlier link is unused. The new link then replaces the earlier one.
+        """
 
     def __init__(
         self,

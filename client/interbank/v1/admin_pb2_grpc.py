@@ -180,8 +180,8 @@ class AdminServiceServicer(object):
 
         Changing a user's password, role or status revokes the user's sessions and API keys, and suspends the user's
         webhook endpoints. Setting a new password also revokes the mandates that the user has granted, unless
-        `keep_mandates` is set. A promotion (to operator, or from customer to auditor) removes the user's passkeys and
-        previous password.
+        `keep_mandates` is set. A promotion (to operator, or from customer to auditor) removes the user's passkeys,
+        previous password and previous subject.
 
         Errors:
 

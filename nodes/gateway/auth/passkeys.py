@@ -115,19 +115,20 @@ class PasskeyVerifier:
         with self._spending(caller, credential, "", _LOGIN):
             return webauthn.verify_signature(credential, passkeys)
 
-    def begin_registration(self, caller: Caller, user: User, origin: str) -> str:
+    def begin_registration(self, caller: Caller, user: User, origin: str, *, link: str = "") -> str:
         """Return the WebAuthn options for creating a passkey.
 
-        The challenge in the options later serves as proof that ``user`` has authenticated.
+        The challenge in the options later serves as proof that ``user`` has authenticated. It is bound to the
+        caller's session or, if ``link`` is given, to the activation link with that token.
         """
-        challenge = self._issue(_session_of(caller), _REGISTRATION)
+        challenge = self._issue(link or _session_of(caller), _REGISTRATION)
         cluster = self._settings.cluster_name, self._settings.cluster_id
         return webauthn.creation_options(origin, challenge, cluster, user.name, user.passkeys)
 
-    def verify_registration(self, caller: Caller, text: str, name: str, now_us: int) -> Passkey:
+    def verify_registration(self, caller: Caller, text: str, name: str, now_us: int, *, link: str = "") -> Passkey:
         """Return the passkey that the browser has created with the options from `begin_registration`."""
         credential = self._parse(caller, text)
-        with self._spending(caller, credential, _session_of(caller), _REGISTRATION):
+        with self._spending(caller, credential, link or _session_of(caller), _REGISTRATION):
             return Passkey(webauthn.verify_creation(credential), passkey_host(credential.origin), name, now_us)
 
     def confirm(self, caller: Caller, user: User, digest: bytes) -> Passkey:

@@ -112,6 +112,13 @@ def parse_password_hash(text: str) -> str:
     return _parse("password_hash", text, validate_password_hash)
 
 
+def check_password_source(request: pb.AddUserRequest | pb.ChangeUserRequest, *, is_console: bool) -> None:
+    """Refuse a password that an operator chose at the console, or that accompanies an activation link."""
+    if request.password_hash:
+        check_field("password_hash", not is_console, "cannot be set at the console: create an activation link")
+        check_field("invite", not request.invite, "cannot be combined with a password")
+
+
 def _parse_amount(field: str, amount_minor: int) -> int:
     check_field(field, 0 <= amount_minor <= AMOUNT_MAX, f"must be between 0 and {AMOUNT_MAX} minor units")
     return amount_minor
@@ -270,6 +277,8 @@ def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.Use
     )
     if user.identity:
         message.provider, message.subject = user.identity.provider, user.identity.subject
+    if user.activation:
+        message.link_expires_at.FromMicroseconds(user.activation.expires_at_us)
     message.changed_at.FromMicroseconds(user.changed_at_us)
     for each in user.accounts:
         message.accounts.add(

@@ -128,6 +128,8 @@ class PaymentAuditLog(AuditLog):
     def record_user(self, caller: Caller, user: User, description: str, reason: str) -> None:
         """Queue a line that records a change to a user, including the user's new record."""
         fields = {"about_user": user.name, "change": description, "actor": user.changed_by, "reason": reason}
+        if user.activation:  # With the hash, an operator who has the link could search for its code offline.
+            user = replace(user, activation=replace(user.activation, digest=""))
         members = json.encode({**fields, "record": user}).decode()[1:]
         self._put([f'{{"at":"{self._now()}",{encode_actor(caller)},"action":"change_user",{members}\n'])
 

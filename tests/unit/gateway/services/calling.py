@@ -6,8 +6,18 @@ from uuid import uuid4
 
 import pytest
 
-from interbank.v1 import account_pb2, admin_pb2, api_key_pb2, checkout_pb2, file_pb2, passkey_pb2, payment_pb2
+from interbank.v1 import (
+    account_pb2,
+    activation_pb2,
+    admin_pb2,
+    api_key_pb2,
+    checkout_pb2,
+    file_pb2,
+    passkey_pb2,
+    payment_pb2,
+)
 from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.activation import ActivationService
 from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.files import FileService
 from nodes.gateway.services.passkeys import PasskeyService
@@ -53,6 +63,7 @@ class Services(Switch):
         gateway = self.gateway
         services = {
             passkey_pb2: PasskeyService(gateway.engine, gateway.audit, gateway.access),
+            activation_pb2: ActivationService(gateway.engine, gateway.access),
             api_key_pb2: ApiKeyService(gateway.engine, gateway.access),
             account_pb2: AccountService(gateway.engine, gateway.submitter),
             file_pb2: FileService(gateway.engine, gateway.audit, gateway.registry, "INR", UTC),
@@ -61,7 +72,7 @@ class Services(Switch):
             admin_pb2: gateway.admin,
         }
         messages = next(module for module in services if hasattr(module, f"{method}Request"))
-        if method in ("CompletePasskeyLogin", "AddPasskey"):
+        if method in ("CompletePasskeyLogin", "AddPasskey", "Activate"):
             fields["credential"] = credential
         session = await self.log_in(session) if isinstance(session, str) else session
         set_caller(session._replace(passkey_credential=credential))

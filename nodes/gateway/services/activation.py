@@ -1,0 +1,100 @@
+"""Issues activation links (`nodes.core.activation`), and serves the users who follow them."""
+
+import secrets
+from functools import partial
+from hashlib import sha256
+
+from msgspec.structs import replace
+
+from interbank.v1 import access_pb2, activation_pb2_grpc
+from interbank.v1 import activation_pb2 as pb
+from nodes.common.clock import clock
+from nodes.core.activation import RANDOM_BYTES, claimed_user, needs_code, new_link
+from nodes.core.registry import RegistryError, User, activate
+from nodes.core.roles import Role
+from nodes.gateway.access import Access
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codecs.admin import check_field, parse_label
+from nodes.gateway.engine import PaymentEngine
+from nodes.rpc.context import Caller, Context, current_caller
+from nodes.rpc.errors import FailedPrecondition, NotFound
+
+
+def invite(user: User, caller: Caller) -> tuple[User, pb.ActivationLink]:
+    """Return the user's record with a new link, and the link's secrets. The record must then be committed.
+
+    The link needs a code if a second operator approved the call. Raises `RegistryError` for a disabled user.
+    """
+    if not user.is_enabled:
+        raise RegistryError(f"{user.name} is disabled, and cannot use an activation link: enable the user first")
+    link = new_link(user.name, secrets.token_bytes(RANDOM_BYTES), clock.now_us(), has_code=bool(caller.approver))
+    message = pb.ActivationLink(token=link.token, code=link.code)
+    message.expires_at.FromMicroseconds(link.activation.expires_at_us)
+    return replace(user, activation=link.activation), message
+
+
+class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
+    """Implements activation.proto."""
+
+    def __init__(self, engine: PaymentEngine, access: Access) -> None:
+        self._engine = engine
+        self._access = access
+
+    async def CheckActivation(
+        self, request: pb.CheckActivationRequest, context: Context
+    ) -> pb.CheckActivationResponse:
+        """Verify a link without using it up."""
+        user, options = await self._engine.query(partial(self._verify, request.token, request.code)), ""
+        if request.origin:
+            self._access.passkeys.require_origin(request.origin)
+            # The old passkeys will be removed, so the browser must not exclude the devices that hold them.
+            options = self._access.passkeys.begin_registration(
+                current_caller(), replace(user, passkeys=()), request.origin, link=request.token
+            )
+        return pb.CheckActivationResponse(
+            user=user.name,
+            role=access_pb2.Role.ValueType(user.role),
+            requires_passkey=self._requires_passkey(user),
+            passkey_options=options,
+        )
+
+    async def Activate(self, request: pb.ActivateRequest, context: Context) -> pb.ActivateResponse:
+        """Replace the user's credentials, and use up the link in the same commit."""
+        caller, verify = current_caller(), partial(self._verify, request.token, request.code)
+        user, passkey, password_hash = await self._engine.query(verify), None, ""
+        if request.credential:
+            check_field("new_password", not request.new_password, "cannot be combined with a passkey")
+            name = parse_label(request.name or "Passkey", "must describe the device that stores the passkey")
+            passkey = self._access.passkeys.verify_registration(
+                caller, request.credential, name, clock.now_us(), link=request.token
+            )
+        elif self._requires_passkey(user):
+            raise FailedPrecondition("you cannot have a password here: create a passkey instead")
+        else:
+            password_hash = await self._access.passwords.hash_new(user.name, request.new_password, caller)
+
+        async def commit(state: GatewayState) -> None:
+            old = await verify(state)  # Another call may have used or voided the link in the meantime.
+            changed = [(old, activate(old, passkey or password_hash))]
+            why, hashes = (old.name, "used an activation link"), {} if passkey else {old.name: password_hash}
+            await self._access.registry.commit_users(state, caller, why, changed, hashes)
+
+        await self._engine.query(commit)
+        return pb.ActivateResponse(user=user.name, role=access_pb2.Role.ValueType(user.role))
+
+    def _requires_passkey(self, user: User) -> bool:
+        return bool(user.identity) or (self._access.requires_staff_passkeys and user.role != Role.CUSTOMER)
+
+    async def _verify(self, token: str, code: str, state: GatewayState) -> User:
+        """Return the user whose link this is, or raise the same `NotFound` for every kind of bad link."""
+        user = await self._access.registry.load_enabled(claimed_user(token), state)
+        # Guesses are counted per token, so more addresses give no more guesses, and strangers cannot block a link.
+        key = sha256(token.encode()).hexdigest()
+        self._access.code_limiter.check(key, key)
+        if user and user.activation and user.activation.accepts(token, code, clock.now_us()):
+            return user
+        if needs_code(token):
+            self._access.code_limiter.charge(key, key)
+        raise NotFound(
+            "this activation link or its code is not valid: ask whoever sent you the link for a new one"
+        )
