@@ -21,6 +21,7 @@ from interbank.names import format_transaction_id
 from nodes.audit.verify_chain import ChainVerifier
 from nodes.common.progress import Progress
 from nodes.core import mandates
+from nodes.core.activation import Activation
 from nodes.core.api_keys import KeyStatus
 from nodes.core.hash_chain import HashChain
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
@@ -338,17 +339,24 @@ async def _forget_displaced(store: GatewayStore, pairs: Iterable[tuple[User, Use
             await store.commit(GatewayChanges(registry=writes))
 
 
-async def prepare_new_timeline(store: GatewayStore) -> list[str]:
-    """Delete all sessions, and make the next `cluster apply` compare every user in users.json.
+async def prepare_new_timeline(store: GatewayStore, actor: str) -> list[str]:
+    """Delete all sessions, void all activation links, and make the next apply compare every user in users.json.
 
     Returns the names of the enabled users whose current password is in neither ``store`` nor users.json.
     """
     await store.commit(GatewayChanges(rows=[RowChange("session", is_cleared=True)]))
     await store.commit(GatewayChanges(registry=RegistryWrites(notes={USERS_NOTE: ""})))
-    without_password = []
+    without_password, hash_chain = [], HashChain(await store.chain_head())
     async for users in _read_users(store):
         # A commit log that was still catching up may have a user's record without its indexes.
         await store.commit(GatewayChanges(registry=RegistryWrites(accounts_of=users)))
+        # A link may have been used in a lost history. It remains as an expired link, to show whom to invite again.
+        expired = Activation("", _now_us())
+        if invited := [
+            replace(user, activation=expired) for user in users if user.activation and user.activation.digest
+        ]:
+            change = RegistryChange(0, actor, "activation links voided", _now_us())
+            await store_registry_change(store, hash_chain, change, invited)
         stored = await store.registry.load_passwords([user.name for user in users])
         without_password += [
             user.name
@@ -410,8 +418,8 @@ class ChoiceNeeded(RecoveryError):
             f"{uncertain.describe()}\n"
             "If you have a complete copy of the commit log, put it back and run the command again. Otherwise, run"
             " the command again with one of these options:\n"
-            "  --uncertain-access revoke   revoke everything listed above; each user then needs a new password"
-            " from `cluster user passwd`\n"
+            "  --uncertain-access revoke   revoke everything listed above; each user then needs a link"
+            " from `cluster user invite`\n"
             "  --uncertain-access keep     keep everything listed above, and accept the risk that revoked access"
             " is valid again"
         )

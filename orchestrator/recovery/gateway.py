@@ -315,7 +315,7 @@ async def _finish(
         choice = order.choice or (AccessChoice.KEEP if order.dry_run else None)
         cause = f"{start.describe(heads)}\nThere may be later changes that are not known, because {doubt}."
         result.uncertain = await review_uncertain_access(store, cause, choice, order.actor, order.declared)
-        result.without_password = await prepare_new_timeline(store)
+        result.without_password = await prepare_new_timeline(store, order.actor)
 
     # The gateway logs a decision before it tells anybody. So if even its unsynced commits have survived, an
     # attempt without a decision was never decided, and presumed abort ends it as after any crash.

@@ -357,7 +357,7 @@ async def _restore_access(  # noqa: PLR0913 - the parts of one restore
             plan = plan._replace(operators=await list_operators(store, declared))
         for bank, ledger in rolled.items():
             await record_ledger(store, bank, ledger.head, actor, "the bank was absent from the restored backup")
-        without_password = await prepare_new_timeline(store)
+        without_password = await prepare_new_timeline(store, actor)
         await store.commit(with_serial(GatewayChanges(), next_timeline(heads, backup, position), 0))
         start = await store.tables.position()
     reopened = sorted(account for account, kind in later.statuses.items() if kind is not Kind.UNFREEZE)

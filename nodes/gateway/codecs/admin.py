@@ -130,6 +130,13 @@ def limits_from_proto(message: pb.UserLimits) -> UserLimits | None:
     return None if limits == NO_LIMITS else limits
 
 
+def changed_limits(request: pb.ChangeUserRequest) -> dict[str, int | None]:
+    """Return the `UserLimits` fields that a request changes. None means that the limit is removed."""
+    removed = (f"{name}_minor" for name in ("per_payment", "per_day") if getattr(request, f"remove_{name}_limit"))
+    changed = {field.name: _parse_amount("limits", minor) for field, minor in request.limits.ListFields()}
+    return dict.fromkeys(removed) | changed
+
+
 def merchant_from_proto(message: pb.DeclaredUser | pb.AddUserRequest | pb.ChangeUserRequest) -> Merchant | None:
     """Decode the merchant registration in a message. Return None if the message contains none."""
     if not message.HasField("merchant"):

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from cachetools import TTLCache
 from msgspec import json, to_builtins
+from msgspec.structs import replace
 
 from interbank.v1.operator_pb2 import SearchAuditLogRequest, SearchAuditLogResponse
 from nodes.common.clock import clock
