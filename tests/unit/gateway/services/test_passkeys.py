@@ -159,7 +159,7 @@ async def test_the_passkey_of_a_providers_user_confirms_but_does_not_log_in(swit
 
 
 async def test_a_passkey_gives_no_lasting_access_if_the_providers_logins_are_never_fresh(switch):
-    await switch.enrolling.declare(HDFC={"fresh_login": "FRESH_LOGIN_NEVER"})
+    await switch.enrolling.declare(HDFC={"fresh_login": "never"})
     await switch.enrolling.enrol("HDFC", carol="subject")
     carol, device = await switch.add_first_at("HDFC")
     await switch.add_further(carol, device)
