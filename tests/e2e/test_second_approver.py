@@ -134,10 +134,32 @@ def test_it_takes_two_operators_to_close_a_window_and_to_settle_it(cluster, open
     expect(olga.locator(".notice")).to_contain_text("The change has taken effect")
 
 
+def test_the_proposer_sees_only_the_link_and_the_approver_only_the_code(cluster, open_page):
+    dave = open_page(cluster, "dave", "/users/bob?verb=invite")
+    dave.locator("[type=password]").fill("dave123")
+    confirm(dave, "lost phone")
+    link = proposal_link(dave)
+    olga = open_page(cluster, "olga", link)
+    button(olga, "Accept").click()
+    code = olga.locator(".secret").inner_text()
+    dave.goto(link)
+    token = dave.locator(".secret").inner_text().partition("/activate#")[2]
+    pages = dave, olga, open_page(cluster, "eve", link)
+    seen = [[secret for secret in (token, code) if secret in page.content()] for page in pages]
+    assert seen == [[token], [code], []]
+    for page in pages:
+        assert_finished(page)
+    logs = "".join(file.read_text() for file in cluster.folder.glob("logs/**/*.log"))
+    assert [text in logs for text in ("lost phone", token, code)] == [True, False, False]
+
+
 def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_drops_the_rest(cluster, open_page):
     before, leader = balance(cluster), cluster.leader("gateway")
     (first, first_link), (second, second_link) = (propose_deposit(cluster, open_page) for _ in range(2))
     olga = open_page(cluster, "olga", first_link)
+    for page, other in ((second, first_link), (olga, second_link)):
+        expect(page.locator(f"#duplicates a[href='{other.partition('?')[0]}']")).to_be_visible()
+    assert_finished(olga)
     with held_at(cluster.config.folder.failpoint_file("gateway"), "gateway.decision.after-commit") as is_reached:
         button(olga, "Accept").click()
         wait_until(is_reached, "the commit of the deposit")

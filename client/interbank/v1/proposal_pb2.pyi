@@ -12,6 +12,7 @@ import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
+import interbank.v1.access_pb2
 import interbank.v1.activation_pb2
 import sys
 import typing
@@ -113,6 +114,7 @@ class Proposal(google.protobuf.message.Message):
     DUPLICATE_TRANSACTION_IDS_FIELD_NUMBER: builtins.int
     LINK_FIELD_NUMBER: builtins.int
     INVITED_USER_FIELD_NUMBER: builtins.int
+    INVITED_ROLE_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the proposal. It is random, so it never refers to a different request, even after the gateway
     restarts.
@@ -133,6 +135,8 @@ class Proposal(google.protobuf.message.Message):
     """
     invited_user: builtins.str
     """The name of the user whom the request invites. It is empty if the request creates no activation link."""
+    invited_role: interbank.v1.access_pb2.Role.ValueType
+    """The role that `invited_user` has after the request. It determines which console serves the link."""
     @property
     def details(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Proposal.Detail]:
         """A description of every field of the request that has an effect. Passwords and password hashes are never
@@ -184,9 +188,10 @@ class Proposal(google.protobuf.message.Message):
         duplicate_transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
         link: interbank.v1.activation_pb2.ActivationLink | None = ...,
         invited_user: builtins.str = ...,
+        invited_role: interbank.v1.access_pb2.Role.ValueType = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at", "link", b"link", "proposed_at", b"proposed_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_user", b"invited_user", "link", b"link", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___Proposal: typing_extensions.TypeAlias = Proposal
 

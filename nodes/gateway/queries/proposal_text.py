@@ -135,12 +135,14 @@ async def _describe_new_user(
             f"there is already a user {name}, and user names cannot be reused: choose another name"
         )
     codec.check_field(
-        "subject", not (request.subject and request.password_hash), "cannot be combined with a password"
+        "invite", request.invite or bool(request.subject), "is required for a user without a subject"
     )
-    login = _describe_subject(request.subject) if request.subject else _describe_password(request)
+    login = [_describe_subject(request.subject)] if request.subject else []
+    if request.invite:
+        login.append(_describe_link(request))
     common = list(_describe_common_fields(request, None, currency))
     linked = await _describe_linked_accounts(name, request.actor, engine)
-    details = [("User", name), ("Role", _ROLES[role]), login, *linked, *common]
+    details = [("User", name), ("Role", _ROLES[role]), *login, *linked, *common]
     return Description(f"Add the {role.name.lower()} {name}", details)
 
 
@@ -180,23 +182,16 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
         if user.locked_at_us and not request.is_disabled:
             status += " The user's credentials, API keys and mandates work again, including any that a thief has."
         details.append(("Status", status))
-    if request.HasField("password_hash"):
-        details.append(_describe_password(request))
+    for field in ("remove_passkeys", "keep_mandates"):
+        codec.check_field(field, not getattr(request, field), "requires a new password in the same request")
+    if request.invite:
+        details.append(_describe_link(request))
+        replaced = f"Using the link replaces any password and all passkeys (currently {len(user.passkeys)})."
+        details.append(("Credentials", replaced))
         if user.secured_at_us and not (user.password_digest or user.passkeys or user.identity):
             details.append(
-                (
-                    "Secured account",
-                    "An operator has secured this account. The new password lets the user log in again.",
-                )
+                ("Secured account", "An operator has secured this account. The link lets the user log in again.")
             )
-        mandates = "stay in force" if request.keep_mandates else "are revoked"
-        details.append(("Mandates", f"The mandates that the user has granted {mandates}."))
-    if request.remove_passkeys:
-        removed = (
-            f"All of the user's passkeys are removed (currently {len(user.passkeys)}),"
-            " so the password alone is enough to log in."
-        )
-        details.append(("Passkeys", removed))
     if request.HasField("subject"):
         details.append(_describe_subject(request.subject))
     if request.end_sessions:
@@ -205,20 +200,28 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
         details.append(("Merchant", "Removed: the user can no longer ask others for money."))
     details += _describe_common_fields(request, user, currency)
     subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
-    if request.is_disabled or request.HasField("role") or request.password_hash or request.HasField("subject"):
+    if request.is_disabled or request.HasField("role") or request.HasField("subject"):
         effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
         details.insert(-1, ("Side effects", effect))
+    if user.role == Role.CUSTOMER and request.HasField("role") and request.role != user.role:
+        details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
     return Description(f"Change the {user.role.name.lower()} {user.name}: {subjects}", details)
 
 
-def _describe_password(request: AddUserRequest | ChangeUserRequest) -> _Detail:
-    codec.parse_password_hash(request.password_hash)
-    return "Password", f"Chosen by {request.actor}, who can log in as this user until the user changes it."
+def _describe_link(request: AddUserRequest | ChangeUserRequest) -> _Detail:
+    return (
+        "Activation link",
+        f"{request.actor} receives a link, and the approver receives a code. Anyone who has both can log in as"
+        " this user, so each operator must give their part only to the user.",
+    )
 
 
 def _describe_subject(subject: str) -> _Detail:
     if not subject:
-        return "Login", "The user no longer logs in through the staff login provider, and needs a new password."
+        return (
+            "Login",
+            "The user no longer logs in through the staff login provider, and needs an activation link.",
+        )
     return (
         "Login",
         f"The person with the subject {codec.parse_subject(subject)} at the staff login provider can log in"

@@ -216,7 +216,7 @@ async def test_protective_changes_and_the_certificate_need_nobody_else(desk):
 @pytest.mark.parametrize(
     "hidden",
     [
-        {"password_hash": KNOWN_HASH},
+        {"invite": True},
         {"role": Role.AUDITOR},
         {"accounts": [{"bank": "ICICI", "opening_minor": 10**9}]},
         {"limits": {"per_day_minor": 10**9}},
@@ -263,12 +263,12 @@ async def test_an_invalid_request_or_a_wrong_password_makes_no_proposal(desk):
 @pytest.mark.parametrize(
     ("method", "fields"),
     [
-        ("AddUser", {"name": "twin", "role": Role.OPERATOR, "password_hash": KNOWN_HASH}),
+        ("AddUser", {"name": "twin", "role": Role.OPERATOR, "invite": True}),
         ("AddUser", {"name": "twin", "role": Role.OPERATOR, "subject": "mine"}),
         ("ChangeUser", {"name": "eve", "role": Role.OPERATOR}),
-        ("ChangeUser", {"name": "OLGA", "password_hash": KNOWN_HASH}),
-        ("ChangeUser", {"name": "olga", "password_hash": KNOWN_HASH, "is_disabled": True}),
-        ("ChangeUser", {"name": "olga", "password_hash": KNOWN_HASH, "role": Role.AUDITOR}),
+        ("ChangeUser", {"name": "OLGA", "invite": True}),
+        ("ChangeUser", {"name": "olga", "invite": True, "is_disabled": True}),
+        ("ChangeUser", {"name": "olga", "invite": True, "role": Role.AUDITOR}),
         ("ChangeUser", {"name": "olga", "remove_passkeys": True}),
         ("ChangeUser", {"name": "olga", "subject": "mine"}),
         ("ChangeUser", {"name": "olga", "subject": ""}),
@@ -283,16 +283,16 @@ async def test_the_console_cannot_even_propose_to_make_an_operator_or_to_set_the
     assert await desk.states() == []
 
 
-async def test_a_password_reset_ends_when_its_user_is_promoted(desk):
-    proposal = await desk.propose("ChangeUser", name="eve", password_hash=KNOWN_HASH, **AS_DAVE)
+async def test_an_invitation_ends_when_its_user_is_promoted(desk):
+    proposal = await desk.propose("ChangeUser", name="eve", invite=True, **AS_DAVE)
     await desk.gateway.change("eve", role=Role.OPERATOR)
     assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_CANCELLED
-    assert await desk.log_in("eve")
+    assert not (await desk.gateway.users())["eve"].HasField("link_expires_at")
 
 
 @pytest.mark.parametrize("change", [{"limits": {"per_day_minor": 10}}, {"is_disabled": True}, "secure"], ids=str)
 async def test_a_proposal_ends_when_its_user_is_no_longer_as_described(desk, change):
-    reset = partial(desk.propose, "ChangeUser", name="bob", password_hash=KNOWN_HASH, **AS_DAVE)
+    reset = partial(desk.propose, "ChangeUser", name="bob", invite=True, **AS_DAVE)
     proposal = await reset(remove_per_day_limit=True)
     if change == "secure":
         await desk.call(OPERATOR, "SecureUser", name="bob", actor="root", reason="why")
@@ -306,21 +306,21 @@ async def test_the_approver_of_a_new_user_sees_the_money_that_an_own_ledger_hold
     banks = desk.gateway.engine.banks.connections
     banks["HDFC"].has_own_ledger, banks["ICICI"].error = True, ConnectionError("down")
     banks["HDFC"].balances = [{"account": "frank@HDFC", "available_minor": 5_000_000, "currency": "INR"}]
-    proposal = await desk.propose("AddUser", name="frank", role=Role.CUSTOMER, password_hash=KNOWN_HASH, **AS_DAVE)
+    proposal = await desk.propose("AddUser", name="frank", role=Role.CUSTOMER, invite=True, **AS_DAVE)
     held, unknown = (detail.text for detail in proposal.details if detail.label == "Existing account")
     assert "₹50,000.00 that HDFC already holds" in held
     assert unknown.startswith("ICICI is not responding")
 
 
-async def test_a_password_reset_is_refused_if_its_user_is_promoted_while_it_runs(desk, monkeypatch):
+async def test_an_invitation_is_refused_if_its_user_is_promoted_while_it_runs(desk, monkeypatch):
     async def promote(*_):
         monkeypatch.undo()
         await asyncio.create_task(desk.gateway.change("eve", role=Role.OPERATOR))
 
-    proposal = await desk.propose("ChangeUser", name="eve", password_hash=KNOWN_HASH, **AS_DAVE)
+    proposal = await desk.propose("ChangeUser", name="eve", invite=True, **AS_DAVE)
     monkeypatch.setattr(desk.gateway.admin, "_require_openable", promote)
     assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_REFUSED
-    assert await desk.log_in("eve")
+    assert not (await desk.gateway.users())["eve"].HasField("link_expires_at")
 
 
 @pytest.mark.parametrize("change", [{"is_disabled": True}, {"password_hash": KNOWN_HASH}, {"role": Role.AUDITOR}])
@@ -346,12 +346,12 @@ async def test_a_proposal_ends_when_its_proposers_provider_is_withdrawn(desk):
 
 async def test_a_form_sent_twice_makes_one_proposal_which_outlasts_its_session(desk):
     reset = partial(desk.propose, "ChangeUser", name="bob", idempotency_key="form", **AS_DAVE)
-    first, second = [await reset(password_hash=KNOWN_HASH) for _ in range(2)]
+    first, second = [await reset(invite=True) for _ in range(2)]
     assert first == second
-    assert not any(secret in str(first) for secret in ("argon2", "dave123"))
+    assert "dave123" not in str(first)
     await desk.gateway.access.sessions.log_out(desk.dave.principal)
     assert (await desk.accept(first)).state == pb.PROPOSAL_STATE_DONE
-    assert await desk.log_in("bob", "known")
+    assert (await desk.gateway.users())["bob"].HasField("link_expires_at")
 
 
 async def test_a_proposal_expires_after_an_hour_and_is_forgotten_after_another(desk):
@@ -406,7 +406,7 @@ async def test_only_an_apply_that_says_so_turns_the_setting_off_which_cancels_th
     [change] = (await desk.require(second_approver=False)).changes
     assert (change.name, change.description) == ("second approver", "no longer required")
     assert await desk.states() == [pb.PROPOSAL_STATE_CANCELLED]
-    await desk.call(desk.dave, "AddUser", name="twin", role=Role.OPERATOR, password_hash=KNOWN_HASH, **AS_DAVE)
+    await desk.call(desk.dave, "AddUser", name="twin", role=Role.OPERATOR, invite=True, **AS_DAVE)
 
 
 # -- what the approver reads ----------------------------------------------------
@@ -419,6 +419,7 @@ _USER_VARIANTS = {
     "accounts.bank": "HDFC",
     "accounts.opening_minor": 7,
     "accounts.iban": REFUSED,
+    "password_hash": REFUSED,
     "limits.per_payment_minor": 7,
     "limits.per_day_minor": 7,
     "merchant.name": "Another shop",
@@ -426,7 +427,7 @@ _USER_VARIANTS = {
     "reason": "another",
     "subject": "mine",
 }
-_USER = {"password_hash": KNOWN_HASH, "accounts": [{"bank": "ICICI"}], "merchant": {"name": "Shop"}, **AS_DAVE}
+_USER = {"invite": True, "accounts": [{"bank": "ICICI"}], "merchant": {"name": "Shop"}, **AS_DAVE}
 EXAMPLES = {
     "ChangeAccount": (
         DEPOSIT,
@@ -441,13 +442,14 @@ EXAMPLES = {
     ),
     "AddUser": (
         _USER | {"name": "new", "role": Role.CUSTOMER},
-        _USER_VARIANTS | {"name": "newer", "password_hash": None},
+        _USER_VARIANTS | {"name": "newer", "invite": None},
     ),
     "ChangeUser": (
         _USER | {"name": "bob"},
         _USER_VARIANTS
-        | {"name": "alice", "password_hash": None, "is_disabled": False}
-        | dict.fromkeys(("end_sessions", "keep_mandates", "remove_merchant", "remove_passkeys"), True)
+        | {"name": "alice", "invite": None, "is_disabled": False}
+        | dict.fromkeys(("end_sessions", "remove_merchant"), True)
+        | dict.fromkeys(("keep_mandates", "remove_passkeys"), REFUSED)
         | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True),
     ),
     "SettleWindow": ({"number": 1, "reference": "RTGS 1"}, {"number": 2, "reference": "RTGS 2"}),
@@ -499,10 +501,11 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
         await desk.call(desk.dave, "RejectProposal", id=proposal.id)
         return proposal.title, list(proposal.details)
 
+    refused = {"accounts.iban": "DE89370400440532013000", "password_hash": KNOWN_HASH}
     for path, value in variants.items():
-        fields = with_field(usual, path, "DE89370400440532013000" if value is REFUSED else value)
-        if method == "AddUser" and path in ("subject", "password_hash"):  # each takes the place of the other
-            fields |= {"subject": "mine", "password_hash": None}
+        fields = with_field(usual, path, refused.get(path, True) if value is REFUSED else value)
+        if method == "AddUser" and path in ("subject", "invite"):  # each takes the place of the other
+            fields |= {"subject": "mine", "invite": None}
         if value is REFUSED:
             with pytest.raises(InvalidArgument):
                 await read(fields)
