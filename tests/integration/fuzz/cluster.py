@@ -32,6 +32,7 @@ from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.v1 import (
     account_pb2_grpc,
+    activation_pb2_grpc,
     admin_pb2_grpc,
     api_key_pb2_grpc,
     audit_pb2_grpc,
@@ -80,6 +81,7 @@ from nodes.gateway.monitoring.balance_monitor import BalanceMonitor
 from nodes.gateway.monitoring.status import GatewayStatusReporter
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.activation import ActivationService
 from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.bank_registration import BankRegistrationService
@@ -167,6 +169,7 @@ SERVICES = {
         "interbank.v1.WebhookService",
         "interbank.v1.RegistryService",
         "interbank.v1.CustomerService",
+        "interbank.v1.ActivationService",
         "interbank.v1.OidcService",
         "interbank.v1.PasskeyService",
         "interbank.v1.OperatorService",
@@ -593,6 +596,9 @@ class FuzzCluster:
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(banks, services)
         customer_pb2_grpc.add_CustomerServiceServicer_to_server(
             CustomerService(self.gateway, self.access), services
+        )
+        activation_pb2_grpc.add_ActivationServiceServicer_to_server(
+            ActivationService(self.gateway, self.access), services
         )
         oidc_pb2_grpc.add_OidcServiceServicer_to_server(OidcService(audit_log, self.access), services)
         passkey_pb2_grpc.add_PasskeyServiceServicer_to_server(

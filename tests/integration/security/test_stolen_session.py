@@ -28,7 +28,7 @@ from nodes.rpc.interceptors.access_control import load_access_rules
 from nodes.rpc.interceptors.base import find_method
 from tests.integration.security.target import CODE, AttackTarget, CallResult, bearer, result_of
 from tests.support.authenticator import Authenticator, read_challenge
-from tests.support.registry import banks_request, cached_hash, declare
+from tests.support.registry import banks_request, declare
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -48,6 +48,7 @@ WITHOUT_SESSION = names("""
     AdminService/MatchUsers CheckoutService/GetCheckout PaymentService/Login
     OidcService/ListProviders OidcService/BeginLogin OidcService/CompleteLogin
     PasskeyService/BeginPasskeyLogin PasskeyService/CompletePasskeyLogin
+    ActivationService/CheckActivation ActivationService/Activate
 """)
 READS = names("""
     PaymentService/ListSessions PaymentService/GetPayment PaymentService/ListPayments PaymentService/GetBalance
@@ -61,19 +62,18 @@ LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
 PROTECTIVE = names("OperatorService/RetryInDoubt OperatorService/AuthorizeChaos ProposalService/RejectProposal")
 """What an operator's session can do without the passkey."""
 _WHY = {"reason": "why", "operator_password": "dave123"}
-_NEW_PASSWORD = {"password_hash": cached_hash("the thief's")}
 _DEPOSIT = {"kind": "TRANSACTION_KIND_DEPOSIT", "account": "bob@HDFC", "amount_minor": 5, "currency": "INR"}
 CHANGE_ACCOUNT = "AccountService/ChangeAccount"
 OPERATOR_CHANGES = {
     CHANGE_ACCOUNT: [{"payment_id": str(uuid4()), "memo": "why", **_DEPOSIT}],
     "AdminService/AddUser": [
-        {"name": "mallory", "role": role, **_NEW_PASSWORD, **_WHY} for role in (Role.CUSTOMER, Role.OPERATOR)
+        {"name": "mallory", "role": role, "invite": True, **_WHY} for role in (Role.CUSTOMER, Role.OPERATOR)
     ],
     "AdminService/ChangeUser": [
         {"name": "bob", **_WHY, **change}
         for change in (
-            _NEW_PASSWORD,
-            {"name": "alice", "remove_passkeys": True, **_NEW_PASSWORD},
+            {"invite": True},
+            {"name": "alice", "invite": True},
             {"name": "eve", "role": Role.OPERATOR},
             {"name": "eve", "accounts": [{"bank": "HDFC", "opening_minor": 5}]},
             {"is_disabled": False},

@@ -64,7 +64,7 @@ def test_the_user_of_a_token_is_the_actor_whatever_the_request_says(target, acto
     caller = {"files": target.operator}
     if actor == "dave":
         caller = {"files": console, "metadata": target.as_user("dave", console)}
-    added = {"role": Role.AUDITOR, "password_hash": cached_hash("x"), "operator_password": "dave123"}
+    added = {"role": Role.AUDITOR, "invite": True, "operator_password": "dave123"}
     for rpc, request in (
         ("AddUser", pb.AddUserRequest(name=name, **added, **WHY)),
         ("ChangeUser", pb.ChangeUserRequest(name=name, is_disabled=True, **WHY)),

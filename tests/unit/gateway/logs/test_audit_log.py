@@ -5,7 +5,10 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from nodes.core.activation import Activation
 from nodes.core.models import Transaction
+from nodes.core.registry import User
+from nodes.core.roles import Role
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from tests.support.logs import DENIAL, read_lines
 from tests.unit.gateway.support import ALICE
@@ -38,6 +41,14 @@ async def test_a_payment_has_a_line_with_the_caller_and_the_request(audit, tmp_p
         "currency": "INR",
     }
     assert second == first | {"amount_minor": 7}
+
+
+async def test_the_hash_of_an_activation_link_is_not_logged(audit, tmp_path):
+    audit.record_user(
+        ALICE, User("bob", Role.CUSTOMER, "", "", activation=Activation("hash", 5)), "created", "why"
+    )
+    audit.flush()
+    assert read_lines(tmp_path)[0]["record"]["activation"] == {"digest": "", "expires_at_us": 5}
 
 
 async def test_the_lines_of_one_event_loop_iteration_are_written_together(audit, tmp_path, monkeypatch):

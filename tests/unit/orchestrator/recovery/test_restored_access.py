@@ -8,11 +8,14 @@ from unittest.mock import patch
 
 import pytest
 
+from interbank.v1.activation_pb2 import ActivateRequest
+from interbank.v1.admin_pb2 import ChangeUserRequest
 from nodes.core.mandates import revocation_of
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
 from nodes.core.roles import Role
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.rpc.errors import FailedPrecondition, Unauthenticated
+from nodes.gateway.services.activation import ActivationService
+from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated
 from nodes.storage import database_at
 from nodes.telemetry.archives import list_archives
 from orchestrator.output.errors import CommandError
@@ -133,6 +136,35 @@ def test_a_second_approver_that_was_required_after_the_backup_stays_required(fol
     asyncio.run(apply(second_approver=True))
     bring_back(folder, backup, command, disk)
     assert asyncio.run(apply())
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+@pytest.mark.parametrize("command", COMMANDS)
+def test_a_used_link_stays_used_and_only_a_complete_recovery_keeps_an_unused_one(
+    folder, monkeypatch, command, has_log
+):
+    async def invite(name):
+        async with running(folder) as gateway:
+            request = ChangeUserRequest(name=name, invite=True, actor="priya", reason="why")
+            return (await gateway.call("ChangeUser", request)).link.token
+
+    async def use(token):
+        async with running(folder) as gateway:
+            service = ActivationService(gateway.engine, gateway.access)
+            try:
+                return (await service.Activate(ActivateRequest(token=token, new_password=NEW), None)).user
+            except NotFound:
+                return None
+
+    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
+    used, unused = (asyncio.run(invite(name)) for name in ("alice", "bob"))
+    backup = save(folder)[0]
+    assert asyncio.run(use(used)) == "alice"
+    if not has_log:
+        shutil.rmtree(folder.root / "commit-log")
+    bring_back(folder, backup, command, "an old copy", AccessChoice.KEEP)
+    assert not asyncio.run(use(used))
+    assert bool(asyncio.run(use(unused))) == (has_log and command == "recover")
 
 
 def damage_segments(segments):
