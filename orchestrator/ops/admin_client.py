@@ -142,9 +142,9 @@ class AdminClient(Connection):
         """Ask the gateway to test a login provider. The test may take up to ``duration_s`` seconds."""
         return self._call(lambda: self._admin.CheckProvider, request, timeout=deadlines.call_s + duration_s)
 
-    def add_user(self, request: admin_pb2.AddUserRequest) -> admin_pb2.User:
+    def add_user(self, request: admin_pb2.AddUserRequest) -> admin_pb2.AddUserResponse:
         """Add a user. It is safe to repeat a request that has an idempotency key."""
-        return self._call(lambda: self._admin.AddUser, request).user
+        return self._call(lambda: self._admin.AddUser, request)
 
     def change_user(self, request: admin_pb2.ChangeUserRequest) -> admin_pb2.ChangeUserResponse:
         """Change the fields of a user that are set in the request. It is safe to repeat the same request."""

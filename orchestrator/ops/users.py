@@ -15,6 +15,7 @@ from tenacity import Retrying
 from interbank import OutcomeUnknown, Unavailable, retry
 from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2, checkout_pb2
+from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
@@ -64,43 +65,73 @@ def list_users(config: ClusterConfig, prefix: str = "") -> Iterator[admin_pb2.Us
 def has_passkey(config: ClusterConfig, name: str) -> bool:
     """Return whether a user of the running gateway has a passkey. Raises `interbank.ClientError`."""
     with connect_gateway(config) as gateway:
-        listed = _confirm(partial(gateway.list_users, prefix=name, page_size=1))
+        listed = confirm(partial(gateway.list_users, prefix=name, page_size=1))
     return any(user.name == name and user.passkeys for user in listed.users)
 
 
-def send_change(config: ClusterConfig, request: Request) -> list[str]:
+def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dict[str, str]]:
     """Send a change of a user to the gateway, and retry until the gateway confirms it.
 
-    Returns notes for the operator, such as the mandates that were revoked and the accounts that are not open yet.
-    Raises `interbank.ClientError`.
+    Returns notes for the operator, such as the mandates that were revoked and the accounts that are not open yet,
+    and the result of `describe_link`. Raises `interbank.ClientError`.
     """
     request.idempotency_key, banks = uuid4().hex, {each.bank for each in request.accounts}
     with connect_gateway(config) as gateway:
-        notes = []
         if isinstance(request, admin_pb2.AddUserRequest):
-            user = _confirm(partial(gateway.add_user, request))
+            added = confirm(partial(gateway.add_user, request))
+            user, link, notes = added.user, describe_link(config, added), []
         else:
-            changed = _confirm(partial(gateway.change_user, request))
+            changed = confirm(partial(gateway.change_user, request))
             user, notes = changed.user, [describe_revoked(mandate) for mandate in changed.revoked_mandates]
-        if user.needs_password and not user.is_disabled:
-            notes.append(f"{user.name} cannot log in until you run `cluster user passwd {user.name}`")
+            link = describe_link(config, changed)
+        if link:
+            notes.append(f"give this link only to {user.name}; it works once, until {link['expires_at']}")
+        elif user.needs_password and not user.is_disabled and not user.HasField("link_expires_at"):
+            notes.append(
+                f"{user.name} cannot log in until you run `cluster user invite {user.name}` or"
+                f" `cluster user passwd {user.name}`"
+            )
         deadline = Deadline(deadlines.call_s)
         with suppress(Unavailable, OutcomeUnknown):
             while _pending(user, banks) and not deadline.has_expired():
                 time.sleep(deadline.pause_s)
                 [user] = gateway.list_users(prefix=user.name, page_size=1).users
-    return notes + [
+    notes += [
         f"{user.name}@{bank} is not open yet: {bank} will open the account when the bank is available; see"
         " `cluster status`"
         for bank in _pending(user, banks)
     ]
+    return notes, link
+
+
+def require_activation_page(config: ClusterConfig) -> None:
+    """Raise `CommandError` unless the cluster can create activation links and serve their page."""
+    if config.console is None:
+        raise CommandError(
+            f"an activation link opens in the web console, but {config.folder.config} has no `console` section:"
+            " add one, or set passwords with `cluster user add` and `cluster user passwd`"
+        )
+    if not is_running(config):
+        raise CommandError("activation links cannot be created while the cluster is down: run `cluster up` first")
+
+
+def describe_link(
+    config: ClusterConfig, response: admin_pb2.AddUserResponse | admin_pb2.ChangeUserResponse
+) -> dict[str, str]:
+    """Return the URL (``link``) and RFC 3339 expiry (``expires_at``) of an activation link, if any."""
+    if not (config.console and response.link.token):
+        return {}
+    return {
+        "link": config.console.activation_url(response.link.token, is_staff=response.user.role != ROLE_CUSTOMER),
+        "expires_at": f"{response.link.expires_at.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",
+    }
 
 
 def secure_user(config: ClusterConfig, name: str, actor: str, reason: str) -> admin_pb2.SecureUserResponse:
     """Secure a compromised user's account, retrying until that completes. Raises `interbank.ClientError`."""
     request = admin_pb2.SecureUserRequest(name=name, actor=actor, reason=reason, idempotency_key=uuid4().hex)
     with connect_gateway(config) as gateway:
-        return _confirm(partial(gateway.secure_user, request))
+        return confirm(partial(gateway.secure_user, request))
 
 
 def describe_revoked(mandate: checkout_pb2.Mandate) -> str:
@@ -113,7 +144,8 @@ def has_served(config: ClusterConfig) -> bool:
     return any(config.folder.logs.rglob("has-served"))
 
 
-def _confirm(call: Callable[[], _Response]) -> _Response:
+def confirm(call: Callable[[], _Response]) -> _Response:
+    """Retry an idempotent call until the gateway responds. Raises `interbank.ClientError`."""
     try:
         return Retrying(**retry.policy(_RETRY_FOR_S))(call)
     except (Unavailable, OutcomeUnknown) as error:

@@ -186,7 +186,7 @@ class Load:
             name=name, role=access_pb2.ROLE_CUSTOMER, password_hash=self._password_hash, idempotency_key=name
         )
         request.actor, request.reason = _ACTOR_AND_REASON
-        return clients.operator.add_user(request).name
+        return clients.operator.add_user(request).user.name
 
     def _keep(
         self, what: str, user: str, answer: PaymentResult | PaymentView, order: PaymentOrder | None = None

@@ -170,7 +170,7 @@ def add_user(user: str, bank: str, opening_minor: int) -> Action:
         added = admin_pb2.AddUserRequest(name=user, role=access_pb2.ROLE_CUSTOMER, actor="eve", reason="case 12")
         added.password_hash = hash_password(FIRST_PASSWORD)
         added.accounts.add(bank=bank, opening_minor=opening_minor)
-        return clients.operator.add_user(added)
+        return clients.operator.add_user(added).user
 
     return action
 

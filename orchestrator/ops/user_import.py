@@ -1,0 +1,232 @@
+"""Adds customers from a CSV file, and writes their activation links to another CSV file.
+
+The links file is also the import's write-ahead log. Before a user is added, the user's row is saved with an
+idempotency key in place of the link. A repeated import therefore knows what to do with each user:
+
+    row in the links file   user in the registry   action
+    ----------------------  ---------------------  ---------------------------------------------------
+    none                    no                     add the user
+    none                    yes                    skip the user, whose link may already have been sent
+    an idempotency key      either                 repeat the request, which returns a new link
+    a link                  yes                    keep the link
+    a link                  no                     report an error: the file is from another cluster
+"""
+
+import csv
+import io
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from uuid import uuid4
+
+from interbank.errors import FailedPrecondition
+from interbank.money import parse_amount
+from interbank.names import fold_bank, normalize_user
+from interbank.sanitize import escape_formula, quote
+from interbank.spreadsheets import (
+    EncodingError,
+    blank_if_marker,
+    choose_encoding,
+    detect_separator,
+    fold_column_name,
+)
+from interbank.v1 import admin_pb2
+from interbank.v1.access_pb2 import ROLE_CUSTOMER
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.files import atomic_write
+from orchestrator.ops.admin_client import AdminClient, query_banks
+from orchestrator.ops.users import confirm, describe_link, list_users
+from orchestrator.output.errors import CommandError
+
+_PENDING = "pending:"
+_LINK_COLUMNS = ["name", "link", "expires_at"]
+_MEMBER_COLUMNS = "name", "bank", "openingbalance"
+_RESERVED_COLUMNS = "link", "expiresat", "role", "password", "balance", "amount"
+"""Columns that would collide with the output, or that an operator would wrongly expect to take effect."""
+_SAVES_MAX = 20
+"""How often the links file is rewritten during an import."""
+
+
+@dataclass(frozen=True)
+class _Member:
+    line: int
+    bank: str
+    opening_minor: int
+    other_cells: Mapping[str, str]
+
+
+@dataclass
+class ImportReport:
+    """The names of the users in the file, grouped by outcome. ``refused`` contains error messages instead."""
+
+    added: list[str] = field(default_factory=list)
+    kept: list[str] = field(default_factory=list)
+    """The users whose links an earlier run has written to the links file."""
+    skipped: list[str] = field(default_factory=list)
+    """The users who already existed, and have no link in the links file."""
+    refused: list[str] = field(default_factory=list)
+
+
+class UserImport:
+    """One run of an import. The caller must ensure that no other run uses the same links file.
+
+    The constructor validates both files against the registry, and changes nothing. It raises `CommandError` with
+    all the errors that it finds.
+    """
+
+    def __init__(
+        self, config: ClusterConfig, gateway: AdminClient, source: Path, links: Path, encoding: str = ""
+    ) -> None:
+        self._config, self._gateway, self._source, self._links = config, gateway, source, links
+        self._rows = _read_links(links)
+        self._users = {user.name: user for user in list_users(config)}
+        has_ledger, _ = query_banks(config, lambda bank: bank.status().bank.HasField("own_ledger"))
+        self._own_ledgers = {name for name, bank in config.banks.items() if bank.ledger or has_ledger.get(name)}
+        self._account_owners = {
+            balance.account.partition("@")[0]
+            for bank in has_ledger.keys() - self._own_ledgers
+            for balance in gateway.list_accounts(bank=bank).accounts
+        }
+        self._members: dict[str, _Member] = {}
+        self._separator, rows = _read_csv(source, encoding)
+        if errors := [f"{source}, line {line}: {error}" for line, error in self._parse(rows)]:
+            raise CommandError("\n".join(["no user was added, because the file has errors:", *errors]))
+
+    def _parse(self, rows: list[tuple[int, list[str]]]) -> Iterator[tuple[int, str]]:
+        """Collect the members, and yield the line number and the message of each error."""
+        line, titles = rows[0] if rows else (1, [])
+        columns = [fold_column_name(title) for title in titles]
+        named = [*filter(None, columns)]
+        if not {"name", "bank"} <= {*named} or len({*named}) < len(named) or {*named} & {*_RESERVED_COLUMNS}:
+            yield (
+                line,
+                (
+                    "the header must contain the columns name and bank, and may contain opening_balance; other"
+                    " columns must be distinct, and cannot be link, expires_at, role, password, balance or amount"
+                ),
+            )
+            return
+        first_lines: dict[str, int] = {}
+        for line, cells in rows[1:]:
+            filled = [*zip(columns, titles, cells, strict=False)]
+            if len(cells) != len(columns) or any(cell and not column for column, _, cell in filled):
+                yield line, f"give one value for each column, and quote a value that contains {self._separator!r}"
+                continue
+            values = {column: cell for column, _, cell in filled}
+            others = {title: cell for column, title, cell in filled if column not in ("", *_MEMBER_COLUMNS)}
+            amount = values.get("openingbalance") or "0"
+            if self._separator != ",":  # Excel uses another separator where the comma is the decimal mark.
+                amount = amount.replace(",", ".")
+            try:
+                name = normalize_user(values["name"])
+                if first_lines.setdefault(name, line) != line:
+                    raise ValueError(f"{name} is also on line {first_lines[name]}: list each user only once")
+                opening_minor = parse_amount(amount, self._config.currency)
+                self._members[name] = _Member(line, fold_bank(values["bank"]), opening_minor, others)
+                self._check(name, self._members[name])
+            except ValueError as error:
+                yield line, str(error)
+
+    def _check(self, name: str, member: _Member) -> None:
+        if member.bank not in self._config.banks:
+            raise ValueError(f"the bank {quote(member.bank)} must be one of {', '.join(self._config.banks)}")
+        if member.opening_minor and member.bank in self._own_ledgers:
+            raise ValueError(f"{member.bank} has its own ledger: leave out the amount, and fund the account there")
+        if user := self._users.get(name):
+            opened = {account.bank: account.opening_minor for account in user.accounts}
+            if user.role != ROLE_CUSTOMER or opened.get(member.bank) != member.opening_minor:
+                raise ValueError(
+                    f"{name} already exists with another role, bank or opening balance: choose another name"
+                )
+        elif name in self._account_owners:
+            raise ValueError(f"{name} is the name of an earlier user, who has an account: choose another name")
+        elif self._has_link(name):
+            raise ValueError(
+                f"{self._links} has a link for {name}, who is not a user here: pass another --links file"
+            )
+
+    def _has_link(self, name: str) -> bool:
+        return name in self._rows and not self._rows[name]["link"].startswith(_PENDING)
+
+    def run(self, actor: str, reason: str, progress: Callable[[int, int], None]) -> ImportReport:
+        """Add the users, and call ``progress(done, count)`` now and then. Raises `interbank.ClientError`."""
+        report, pending = ImportReport(), []
+        for name, member in self._members.items():
+            if self._has_link(name):
+                report.kept.append(name)
+            elif name in self._users and name not in self._rows:
+                report.skipped.append(name)
+            else:
+                row = self._rows.setdefault(name, {"name": name, "link": _PENDING + uuid4().hex})
+                row.update((escape_formula(title), cell) for title, cell in member.other_cells.items())
+                pending.append(name)
+        if not pending:
+            return report
+        for done, name in enumerate(pending):
+            if done % max(100, len(pending) // _SAVES_MAX) == 0:
+                self._save()
+                progress(done, len(pending))
+            self._add(admin_pb2.AddUserRequest(name=name, actor=actor, reason=reason), report)
+        self._save()
+        return report
+
+    def _add(self, request: admin_pb2.AddUserRequest, report: ImportReport) -> None:
+        name, member = request.name, self._members[request.name]
+        request.role, request.invite = ROLE_CUSTOMER, True
+        request.idempotency_key = self._rows[name]["link"].removeprefix(_PENDING)
+        request.accounts.add(bank=member.bank, opening_minor=member.opening_minor)
+        try:
+            link = describe_link(self._config, confirm(partial(self._gateway.add_user, request)))
+        except FailedPrecondition as error:
+            if name not in self._users:
+                del self._rows[name]
+                report.refused.append(f"{self._source}, line {member.line}: {error}")
+                return
+            link = {}
+        if link:
+            self._rows[name].update(link)
+            report.added.append(name)
+        else:  # The user has been changed since an earlier run added them.
+            del self._rows[name]
+            report.skipped.append(name)
+
+    def _save(self) -> None:
+        columns = [*dict.fromkeys([*_LINK_COLUMNS, *(column for row in self._rows.values() for column in row)])]
+        text = io.StringIO()
+        writer = csv.writer(text, delimiter=self._separator)
+        writer.writerow(columns)
+        writer.writerows(
+            [escape_formula(row.get(column, "")) for column in columns] for row in self._rows.values()
+        )
+        atomic_write(self._links, text.getvalue().encode("utf-8-sig"))  # Excel needs the byte order mark.
+
+
+def _read_links(path: Path) -> dict[str, dict[str, str]]:
+    """Return the rows that earlier runs have written, by user name."""
+    rows = [cells for _, cells in _read_csv(path, "")[1]] if path.exists() else []
+    if rows and (rows[0][:3] != _LINK_COLUMNS or any(len(cells) != len(rows[0]) for cells in rows)):
+        raise CommandError(f"{path} is not the links file of an earlier import: pass another --links file")
+    return {cells[0]: dict(zip(rows[0], cells, strict=True)) for cells in rows[1:]}
+
+
+def _read_csv(path: Path, encoding: str) -> tuple[str, list[tuple[int, list[str]]]]:
+    """Return the separator, and the line number and the cells of each row that is not blank."""
+    content, rows, line = path.read_bytes(), [], 1
+    try:
+        codec = choose_encoding(content, encoding, "`--encoding windows-1252`")
+        lines = io.TextIOWrapper(io.BytesIO(content), codec).readlines()
+        separator = detect_separator("".join(lines))
+        unmarked = (blank_if_marker(text, number) for number, text in enumerate(lines, 1))
+        reader = csv.reader(unmarked, delimiter=separator, strict=True, skipinitialspace=True)
+        for row in reader:
+            if any(cells := [cell.strip() for cell in row]):
+                rows.append((line, cells))
+            line = reader.line_num + 1
+    except EncodingError as error:
+        raise CommandError(f"{path}, line {error.line}: the file {error}") from None
+    except csv.Error as error:
+        raise CommandError(
+            f"{path}, line {line}: the row is not valid CSV ({error}); check its quotation marks"
+        ) from None
+    return separator, rows

@@ -1,0 +1,166 @@
+"""`cluster user import` and `invite`, against a real admin service. docs/how-to/invite-users.md adds the banks."""
+
+import asyncio
+import csv
+import json
+import stat
+from contextlib import nullcontext
+from itertools import count
+
+import pytest
+from click.testing import CliRunner
+
+from interbank import errors
+from interbank.v1 import account_pb2, admin_pb2
+from nodes.rpc.errors import FailedPrecondition
+from nodes.storage import database_at
+from orchestrator.cli.users import user
+from orchestrator.config.lock import LockHeld, file_lock
+from orchestrator.ops import admin_client, user_import, users
+from tests.support.registry import cached_hash
+from tests.unit.gateway.administered import Administered
+
+CONFIG = "gateway: {address: localhost:1000}\n"
+CONFIG += "banks: {HDFC: {address: localhost:1001}, ICICI: {address: localhost:1002}}\n"
+MEMBERS = "name,bank,opening_balance\nfrank,HDFC,5\ngrace,ICICI,\n"
+
+
+class Operator:
+    """Runs the commands, and stands in for their connection to the gateway."""
+
+    def __init__(self, gateway, folder):
+        self.gateway, self.folder, self.links = gateway, folder, folder / "links.csv"
+        self.after_add, self._loop = lambda: None, asyncio.get_running_loop()
+
+    def call(self, method, request):
+        try:
+            return asyncio.run_coroutine_threadsafe(self.gateway.call(method, request), self._loop).result()
+        except FailedPrecondition as error:
+            raise errors.FailedPrecondition(str(error)) from None
+
+    def add_user(self, request):
+        response = self.call("AddUser", request)
+        self.after_add()
+        return response
+
+    def list_users(self, **fields):
+        return self.call("ListUsers", admin_pb2.ListUsersRequest(**fields))
+
+    def list_accounts(self, bank):
+        return account_pb2.ListAccountsResponse(accounts=[{"account": f"former@{bank}"}])
+
+    async def run(self, text=MEMBERS):
+        (self.folder / "members.csv").write_bytes(text.encode())
+        arguments = ["import", self.folder / "members.csv", "--links", self.links, "-o", "json", "--by", "priya"]
+        arguments += ["-f", self.folder / "cluster.yaml"]
+        return await asyncio.to_thread(CliRunner().invoke, user, [*map(str, arguments)])
+
+    async def interrupt(self, text, *, after):
+        """Lose the response to a request that the gateway has committed."""
+        calls = count(1)
+
+        def fail():
+            if next(calls) == after:
+                raise KeyboardInterrupt
+
+        self.after_add = fail
+        assert (await self.run(text)).exit_code
+
+    def rows(self, delimiter=","):
+        lines = self.links.read_text("utf-8-sig").splitlines()
+        return {row["name"]: row for row in csv.DictReader(lines, delimiter=delimiter)}
+
+
+@pytest.fixture
+async def operator(tmp_path, monkeypatch):
+    gateway = Administered(await database_at(tmp_path / "gateway.db").open_gateway())
+    await gateway.start()
+    await gateway.apply([])
+    await gateway.add("alice", password_hash=cached_hash("x"), accounts=[{"bank": "HDFC", "opening_minor": 100}])
+    (tmp_path / "cluster.yaml").write_text(CONFIG + "console: {address: localhost:1003}\n")
+    operator = Operator(gateway, tmp_path)
+    for module in admin_client, users:
+        monkeypatch.setattr(module, "connect_gateway", lambda _: nullcontext(operator))
+    monkeypatch.setattr(users, "is_running", lambda _: True)
+    monkeypatch.setattr(user_import, "query_banks", lambda *_: ({"HDFC": False, "ICICI": True}, {}))
+    yield operator
+    await gateway.close()
+    await gateway.store.close()
+
+
+async def test_a_file_with_errors_adds_nobody_and_each_error_has_its_line_number(operator):
+    bad = [
+        "FRANK,HDFC,",
+        "=x,HDFC,",
+        "a,AXIS,",
+        "b,HDFC,-1",
+        "c,HDFC,1,000",
+        "d,HDFC",
+        "e,ICICI,1",
+        "alice,HDFC,",
+        "former,HDFC,",
+    ]
+    result = await operator.run("\n".join([MEMBERS, *bad]))
+    places = [line.partition(": ")[0] for line in str(result.exception).splitlines()[1:]]
+    assert [int(place.split()[-1]) for place in places] == [*range(5, 5 + len(bad))]
+    for text, line in ("", 1), ("name\nx", 1), ("name,bank,role", 1), ("name,bank,Name", 1), (MEMBERS + '"x', 4):
+        assert f"line {line}:" in str((await operator.run(text)).exception)
+    assert ([*await operator.gateway.users()], operator.links.exists()) == (["alice"], False)
+
+
+async def test_a_file_from_excel_gives_a_private_links_file_without_formulas(operator):
+    text = "\ufeffName;Bank;Opening balance;@note;\r\nFrank;hdfc;10,50;=2+Zoë;\r\n;;;;\r\n"
+    for version in text, text + "grace;HDFC;;;\r\n":
+        assert (await operator.run(version)).exit_code == 0
+        assert operator.rows(";")["frank"]["'@note"] == "'=2+Zoë"
+    assert stat.S_IMODE(operator.links.stat().st_mode) == 0o600
+    assert (await operator.gateway.users())["frank"].accounts[0].opening_minor == 1050
+
+
+async def test_an_interrupted_import_keeps_the_written_links_and_replaces_the_lost_ones(operator):
+    text = "name,bank\n" + "".join(f"m{number},HDFC\n" for number in range(104))
+    await operator.interrupt(text, after=103)
+    written, before = operator.rows(), await operator.gateway.users()
+    await operator.interrupt(text, after=1)
+    reset = await operator.gateway.change("m101", password_hash=cached_hash("chosen meanwhile"))
+    await operator.gateway.start()
+    report = json.loads((await operator.run(text)).stdout)
+    rows, after = operator.rows(), await operator.gateway.users()
+    assert (report["added"], report["skipped"], len(report["kept"])) == (["m100", "m102", "m103"], ["m101"], 100)
+    assert all((rows[name], after[name]) == (written[name], before[name]) for name in report["kept"])
+    assert after["m101"] == reset
+    assert [row["link"].partition("#")[0] for row in rows.values()] == ["http://localhost:1003/activate"] * 103
+
+
+async def test_an_import_changes_no_user_after_the_links_file_was_deleted(operator):
+    await operator.run()
+    before = await operator.gateway.users()
+    operator.links.unlink()
+    report = json.loads((await operator.run(MEMBERS + "alice,HDFC,1\n")).stdout)
+    assert (report["skipped"], await operator.gateway.users()) == (["frank", "grace", "alice"], before)
+
+
+async def test_a_name_that_is_taken_during_the_import_gets_no_link_and_fails_the_command(operator):
+    rival = admin_pb2.AddUserRequest(name="grace", role="ROLE_OPERATOR", invite=True, actor="dave", reason="new")
+    operator.after_add = lambda: operator.call("AddUser", rival)
+    result = await operator.run()
+    assert ("line 3:" in str(result.exception), [*operator.rows()]) == (True, ["frank"])
+
+
+async def test_a_links_file_that_is_foreign_or_in_use_is_left_alone(operator):
+    with file_lock(operator.folder / ".links.csv.lock"):
+        assert isinstance((await operator.run()).exception, LockHeld)
+    for content in MEMBERS, "name,link,expires_at\nfrank,https://other.example/activate#x,\n":
+        operator.links.write_text(content)
+        assert "--links" in str((await operator.run()).exception)
+        assert (operator.links.read_text(), [*await operator.gateway.users()]) == (content, ["alice"])
+
+
+@pytest.mark.parametrize("command", ["invite alice", "add frank --invite", "import cluster.yaml --links out"])
+@pytest.mark.parametrize(
+    ("console", "remedy"), [("", "`console`"), ("console: {address: localhost:1003}", "`cluster up`")]
+)
+def test_a_link_requires_a_console_and_a_running_cluster(tmp_path, monkeypatch, command, console, remedy):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "cluster.yaml").write_text(CONFIG + console)
+    assert remedy in str(CliRunner().invoke(user, [*command.split(), "-f", "cluster.yaml"]).exception)
