@@ -76,17 +76,17 @@ def validate_new_password(password: str, context_words: Collection[str] = ()) ->
         raise ValueError("is easy to guess; use several unrelated words")
 
 
-def hash_password(password: str, like: str = "", *, salt: bytes = b"") -> str:
+def hash_password(password: str, like: str = "") -> str:
     """Return a salted hash of ``password`` as a PHC string. Raises ValueError unless `is_password` is true.
 
     If an existing hash is passed as ``like``, the new hash has the same cost, so that timing cannot distinguish
-    the two. The salt is random by default. An explicit ``salt`` must be just as unpredictable.
+    the two.
     """
     if not is_password(password):
         raise ValueError(f"a password must be {PASSWORD_RULE}")
     cost = _parse_cost(like) if like else _COST_MIN
     argon2id = Argon2id(
-        salt=salt[:_SALT_BYTES] or os.urandom(_SALT_BYTES),
+        salt=os.urandom(_SALT_BYTES),
         length=_HASH_BYTES,
         iterations=cost.passes,
         lanes=cost.lanes,

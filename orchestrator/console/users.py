@@ -1,12 +1,11 @@
 """The Users screen, which lists the users in the gateway's registry and lets an operator change them.
 
 A change takes two requests. The first explains its effect and returns a confirmation form with an idempotency key.
-The second submits the change, and is the only request that contains passwords. These include the operator's own
-password, which the gateway requires for every change except protective ones, such as disabling a user.
+The second submits the change with the operator's own password, which the gateway requires for every change except
+protective ones, such as disabling a user. Operators never enter another user's password: they pass on an
+activation link, with which the user chooses a password or a passkey.
 """
 
-import asyncio
-import hmac
 import shlex
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
@@ -24,7 +23,6 @@ from interbank.v1 import api_key_pb2
 from nodes.core.merchants import parse_merchant
 from nodes.core.registry import Merchant
 from nodes.http_server.problems import to_problem
-from nodes.security.passwords import hash_password, validate_new_password
 from orchestrator.portal.demo_users import has_supplied_password
 from orchestrator.portal.pages import load_page, page, receipt
 from orchestrator.portal.sessions import CurrentSession, Session
@@ -65,7 +63,7 @@ class _Change(BaseModel):
         "add",
         "disable",
         "enable",
-        "passwd",
+        "invite",
         "limits",
         "role",
         "open",
@@ -189,21 +187,7 @@ class _Order(_Change):
 
     idempotency_key: str = Field("", max_length=64)
     reason: str = ""
-    password: SecretStr = SecretStr("")
-    repeated: SecretStr = SecretStr("")
     operator_password: SecretStr = SecretStr("")
-    keep_mandates: bool = False
-    remove_passkeys: bool = False
-
-    def key(self, session: Session) -> str:
-        """Return the request's idempotency key, which changes if the form is resubmitted with another password.
-
-        With an unchanged key, the gateway would treat the request as a repeat, and report success without setting
-        the new password. The gateway stores the key, so the key is an HMAC under a secret that the gateway does
-        not know.
-        """
-        values = repr((self.model_dump(exclude={"reason"}), self.password.get_secret_value()))
-        return hmac.digest(session.csrf_token.encode(), values.encode(), "sha256").hex()
 
 
 @router.post("/{name}")
@@ -220,7 +204,7 @@ async def change_user(
     """
     try:
         fields, arguments = await _translate(console, session, name, order)
-        fields |= {"name": name, "reason": order.reason, "idempotency_key": order.key(session)}
+        fields |= {"name": name, "reason": order.reason, "idempotency_key": order.idempotency_key}
         report: pb.AddUserResponse | pb.SecureUserResponse | pb.ChangeUserResponse
         if order.verb == "secure":
             securing, timeout_s = pb.SecureUserRequest(**fields), deadlines.slow_call_s
@@ -254,12 +238,8 @@ async def _translate(
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the fields of the request, and the arguments of `cluster user` that do the same."""
     currency, fields, options = console.config.currency, dict[str, Any](), []
-    if order.verb in ("add", "passwd", "enable"):
-        # The gateway refuses a customer here, who could otherwise keep the console hashing, or probe a password.
-        await _find_user(console, session, name)
-    if order.verb in ("add", "passwd"):
-        context_words = [name, *map(str.lower, console.config.banks)]
-        fields["password_hash"] = await asyncio.to_thread(_hash_new_password, session, order, context_words)
+    if order.verb == "invite":
+        fields["invite"] = True
     if order.verb in ("add", "role"):
         fields["role"] = f"ROLE_{order.role.upper()}"
         options += ["--role", order.role]
@@ -277,32 +257,21 @@ async def _translate(
         fields["merchant"] = {"name": merchant.name, "origins": merchant.origins}
         options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]
     if order.verb == "enable":
+        # The gateway refuses a customer here, who could otherwise probe for a demo password.
+        await _find_user(console, session, name)
         await _refuse_demo_password(console, name)
     if order.verb in ("disable", "enable"):
         fields["is_disabled"] = order.verb == "disable"
     for field, option, is_set in (
         ("remove_merchant", "--no-merchant", order.verb == "no-merchant"),
         ("end_sessions", "--end-sessions", order.verb == "end-sessions"),
-        ("keep_mandates", "--keep-mandates", order.verb == "passwd" and order.keep_mandates),
-        ("remove_passkeys", "--remove-passkeys", order.verb == "passwd" and order.remove_passkeys),
+        ("invite", "--invite", order.verb == "add"),
     ):
         if is_set:
             fields[field] = True
             options.append(option)
-    is_command = order.verb in ("add", "disable", "enable", "passwd", "secure")
+    is_command = order.verb in ("add", "disable", "enable", "invite", "secure")
     return fields, [order.verb if is_command else "set", *options]
-
-
-def _hash_new_password(session: Session, order: _Order, context_words: list[str]) -> str:
-    if order.password != order.repeated:
-        raise InvalidArgument("the two passwords differ; type the password again in both fields")
-    try:
-        validate_new_password(order.password.get_secret_value(), context_words)
-    except ValueError as error:
-        raise InvalidArgument(f"the password {error}") from None
-    # The same form must give the same request again, because the operator's passkey confirms the whole request.
-    salt = hmac.digest(session.csrf_token.encode(), f"salt {order.key(session)}".encode(), "sha256")
-    return hash_password(order.password.get_secret_value(), salt=salt)
 
 
 async def _refuse_demo_password(console: Console, name: str) -> None:
@@ -310,7 +279,9 @@ async def _refuse_demo_password(console: Console, name: str) -> None:
     config = console.config
     is_allowed = config.allow_demo_passwords or (config.demo and not config.exposures)
     if not is_allowed and await has_supplied_password(console.gateway, name):
-        raise InvalidArgument(f"{name} has a demo password, which everybody knows: reset the password first")
+        raise InvalidArgument(
+            f"{name} has a demo password, which everybody knows: secure the account first, which removes it"
+        )
 
 
 @router.post("/{name}/api-keys/{key_id}/revoke")

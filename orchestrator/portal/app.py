@@ -15,6 +15,7 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.output.html import STATIC_FOLDER
 from orchestrator.portal import (
     account,
+    activation,
     api_keys,
     approval,
     checkout,
@@ -46,6 +47,7 @@ CUSTOMER_SCREENS = Screens(
             sessions,
             passkeys,
             oidc,
+            activation,
             security,
             account,
             webhooks,
@@ -95,4 +97,6 @@ async def _respond_with_error(request: Request, error: Exception) -> Response:
         return problem.to_response()  # static/passkeys.js reads it
     if request.url.path.startswith(APPROVAL_PATH):
         return approval.respond_with_error(request, error)
+    if request.method == "POST" and request.url.path.startswith(activation.router.prefix):
+        return activation.respond_with_error(request, error)
     return await respond_with_error(request, error)

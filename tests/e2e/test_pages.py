@@ -33,7 +33,7 @@ from orchestrator.portal.app import create_app
 from orchestrator.portal.cookie_jar import flow_cookie_name
 from tests.support.authenticator import Authenticator
 from tests.support.fake_provider import fake_provider
-from tests.support.pages import HOSTILE, Visitor, read_events, serve_console
+from tests.support.pages import HOSTILE, Visitor, activate, open_link, read_events, serve_console
 from tests.support.registry import cached_hash
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -165,6 +165,7 @@ def read_csv(page):
 CUSTOMER, AUDITOR, OPERATOR = {"alice"}, {"eve"}, {"dave"}
 STAFF, PUBLIC = AUDITOR | OPERATOR, None
 ACCESS = {
+    "(GET|HEAD|POST) /activate(/password|/passkey)?": PUBLIC,
     "(GET|HEAD|POST) /login|POST /login/passkey|GET /login/{provider}(/callback)?": PUBLIC,
     "(GET|HEAD) /pay/{link}(/status)?|POST /pay/{link}/login": PUBLIC,
     "(GET|POST) /pay/{link}(/activity|/logout)?": CUSTOMER | STAFF,
@@ -429,15 +430,13 @@ def test_a_passkey_replaces_the_password_and_confirms_exactly_one_payment_or_app
     assert (state(form.submit(confirmation)), balance(cluster, f"{newcomer}@ICICI")) == ("receipt", 9_650)
 
 
-def test_an_operators_passkey_confirms_a_reset_and_no_longer_logs_in_once_it_is_removed(cluster, newcomer):
+def test_an_operators_passkey_confirms_a_link_and_no_longer_logs_in_once_it_is_removed(cluster, newcomer):
     owner = log_in(cluster, user := add_user(cluster, "ROLE_OPERATOR"))
     form = owner.get("/security").form("/passkeys", name="Phone", password=f"{user}123")
     lost = add_passkey(form)
     form.fields = {"csrf_token": owner.csrf_token("/"), "name": "Key"}
     kept = add_passkey(form, confirm(form, lost))
-    form = owner.get(f"/users/{newcomer}?verb=passwd").form(
-        password=NEW_PASSWORD, repeated=NEW_PASSWORD, reason="a"
-    )
+    form = owner.get(f"/users/{newcomer}?verb=invite").form(reason="a")
     assert form.submit(confirm(form, kept)).status == 200
     page = owner.get("/security").form("/rename", name="Lost").submit().follow()
     assert page.texts("li bdi") == ["Lost", "Key"]
@@ -879,32 +878,40 @@ def test_an_operator_deposits_freezes_and_closes_and_the_owner_does_not_see_why(
 
 
 def user_form(operator, user, verb, **query):
-    """Return the form that confirms a change to a user, with every password that it asks for."""
+    """Return the form that confirms a change to a user, which may ask only for the operator's password."""
     page = operator.get(f"/users/{user}", verb=verb, **query)
-    passwords = {"operator_password": "dave123", "password": NEW_PASSWORD, "repeated": NEW_PASSWORD}
+    passwords = {"operator_password": "dave123"}
     typed = {field.name: passwords[field.name] for field in page.select("[type=password]")}
     return page.form(reason=HOSTILE, **typed)
 
 
-def test_a_user_is_added_once_and_the_password_is_neither_shown_nor_stored(cluster, visit):
+def invite(operator, user):
+    """Return the URL of a new activation link."""
+    return user_form(operator, user, "invite").submit().texts(".secret")[0]
+
+
+def test_a_user_is_added_once_and_neither_the_link_nor_the_password_is_shown_again_or_logged(cluster, visit):
     dave = visit("dave")
     for query in ("name=bob", "name=a+b", "name=frank&bank=HDFC&opening=1.234"):
         assert dave.get(f"/users/_new?verb=add&{query}").status == 400
     form = user_form(dave, "_new", "add", name="Frank", bank=["HDFC", "ICICI"], opening=["", "1,250.5"])
-    assert form.submit(repeated="a typing error").status == 400
-    assert form.submit(password="frank2024!", repeated="frank2024!").status == 400
     assert form.submit(operator_password="").status == 403
     with cluster.gateway.losing_responses("admin.AddUser"):
         assert form.submit().status == 503
     receipt = form.submit()
     assert shlex.split(receipt.texts(".command")[0])[-4:] == ["--reason", HOSTILE, "--by", "dave"]
-    assert form.submit(password=NEW_PASSWORD[::-1], repeated=NEW_PASSWORD[::-1]).status == 422
+    assert not receipt.select(".secret")
+    form = receipt.follow(".notice a").form(reason="the response was lost", operator_password="dave123")
+    [url] = form.submit().texts(".secret")
+    token = urlsplit(url).fragment
+    assert token not in form.submit().text + dave.get("/users/frank").text + dave.get("/audit-log").text
+    receipt = activate(url, NEW_PASSWORD)
     [account] = find_user(cluster, "frank").accounts
     assert (account.bank, account.opening_minor) == ("ICICI", 125_050)
     assert log_in(cluster, "frank", NEW_PASSWORD).get("/").location == "/account"
     assert NEW_PASSWORD not in receipt.text
     logs = b"".join(log.read_bytes() for log in cluster.config.folder.logs.rglob("*.*"))
-    assert not re.search(f"{NEW_PASSWORD}|dave123|argon2".encode(), logs)
+    assert not re.search(f"{token}|{NEW_PASSWORD}|dave123|argon2".encode(), logs)
 
 
 @pytest.mark.parametrize(
@@ -913,8 +920,7 @@ def test_a_user_is_added_once_and_the_password_is_neither_shown_nor_stored(clust
         ("end-sessions", True, "/account"),
         ("disable", True, None),
         ("secure", True, None),
-        ("passwd", False, None),
-        ("role", False, "/overview"),
+        ("role", False, None),
     ],
 )
 def test_only_an_operator_changes_access_which_ends_the_users_sessions(cluster, visit, verb, is_protective, home):
@@ -931,16 +937,55 @@ def test_only_an_operator_changes_access_which_ends_the_users_sessions(cluster, 
     assert (again and again.get("/").location) == home
 
 
-def test_a_password_reset_is_made_once_and_revokes_the_mandates_unless_they_are_kept(cluster, visit, newcomer):
-    dave, mandate_ids = visit("dave"), grant(cluster, newcomer, 2)
+def test_only_an_operator_creates_a_link_whose_use_ends_sessions_but_no_mandate(cluster, visit, newcomer):
+    dave, mandate_ids, owner = visit("dave"), grant(cluster, newcomer, 2), log_in(cluster, newcomer)
     dave.get(f"/users/{newcomer}").form(mandate_ids[0], reason="unknown merchant").submit()
-    for changes, status in (({"keep_mandates": "true"}, "active"), ({}, "revoked")):
-        form = user_form(dave, newcomer, "passwd")
-        form.submit(**changes)
-        assert [cluster.shop.mandate(mandate_id).status for mandate_id in mandate_ids] == ["revoked", status]
-    owner = log_in(cluster, newcomer, NEW_PASSWORD)
-    assert (form.submit().status, is_logged_in(owner)) == (200, True)
-    assert (user_form(dave, newcomer, "passwd").submit().status, is_logged_in(owner)) == (200, False)
+    form = user_form(dave, newcomer, "invite")
+    for other in ("alice", "eve"):
+        own = {"csrf_token": visit(other).csrf_token("/"), "operator_password": f"{other}123"}
+        assert visit(other).post(form.url, **form.fields | own).code == "permission_denied"
+    assert form.submit(operator_password="").status == 403
+    [url] = form.submit().texts(".secret")
+    assert is_logged_in(owner)
+    assert (activate(url, NEW_PASSWORD).status, is_logged_in(owner), log_in(cluster, newcomer)) == (
+        200,
+        False,
+        None,
+    )
+    assert [cluster.shop.mandate(mandate_id).status for mandate_id in mandate_ids] == ["revoked", "active"]
+    assert not form.submit().select(".secret")
+
+
+def test_a_link_survives_previews_and_mistakes_and_every_bad_link_gets_the_same_page(cluster, visit):
+    user = add_user(cluster, "ROLE_CUSTOMER")
+    replaced, url = invite(visit("dave"), user), invite(visit("dave"), user)
+    bad = [open_link(link) for link in (replaced, url[:-3], url + HOSTILE + "é" * 300, f"{cluster.url}/activate#")]
+    assert open_link(url).texts("strong") == [user]
+    form = open_link(url).form(new_password=NEW_PASSWORD, repeated=NEW_PASSWORD)
+    refused = [form.submit(repeated="a typing error"), form.submit(new_password="password1", repeated="password1")]
+    with cluster.gateway.down():
+        refused.append(form.submit())
+    assert [page.status for page in refused] == [400, 400, 503]
+    assert not any("HX-Retarget" in page.headers for page in refused), "the form stays"
+    assert (form.submit().status, dict(form.visitor.cookies)) == (200, {})
+    [(status, text)] = {(page.status, page.text) for page in (*bad, open_link(url), form.submit())}
+    assert (status, user in text) == (404, False)
+
+
+def test_a_console_for_customers_accepts_only_the_links_of_customers(cluster, visit):
+    for role, statuses in (("ROLE_CUSTOMER", [200, 404]), ("ROLE_AUDITOR", [403, 200])):
+        url = invite(visit("dave"), add_user(cluster, role))
+        links = url.replace(cluster.url, cluster.console_url), url
+        assert [activate(link, NEW_PASSWORD).status for link in links] == statuses
+
+
+def test_a_link_registers_a_passkey_and_survives_one_from_another_site(cluster, visit):
+    form = open_link(invite(visit("dave"), user := add_user(cluster, "ROLE_CUSTOMER"))).form("/passkey")
+    for device, status in ((Authenticator("https://example.org"), 403), (Authenticator(cluster.url), 200)):
+        created = device.create(form.submit().response.json()["options"])
+        assert form.submit({"X-Passkey-Created": created}).status == status
+    login = form.visitor.get("/login").form("/login/passkey")
+    assert (login.submit(confirm(login, device)).status, log_in(cluster, user)) == (200, None)
 
 
 def test_an_operator_sets_and_removes_limits_and_a_merchant_and_opens_an_account(cluster, visit, newcomer):
@@ -1046,7 +1091,7 @@ def test_a_proposed_user_is_shown_with_the_opening_balance_and_without_a_passwor
     waiting = form.submit()
     page = second_operator.get(waiting.attribute("a", "href"))
     assert "₹900.00" in page.text
-    assert not re.search(f"argon2|{NEW_PASSWORD}|dave123", waiting.text + page.text)
+    assert not re.search(f"argon2|{token}|{NEW_PASSWORD}|dave123", waiting.text + page.text)
     assert not cluster.admin.list_users(prefix="mule").users
 
 

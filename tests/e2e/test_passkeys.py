@@ -4,7 +4,6 @@ With SCREENSHOTS set to a folder, each page that is checked at a phone's width i
 """
 
 import os
-import re
 from contextlib import contextmanager
 from pathlib import Path
 from subprocess import PIPE, STDOUT
@@ -332,32 +331,79 @@ def test_a_removed_passkey_stays_removed_after_a_restore_and_a_recovery(cluster,
     cluster.run("audit")
 
 
+def choose_password(page, password):
+    for label in ("New password", "New password again"):
+        page.get_by_label(label, exact=True).fill(password)
+    button(page, "Set the password").click()
+
+
+def test_invited_users_choose_a_password_or_a_passkey_on_a_phone(cluster, log_in, open_page):
+    page, links, sent = log_in(cluster, "dave", "/"), [], []
+    for query in ("name=ivan", "name=heidi&role=operator"):
+        page.goto(f"/users/_new?verb=add&{query}")
+        confirm(page, "joined")
+        links.append(page.locator(".secret").inner_text())
+    look_at(page, "activation-link")
+    phone = open_page(cluster, "", "/login", viewport=PHONE)
+    phone.on("request", lambda request: sent.append(f"{request.url} {request.headers}"))
+    phone.goto(links[0])
+    choose_password(phone, "password1")
+    expect(phone.locator(".answer .notice")).to_be_visible()
+    look_at(phone, "activation-choice")
+    phone.get_by_role("link", name="Skip to the content").press("Enter")
+    expect(phone).to_have_url(links[0])
+    choose_password(phone, NEW_PASSWORD)
+    expect(phone.get_by_role("heading")).to_have_text("Your password is ready")
+    look_at(phone, "activation-done")
+    phone.reload()
+    expect(phone.get_by_role("heading")).to_have_text("This link does not work")
+    look_at(phone, "activation-used")
+
+    device = Device(phone)
+    phone.goto(links[1])
+    expect(phone.get_by_text("heidi")).to_be_visible()
+    expect(phone.locator("[type=password]")).to_have_count(0)
+    button(phone, "Create a passkey").click()
+    phone.get_by_role("link", name="Log in").click()
+    button(phone, "Log in with a passkey").click()
+    expect(button(phone, "Log out")).to_be_visible()
+    cluster.passkeys["heidi"] = device.credentials
+    assert not any(link.partition("#")[2] in request for link in links for request in sent)
+
+
 def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(cluster, log_in, open_page):
     with (cluster.folder / "cluster.yaml").open("a") as config:
         config.write("second_approver: true\n")
     cluster.run("apply")
-    cluster.run("user", "add", "heidi", "--role", "operator", stdin=NEW_PASSWORD)
-    second = open_page(cluster, "", "/login")
-    second.request.post("/login", form={"user": "heidi", "password": NEW_PASSWORD})
-    second.goto("/")
-    add_first_passkey(cluster, second, "heidi", NEW_PASSWORD)
-    page = log_in(cluster, "dave", "/users/heidi?verb=passwd")
-    expect(page.locator(".command")).to_have_text("./cluster user passwd heidi --remove-passkeys")
+    second = log_in(cluster, "heidi", "/")
+    page = log_in(cluster, "dave", "/users/heidi?verb=invite")
+    expect(page.locator(".command")).to_have_text("./cluster user invite heidi")
     assert "own proposals by logging in as dave" not in cluster.run("doctor", expect=None).stdout
     page.goto("/users/alice")
-    button(page, "Replace lost passkeys…").click()
-    for field in page.get_by_label(re.compile("^Password")).all():
-        field.fill(NEW_PASSWORD)
+    button(page, "Create an activation link…").click()
     confirm(page, "she lost her phone")
     second.goto(page.get_by_role("link", name="View the proposal").get_attribute("href"))
-    expect(second.get_by_text("All of the user's passkeys are removed")).to_be_visible()
+    expect(second.get_by_text("activation link").first).to_be_visible()
     look_at(second, "proposal")
     second.evaluate(CANCEL_ONCE)
     button(second, "Accept").click()
     expect(second.locator(".passkey-problem")).to_be_visible()
-    cluster.run("shell", "-u", "alice", "-e", "balance", password=NEW_PASSWORD, expect=1)
+    expect(second.locator(".secret")).to_have_count(0)
     button(second, "Accept").click()
-    expect(second.get_by_text("Accepted by heidi.")).to_be_visible()
+    code = second.locator(".secret").inner_text()
+    page.get_by_role("link", name="View the proposal").click()
+    expect(page.get_by_text("Accepted by heidi.")).to_be_visible()
+    page.get_by_role("button", name="activation link").click()
+    phone = open_page(cluster, "", page.locator(".secret").inner_text(), viewport=PHONE)
+    phone.get_by_label("Activation code").fill("00000-00000")
+    look_at(phone, "activation-code")
+    button(phone, "Continue").click()
+    expect(phone.get_by_role("heading")).to_contain_text("does not work")
+    look_at(phone, "activation-wrong-code")
+    phone.get_by_label("Activation code").fill(code.lower())
+    button(phone, "Continue").click()
+    choose_password(phone, NEW_PASSWORD)
+    expect(phone.get_by_role("heading")).to_have_text("Your password is ready")
     cluster.run("shell", "-u", "alice", "-e", "balance", password=NEW_PASSWORD)
 
 

@@ -213,3 +213,17 @@ class Visitor:
     def copy(self) -> "Visitor":
         """Return another browser that has the same cookies."""
         return Visitor(self.url, httpx.Cookies(self.cookies))
+
+
+def open_link(url: str) -> Page:
+    """Open an activation link in a new browser, and send its token as the page's script does."""
+    origin, token = url.split("/activate#")
+    return Visitor(origin).get("/activate").form(token=token).submit()
+
+
+def activate(url: str, password: str, code: str = "") -> Page:
+    """Set a password with an activation link. The status is 200, or 404 if the link or the code is invalid."""
+    origin, token = url.split("/activate#")
+    return Visitor(origin).post(
+        "/activate/password", token=token, code=code, new_password=password, repeated=password
+    )
