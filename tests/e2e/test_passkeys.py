@@ -393,7 +393,6 @@ def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(clu
     code = second.locator(".secret").inner_text()
     page.get_by_role("link", name="View the proposal").click()
     expect(page.get_by_text("Accepted by heidi.")).to_be_visible()
-    page.get_by_role("button", name="activation link").click()
     phone = open_page(cluster, "", page.locator(".secret").inner_text(), viewport=PHONE)
     phone.get_by_label("Activation code").fill("00000-00000")
     look_at(phone, "activation-code")
