@@ -88,6 +88,13 @@ def test_a_replica_of_the_console_can_have_an_audience_of_its_own(config):
     assert [node.name for node in plan.nodes if "--customers-only" in node.command] == ["console-1"]
 
 
+def test_an_activation_link_leads_to_a_replica_that_admits_its_user(config):
+    replicas = "['localhost:1080', {address: 'localhost:1081', audience: everyone}]"
+    console = config(f"console: {{audience: customers, replicas: {replicas}}}").console
+    assert console.activation_url("abc") == "http://localhost:1080/activate#abc"
+    assert console.activation_url("abc", is_staff=True) == "http://localhost:1081/activate#abc"
+
+
 def test_the_payment_timeout_reaches_every_node_and_the_command_itself(config):
     plan = make_plan(config("gateway: {payment_timeout: 1m}\napi: {address: 'localhost:1003'}"))
     timeouts = {node.name: node.command[node.command.index("--payment-timeout") + 1] for node in plan.nodes}
