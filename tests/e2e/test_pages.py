@@ -1091,7 +1091,7 @@ def test_a_proposed_user_is_shown_with_the_opening_balance_and_without_a_passwor
     waiting = form.submit()
     page = second_operator.get(waiting.attribute("a", "href"))
     assert "₹900.00" in page.text
-    assert not re.search(f"argon2|activate#|dave123", waiting.text + page.text)
+    assert not re.search("argon2|activate#|dave123", waiting.text + page.text)
     assert not cluster.admin.list_users(prefix="mule").users
 
 
