@@ -236,6 +236,8 @@ class Checkout(Amount):
     return_url: str
     """The merchant's page to which the payer should be sent afterwards, or an empty string.
 
+    If the request is closed or names a payer, only its payer can see the URL, by passing ``as_payer``.
+
     The URL includes the query parameter ``payment_request=<request_id>``.
     """
     mandate: MandateTerms | None

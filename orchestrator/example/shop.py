@@ -25,7 +25,7 @@ import os
 import secrets
 import sqlite3
 import ssl
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import datetime
 from typing import Annotated, Any
@@ -71,6 +71,8 @@ sql("""CREATE TABLE IF NOT EXISTS orders (
 # Orders in an older database asked for calendar months. A repeated request must ask for the same period.
 if not sql("SELECT 1 FROM pragma_table_info('orders') WHERE name = 'period'"):
     sql("ALTER TABLE orders ADD COLUMN period DEFAULT 'month'")
+if not sql("SELECT 1 FROM pragma_table_info('orders') WHERE name = 'customer'"):
+    sql("ALTER TABLE orders ADD COLUMN customer")
 # Each attempt at a refund or at a month's charge. Its outcome is unknown, committed or declined.
 sql("""CREATE TABLE IF NOT EXISTS attempts (
     key PRIMARY KEY, order_id, purpose, outcome DEFAULT 'unknown', reason)""")
@@ -156,6 +158,23 @@ def noting_errors(errors: list[str]) -> Iterator[None]:
 # -- for customers --------------------------------------------------------------
 
 
+@app.middleware("http")
+async def identify_customer(request: Request, proceed: Callable[[Request], Awaitable[Response]]) -> Response:
+    """Give each browser a random ID in a cookie. A real shop would use its own sessions or logins."""
+    request.state.customer = request.cookies.get("customer") or secrets.token_hex(16)
+    response = await proceed(request)
+    # A request from another site may come without the cookie, and must not replace it.
+    if request.method == "GET" and request.url.path == "/":
+        is_https = request.url.scheme == "https"
+        response.set_cookie("customer", request.state.customer, 365 * 86_400, secure=is_https, httponly=True)
+    return response
+
+
+def is_own(request: Request, order_id: str) -> bool:
+    """Return whether this browser placed an order. Orders in an older database belong to no particular browser."""
+    return load(order_id)["customer"] in (request.state.customer, None)
+
+
 @app.get("/")
 def show_products() -> Response:
     """Show the products. Each button contains a new order ID, so a double click places only one order."""
@@ -163,36 +182,43 @@ def show_products() -> Response:
 
 
 @app.post("/orders/{order_id}")
-def place_order(order_id: Annotated[str, Path(pattern="^[0-9a-f]{32}$")], product: str) -> Response:
+def place_order(
+    request: Request, order_id: Annotated[str, Path(pattern="^[0-9a-f]{32}$")], product: str
+) -> Response:
     """Store the order, and send the customer to the approval page."""
     if product not in PRODUCTS:
         raise HTTPException(404)
     sql(
-        "INSERT OR IGNORE INTO orders (id, name, price, is_monthly, period) VALUES (?, ?, ?, ?, ?)",
+        "INSERT OR IGNORE INTO orders (id, name, price, is_monthly, period, customer) VALUES (?, ?, ?, ?, ?, ?)",
         order_id,
         *PRODUCTS[product],
         "anchored_month",
+        request.state.customer,
     )
+    if not is_own(request, order_id):
+        raise HTTPException(404)
     with noting_errors([]):
         refresh(order_id)
     return RedirectResponse(load(order_id)["url"] or f"/orders/{order_id}", 303)
 
 
 @app.get("/orders/{order_id}")
-def show_order(order_id: str) -> Response:
-    """Show an order.
+def show_order(request: Request, order_id: str) -> Response:
+    """Show an order to the browser that placed it.
 
-    This is the return URL, so it needs no session. It ignores the parameter `payment_request`, which anyone can
-    forge.
+    This is the return URL, which anyone who has the open payment link can see. It ignores the parameter
+    `payment_request`, which anyone can forge.
     """
     with noting_errors(errors := list[str]()):
         refresh(order_id)
-    return render("order", errors, order=load(order_id))
+    return render("order", errors, order=load(order_id)) if is_own(request, order_id) else render("other_browser")
 
 
 @app.post("/orders/{order_id}/cancel")
-def cancel_subscription(order_id: str) -> Response:
+def cancel_subscription(request: Request, order_id: str) -> Response:
     """Revoke the mandate. If the customer revokes it elsewhere instead, the shop receives a webhook."""
+    if not is_own(request, order_id):
+        raise HTTPException(404)
     with noting_errors(errors := list[str]()):
         if mandate_id := load(order_id)["mandate_id"]:
             api.post(f"/mandates/{mandate_id}/revoke").raise_for_status()
@@ -305,12 +331,14 @@ PAGES = {
   {% if order.status == "open" %}<a class="button" href="{{ order.url or '/orders/' ~ order.id }}">Continue</a>
   {% elif order.status == "active" %}{{ button("/orders/" ~ order.id ~ "/cancel", "Cancel the subscription") }}
   {% endif %}
-</section><p>Keep the address of this page to see your order again.</p>{% endblock %}""",
+</section><p>Keep the address of this page to see your order again in this browser.</p>{% endblock %}""",
+    "other_browser": """{% extends "base" %}{% block main %}<h1>Continue where you placed your order</h1>
+<p>We show an order only in the browser that placed it. If you have paid, do not pay again.</p>{% endblock %}""",
     "staff": """{% extends "base" %}{% block main %}<h1>Orders</h1>
 {% for error in errors %}<p>{{ error }}</p>{% endfor %}
 {{ button(url ~ "/charge", "Charge what is due") }}
 {% for order in orders %}<section>{{ heading(order.name, order.price) }}
-  <p><a href="/orders/{{ order.id }}">{{ order.id[:8] }}</a>: {{ order.status }}</p>{{ history(order) }}
+  <p>{{ order.id[:8] }}: {{ order.status }}</p>{{ history(order) }}
   {% if order.status == "paid" and "committed" not in attempts(order.id)|map(attribute="outcome") %}
   {{ button(url ~ "/refund/" ~ order.id, "Refund") }}{% endif %}
 </section>{% endfor %}{% endblock %}""",

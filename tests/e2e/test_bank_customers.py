@@ -16,6 +16,7 @@ from playwright.sync_api import expect
 
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.ports import reserve_port
+from tests.e2e.test_passkeys import Device
 from tests.support.browser import assert_finished, button
 from tests.support.running_cluster import RunningCluster, call
 from tests.support.tools import require_programs, skip_for_lack_of
@@ -180,6 +181,30 @@ def test_a_customer_creates_an_api_key_without_a_password_and_is_logged_out_when
     assert as_hdfc(cluster, "remove", "chris") == {"chris": "removed"}
     page.reload()
     expect(page.get_by_role("heading", name="Log in")).to_be_visible()
+
+
+def test_a_customer_adds_a_passkey_after_a_new_login_and_a_stolen_cookie_then_pays_nothing(
+    cluster, open_page, link
+):
+    as_hdfc(cluster, "enrol", "cora", "--subject", "c-1006")
+    cluster.run("account", "deposit", "cora@HDFC", "500", "--id", "cash-2", "--reason", "cash")
+    page, thief = open_page(cluster, "", "/security", **PHONE), open_page(cluster, "", "/login")
+    Device(page), Device(thief)
+    log_in(page, "Log in with HDFC", "c-1006")
+    log_in(page, "Log in again to add a passkey", "c-1006", is_first=False)
+    page.get_by_label("Name of the passkey").fill("Phone")
+    assert_finished(page)
+    thief.context.add_cookies(page.context.cookies(cluster.console_url))
+    thief.goto(page.url)
+    expect(thief.get_by_role("link", name="Log in again to add a passkey")).to_be_visible()
+    button(page, "Add a passkey").click()
+    expect(page.get_by_role("list", name="Passkeys")).to_contain_text("Phone")
+    assert_finished(page)
+    thief.context.add_cookies(page.context.cookies(cluster.console_url))
+    for visitor, outcome in (thief, "Nothing was confirmed"), (page, "You paid"):
+        visitor.goto(link)
+        button(visitor, "Pay ₹250.00").click()
+        expect(visitor.get_by_role("main")).to_contain_text(outcome)
 
 
 def test_a_restore_keeps_later_enrolments_and_removals_and_no_log_has_the_secret(cluster, open_page):

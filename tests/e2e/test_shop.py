@@ -27,7 +27,7 @@ TEA_MINOR, CLUB_MINOR = 49_900, 19_900
 
 
 class Shop:
-    """The shop's process, and a visitor who keeps no cookies."""
+    """The shop's process, and a customer who visits it."""
 
     def __init__(self, cluster):
         self.cluster, self.port = cluster, cluster.ports["8000"]
@@ -58,8 +58,9 @@ class Shop:
         finally:
             self.start()
 
-    def call(self, method, path, **options):
-        return httpx.request(method, self.url + path, trust_env=False, timeout=60, **options)
+    def call(self, method, path, customer="regular", **options):
+        cookies = {"customer": customer}
+        return httpx.request(method, self.url + path, cookies=cookies, trust_env=False, timeout=60, **options)
 
     def order(self, product="tea", order=""):
         """Return the path of an order, and where its customer is sent."""
@@ -164,16 +165,20 @@ def test_an_order_is_not_paid_because_its_return_url_was_visited(shop, alice):
 def test_a_dear_order_is_not_paid_by_replaying_the_return_url_of_a_cheap_one(shop, alice):
     (cheap, link), (dear, _) = shop.order("tea"), shop.order("pot")
     approve(alice, link)
-    return_url = alice.checkout(link).return_url
+    return_url = alice.checkout(link, as_payer=True).return_url
     assert (shop.status(return_url), shop.status(return_url.replace(cheap, dear))) == ("paid", "open")
     shop.order("pot", cheap)
     assert "₹499.00" in shop.call("GET", cheap).text
 
 
-def test_a_payer_who_returns_without_the_shops_session_sees_the_paid_order(shop, alice):
-    _, link = shop.order()
+def test_only_the_browser_that_placed_an_order_sees_or_cancels_it(shop, alice):
+    order, link = shop.order()
     approve(alice, link)
-    assert shop.status(alice.checkout(link).return_url) == "paid"
+    for stranger in ("", "another"):
+        assert shop.call("POST", f"{order}?product=tea", stranger).status_code == 404
+        assert shop.call("POST", f"{order}/cancel", stranger).status_code == 404
+        assert "Darjeeling" not in shop.call("GET", order, stranger).text
+    assert shop.stored_status(order) == shop.status(order) == "paid"
 
 
 def test_a_webhook_completes_an_order_whose_customer_never_returns(shop, alice):

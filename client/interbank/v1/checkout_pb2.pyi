@@ -452,7 +452,8 @@ class Checkout(google.protobuf.message.Message):
     return_url: builtins.str
     """The URL to which the payer should be sent afterwards. It is the request's `return_url` with the query
     parameter `payment_request=REQUEST_ID` added. It is empty if the request has no return URL, or if the URL's
-    origin is no longer registered for the merchant.
+    origin is no longer registered for the merchant. It is shown only to a caller who may still pay the request,
+    or who has paid it. `GetCheckout` therefore omits it if the request is closed or names a payer.
     """
     url: builtins.str
     """The request's link, in the form in which the gateway publishes it."""

@@ -28,6 +28,7 @@ from interbank_http import ApiError, Declined, InvalidWebhook, SettingsError, fr
 from payments import PaymentError, PaymentStatus, RedirectNeeded, get_payment_model
 from payments.core import BasicProvider, get_base_url, provider_factory
 
+from payments_interbank import browser
 from payments_interbank.models import KeySequence
 from payments_interbank.state import PAID, UNPAID, PaymentRequest, expected_state, is_obsolete
 
@@ -102,13 +103,15 @@ class InterbankProvider(BasicProvider):
         """Raise ``RedirectNeeded`` to send the customer to the gateway's approval page.
 
         If the payment can no longer be approved, the customer is sent to the shop's success or failure page
-        instead.
+        instead. Call this method only for the payment's own customer, because the payment's token is not secret.
         """
         with _locked(payment):
             if payment.status in UNPAID and not payment.transaction_id:
                 self._create_request(payment)
             request = self._synchronize(payment)
-        raise RedirectNeeded(request["url"] if request and payment.status in UNPAID else _outcome_url(payment))
+        if request and payment.status in UNPAID:
+            raise RedirectNeeded(browser.start_url(payment, self.get_return_url(payment), request["url"]))
+        raise RedirectNeeded(_outcome_url(payment))
 
     def get_token_from_request(self, payment, request: HttpRequest) -> str:
         """Verify a webhook, and return the token of the payment that it concerns."""
@@ -125,18 +128,27 @@ class InterbankProvider(BasicProvider):
         return token
 
     def process_data(self, payment, request: HttpRequest) -> HttpResponse:
-        """Handle a webhook or the customer's return. A customer who returns without paying cancels the payment."""
+        """Handle a webhook, or the customer's departure or return.
+
+        A customer who returns without paying cancels the payment. Any browser other than the one that began the
+        payment cancels nothing, and is not sent to the shop's success or failure page.
+        """
         is_return = request.method == "GET"
         if (provider := provider_of(payment)) is None:
             logger.error("Payment %s has an event at the gateway, but now uses another provider.", payment.pk)
             return HttpResponse(status=HTTPStatus.NO_CONTENT)
+        if is_return and payment.status in UNPAID and (departure := browser.start(payment, request)):
+            return departure
+        is_customer = is_return and browser.has_started(payment, request)
         try:
-            provider.synchronize(payment, cancel_if_open=is_return)
+            provider.synchronize(payment, cancel_if_open=is_customer)
         except PaymentError as error:
             logger.warning("Payment %s could not be updated: %s", payment.pk, error)
             if not is_return or payment.status in UNPAID:
                 # The customer may have paid, so the shop's page for a failure would invite a second payment.
                 return render(request, "payments_interbank/pending.html", status=HTTPStatus.SERVICE_UNAVAILABLE)
+        if is_return and not is_customer:
+            return render(request, "payments_interbank/other_browser.html")
         return redirect(_outcome_url(payment)) if is_return else HttpResponse(status=HTTPStatus.NO_CONTENT)
 
     def synchronize(self, payment, *, cancel_if_open: bool = False) -> None:

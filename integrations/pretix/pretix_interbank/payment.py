@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 
 RETURN_TAG = "plugins:pretix_interbank"
 """The tag with which the secret in the return URL is derived from the order's own secret."""
+SESSION_KEY = "interbank_order_{}"
+"""With an order's primary key, this marks the browser session that began a payment for the order."""
 UNCHECKED = (
     "The Interbank settings have not been checked for this event's currency and domain, so customers cannot choose"
     " this payment method. Enable it and save its settings."
@@ -142,6 +144,7 @@ class Interbank(BasePaymentProvider):
         return True
 
     def execute_payment(self, request: HttpRequest, payment: OrderPayment) -> str | None:
+        request.session[SESSION_KEY.format(payment.order_id)] = True
         try:
             link = self._create_link(payment)
         except Error as error:

@@ -17,14 +17,17 @@ from pretix.multidomain.urlreverse import eventreverse
 from interbank_http import Error, InvalidWebhook, verify_webhook
 from pretix_interbank import PROVIDER
 from pretix_interbank.connection import EVENT_TYPES, webhook_secret
-from pretix_interbank.payment import RETURN_TAG
+from pretix_interbank.payment import RETURN_TAG, SESSION_KEY
 from pretix_interbank.synchronize import OPEN_STATES, follow_hint, synchronize
 
 logger = logging.getLogger(__name__)
 
 
 def return_to_order(request: HttpRequest, code: str, secret: str, **_: str) -> HttpResponse:
-    """Bring an order up to date, and show it. The customer needs no session, and may use another browser."""
+    """Bring an order up to date, and show it if this browser session began the payment.
+
+    Anyone who has an open payment link can see the return URL, so the URL alone must not lead to the tickets.
+    """
     try:
         order = request.event.orders.get_with_secret_check(code, secret, RETURN_TAG, secret_length=32)
     except Order.DoesNotExist:
@@ -41,6 +44,9 @@ def return_to_order(request: HttpRequest, code: str, secret: str, **_: str) -> H
             "We have received your payment, but your order was no longer valid. Please contact the organizer, who"
             " can reinstate the order or refund you.",
         )
+    if not request.session.get(SESSION_KEY.format(order.pk)):
+        messages.info(request, "To see your order and its payment, open the link in the email that we sent you.")
+        return redirect(eventreverse(request.event, "presale:event.index"))
     url = eventreverse(request.event, "presale:event.order", {"order": order.code, "secret": order.secret})
     return redirect(f"{url}?paid=yes" if order.status == Order.STATUS_PAID else url)
 

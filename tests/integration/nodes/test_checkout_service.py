@@ -88,6 +88,20 @@ def parties(nodes):
     assert nodes.audit().findings == []
 
 
+def test_only_the_payer_sees_the_return_url_of_a_closed_request(parties):
+    bob, alice, stranger, anybody = parties
+
+    def seen(request):
+        own = [user("GetOwnCheckout", link=request.url) for user in (alice, stranger)]
+        return [bool(view.checkout.return_url) for view in (*own, anybody("GetCheckout", link=request.url))]
+
+    paid, cancelled = (bob.create(return_url="https://shop.example/tickets") for _ in range(2))
+    assert seen(paid) == [True, True, True]
+    alice.approve(paid)
+    bob("CancelPaymentRequest", request_id=cancelled.request_id)
+    assert (seen(paid), seen(cancelled)) == ([True, False, False], [False, False, False])
+
+
 def test_a_purchase_is_told_to_each_party_without_the_others_private_fields(parties):
     bob, alice, _, anybody = parties
     starts = [each("ListEvents", after="now").cursor for each in (bob, alice)]
@@ -100,6 +114,8 @@ def test_a_purchase_is_told_to_each_party_without_the_others_private_fields(part
         "tea",
         OPEN,
     )
+    assert not view.return_url
+    view = alice("GetOwnCheckout", link=created.url).checkout
     assert view.return_url == f"https://shop.example/done?a=1&payment_request={created.request_id}#top"
     assert [*alice.events(starts[1])] == []
     paid = alice.approve(created, payment_id=payment_id_from_key("mine"), idempotency_key="mine")

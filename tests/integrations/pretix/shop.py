@@ -170,7 +170,7 @@ class Shop:
 
     def checkout(self, code):
         """Return what the approval page shows: the request's ``status`` and ``return_url``."""
-        return self.cluster.customer.checkout(self.links[code])
+        return self.cluster.customer.checkout(self.links[code], as_payer=True)
 
     def order(self, code, event="festival"):
         return self.rest("GET", f"orders/{code}/", event=event)

@@ -311,6 +311,15 @@ def test_a_return_without_a_payment_proves_nothing(shop):
     assert shop.states(code) == ("n", ["created"], [])
 
 
+def test_the_return_url_leads_to_the_tickets_only_in_the_session_that_began_the_payment(shop, customer):
+    code = shop.paid_order()
+    return_url, secret = shop.checkout(code).return_url, shop.order(code)["secret"]
+    customer.goto(return_url)
+    expect(customer.get_by_text("open the link in the email")).to_be_visible()
+    assert secret not in customer.url + customer.content()
+    assert secret in shop.http.get(return_url).headers["location"]
+
+
 def test_duplicate_webhooks_that_race_the_return_confirm_once(shop):
     code = shop.open_order()
     with shop.losing_webhooks(code) as lost:

@@ -18,12 +18,18 @@ def home(request):
     payment = Payment.objects.create(
         variant="interbank", description="Green tea, 500 g", total=Decimal("499.00"), currency="INR"
     )
+    request.session["payments"] = [*request.session.get("payments", []), payment.token]
     return redirect("pay", payment.token)
+
+
+def own_payment(request, token):
+    """Return a payment that this session created. The token alone is no proof, because the link reveals it."""
+    return get_object_or_404(Payment, token=token, token__in=request.session.get("payments", []))
 
 
 def pay(request, token):
     """Send the customer to the gateway's approval page."""
-    payment = get_object_or_404(Payment, token=token)
+    payment = own_payment(request, token)
     try:
         payment.get_form()
     except RedirectNeeded as target:
@@ -35,4 +41,4 @@ def pay(request, token):
 
 def order(request, token):
     """Show the status of a payment."""
-    return render(request, "shop/page.html", {"payment": get_object_or_404(Payment, token=token)})
+    return render(request, "shop/page.html", {"payment": own_payment(request, token)})

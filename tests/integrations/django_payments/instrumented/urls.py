@@ -53,7 +53,11 @@ def pausing_before_full_save(payment):
 def run(request):
     """Run ``code`` with a freshly loaded ``payment``. Respond with its variable ``result``, or with its error."""
     call = json.loads(request.body)
-    names = {**globals(), "payment": Payment.objects.filter(token=call["token"]).first()}
+    names = {
+        **globals(),
+        "session": request.session,
+        "payment": Payment.objects.filter(token=call["token"]).first(),
+    }
     try:
         exec(call["code"], names)
     except PaymentError as error:
