@@ -141,7 +141,7 @@ console:
 # To send webhooks and the calls to OpenID Connect providers through an HTTP proxy, add an `outgoing_proxy` section.
 # See docs/how-to/configuration.md.
 
-# Whether operators and auditors who log in with a password must add a passkey before they can do anything else.
+# Whether operators and auditors must add a passkey before they can do anything else.
 # See docs/how-to/passkeys.md.
 # require_staff_passkeys: false
 

@@ -904,8 +904,8 @@ class ClusterConfig(_Section):
     are ignored. By default, the gateway and the API connect directly.
     """
     require_staff_passkeys: bool = False
-    """Whether an operator or an auditor who logs in with a password must add a passkey before they can do anything
-    else. Staff who log in through `staff_oidc` are not affected. The value `true` requires a console whose
+    """Whether an operator or an auditor must add a passkey before they can do anything
+    else. This includes staff who log in through `staff_oidc`. The value `true` requires a console whose
     `address` or `public_url` has a host name, because browsers do not allow passkeys at IP addresses. The default
     is `false`.
 
