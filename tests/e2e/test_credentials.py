@@ -56,9 +56,11 @@ def pems(cluster, name):
     return [path.read_bytes() for path in (folder.ca_certificate, folder.key(name), folder.certificate(name))]
 
 
-def dial(cluster, certificate, node="gateway"):
+def dial(cluster, certificate, node="gateway", pair=None):
+    """Connect with the current key and certificate of that name, or with an earlier ``pair`` of them."""
     name = f"{node if node == 'gateway' else f'{node.lower()}.bank'}.payments.local"
-    credentials = grpc.ssl_channel_credentials(*pems(cluster, certificate))
+    ca, *current = pems(cluster, certificate)
+    credentials = grpc.ssl_channel_credentials(ca, *(pair or current))
     options = [("grpc.ssl_target_name_override", name)]
     return grpc.secure_channel(cluster.handle.config.addresses[node], credentials, options)
 

@@ -185,8 +185,8 @@ class Reader:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
-# The page that is left out has tests of its own.
-@pages_with("console", "session", "python", but=("postgresql.md",))
+# The pages that are left out have tests of their own.
+@pages_with("console", "session", "python", but=("incident-response.md", "postgresql.md"))
 def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     commands = "".join(block for language, block in code_blocks(page) if language == "console")
     require_programs(*(name for name in ("grpcurl", "jq", "node", "psql") if re.search(rf"\b{name} ", commands)))
