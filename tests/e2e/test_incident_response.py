@@ -23,10 +23,11 @@ from tests.e2e.test_credentials import CODE, audited, call, dial
 from tests.e2e.test_docs import ROOT, Reader
 from tests.e2e.test_takeover import TERMS
 from tests.e2e.test_webhooks import Customer
-from tests.support import running_cluster, webhooks
+from tests.support import webhooks
 from tests.support.authenticator import Authenticator, read_challenge
 from tests.support.databases import connect
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
 
@@ -316,8 +317,9 @@ def abuse_operators_key(cluster, directory, operator):
     cluster.run("export", "operator", str(directory))
     config = directory / "cluster.yaml"
     config.write_text(config.read_text().replace("second_approver: true", "second_approver: false"))
+    decline_safeguards(config)
     for command in ["apply"], ["user", "add", operator, "--role", "operator"]:
-        running_cluster.call(directory, *command, stdin=NEW_PASSWORD).check_returncode()
+        cluster.run(*command, "-f", str(config), stdin=NEW_PASSWORD)
 
     def remains():
         login = browse(cluster, payment_pb2, "PaymentService/Login", user=operator, password=NEW_PASSWORD)
@@ -339,7 +341,7 @@ def test_a_thief_with_all_keys_keeps_nothing(cluster, take_over, steal_key, tmp_
     thief, stolen = take_over("bob"), {name: steal_key(name) for name in PRIVILEGED_CALLS}
     remains = abuse_operators_key(cluster, tmp_path / "stolen", "trudy")
     planted = str(tmp_path / "planted")
-    running_cluster.call(tmp_path / "stolen", "backup", planted).check_returncode()
+    cluster.run("backup", planted, "-f", str(tmp_path / "stolen/cluster.yaml"))
     hmac_keys = {path.read_bytes() for path in cluster.handle.folder.hmac_keys}
 
     follow(cluster, "Recover from the theft of all keys", *BACKUP)
