@@ -203,7 +203,7 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
     if request.is_disabled or request.HasField("role") or request.HasField("subject"):
         effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
         details.insert(-1, ("Side effects", effect))
-    if user.role == Role.CUSTOMER and request.HasField("role") and request.role != user.role:
+    if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
         details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
     return Description(f"Change the {user.role.name.lower()} {user.name}: {subjects}", details)
 
