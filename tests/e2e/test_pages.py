@@ -935,6 +935,9 @@ def test_only_an_operator_changes_access_which_ends_the_users_sessions(cluster, 
     assert (form.submit().status, is_logged_in(victim)) == (200, False)
     again = log_in(cluster, user)
     assert (again and again.get("/").location) == home
+    if verb == "role":  # A promotion removes the password.
+        activate(invite(visit("dave"), user), NEW_PASSWORD)
+        assert log_in(cluster, user, NEW_PASSWORD).get("/").location == "/overview"
 
 
 def test_only_an_operator_creates_a_link_whose_use_ends_sessions_but_no_mandate(cluster, visit, newcomer):
