@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import pytest
 
-from interbank.v1 import api_key_pb2, checkout_pb2, payment_pb2
+from interbank.v1 import admin_pb2, api_key_pb2, checkout_pb2, payment_pb2
 from nodes.core.passkeys import PASSKEYS_MAX
 from nodes.core.roles import Role
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
@@ -165,6 +165,21 @@ async def test_a_passkey_gives_no_lasting_access_if_the_providers_logins_are_nev
     await switch.add_further(carol, device)
     with pytest.raises(PermissionDenied, match="fresh login"):
         await switch.call(carol, "CreateApiKey", name="Shop", scopes=["SCOPE_READ"])
+
+
+async def test_a_providers_user_replaces_a_lost_passkey_through_an_activation_link(switch):
+    await switch.enrolling.enrol("HDFC", carol="subject")
+    (on_lost_phone, lost), new = await switch.add_first_at("HDFC"), Authenticator(ORIGIN)
+    order = admin_pb2.ChangeUserRequest(name="carol", invite=True, actor="priya", reason="lost phone")
+    token = (await switch.gateway.call("ChangeUser", order)).link.token
+    checked = await switch.call(CONSOLE, "CheckActivation", token=token, origin=ORIGIN)
+    await switch.call(CONSOLE, "Activate", new.create(checked.passkey_options), token=token, name="Phone")
+    with pytest.raises(Unauthenticated):
+        switch.as_token(on_lost_phone.token)
+    carol = switch.as_token(await switch.enrolling.log_in("HDFC", "subject"))
+    with pytest.raises(PermissionDenied):
+        await switch.add_further(carol, lost)
+    await switch.add_further(carol, new)
 
 
 async def test_a_relinked_customer_has_no_passkey(switch):
