@@ -7,6 +7,7 @@ import signal
 import pytest
 from playwright.sync_api import expect
 
+from interbank import Unauthenticated
 from nodes.security.passwords import hash_password
 from tests.support.browser import assert_finished, button, confirm, is_submission
 from tests.support.failpoints import held_at
@@ -115,6 +116,19 @@ def test_a_refusal_by_the_bank_is_explained_to_both_operators(cluster, open_page
     )
     send_again(dave)
     expect(dave.locator(".answer")).to_contain_text("Declined: the available balance is less than that")
+
+
+def test_securing_locks_a_user_out_and_the_command_to_enable_them_restores_their_key(cluster, open_page):
+    with cluster.client("charlie") as charlie:
+        charlie.create_api_key("till", "read", password="charlie123")
+    dave = open_page(cluster, "dave", "/users/charlie?verb=secure")
+    confirm(dave, "false alarm")
+    assert proposal_link(dave)
+    with pytest.raises(Unauthenticated):
+        cluster.client("charlie")
+    cluster.run("user", "enable", "charlie")
+    with cluster.client("charlie") as charlie:
+        assert [key.status for key in charlie.api_keys()] == ["active"]
 
 
 def test_it_takes_two_operators_to_close_a_window_and_to_settle_it(cluster, open_page):

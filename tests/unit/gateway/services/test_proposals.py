@@ -21,10 +21,12 @@ from interbank.v1.payment_pb2 import (
     TRANSACTION_KIND_PAYMENT,
     TRANSACTION_KIND_WITHDRAWAL,
 )
+from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.roles import Role
 from nodes.gateway.auth.second_approver import ApprovalGate, may_need_approval
 from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.proposals import (
     LIFETIME_S,
@@ -40,6 +42,7 @@ from nodes.wire.codec import votes_to_proto
 from tests.support.registry import banks_request
 from tests.support.timing import Clock
 from tests.unit.gateway.administered import BANKS, hash_cheaply
+from tests.unit.gateway.auth.test_api_keys import Keys
 from tests.unit.gateway.enrolling import CONSOLE, CONTEXT
 from tests.unit.gateway.services.test_takeover import Switch
 from tests.unit.gateway.support import OPERATOR, settle
@@ -82,6 +85,7 @@ class Desk:
             self.proposals,
             gateway.admin,
             AccountService(gateway.engine, gateway.submitter),
+            ApiKeyService(gateway.engine, gateway.access),
             SettlementService(gateway.engine, gateway.audit, gateway.submitter),
             OperatorService(gateway.engine, gateway.audit),
         ]
@@ -414,6 +418,12 @@ async def test_only_an_apply_that_says_so_turns_the_setting_off_which_cancels_th
 WITHOUT_EFFECT = {"actor", "operator_password", "idempotency_key", "is_pending"}
 """The gateway replaces the actor, drops the password, and only compares the key. It ignores the last."""
 REFUSED = object()
+MISMATCHED = {
+    "RevokeUserApiKey": {"user": "eve", "id": "key_0"},
+    "RevokeUserMandate": {"user": "eve", "mandate_id": format_mandate_id((uuid4().bytes, "alice"))},
+    "CloseWindow": {"number": 4},
+}
+"""Values with which a request no longer identifies anything, so that it cannot be proposed."""
 _USER_VARIANTS = {
     "role": Role.AUDITOR,
     "accounts.bank": "HDFC",
@@ -452,6 +462,10 @@ EXAMPLES = {
         | dict.fromkeys(("keep_mandates", "remove_passkeys"), REFUSED)
         | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True),
     ),
+    "SecureUser": ({"name": "bob", "reason": "why"}, {"name": "alice", "reason": "another"}),
+    "RevokeUserApiKey": ({"user": "alice", "reason": "why"}, {"reason": "another"}),
+    "RevokeUserMandate": ({"user": "alice", "reason": "why"}, {"reason": "another"}),
+    "CloseWindow": ({"number": 3}, {}),
     "SettleWindow": ({"number": 1, "reference": "RTGS 1"}, {"number": 2, "reference": "RTGS 2"}),
     "ResolveInDoubt": (
         {"bank": "HDFC", "transaction": {"payment_id": "A" * 22, "payer": "bob", "epoch": 1}, "reason": "why"},
@@ -476,6 +490,18 @@ def list_fields(message, prefix=""):
             yield prefix + field.name
 
 
+async def create_revocable(desk, method):
+    """Give alice the API key or the mandate that ``method`` revokes, and return the field that identifies it."""
+    if method == "RevokeUserApiKey":
+        return {"id": (await Keys(desk.gateway).create()).api_key.id}
+    if method == "RevokeUserMandate":
+        switch = Switch(desk.enrolling)
+        await desk.gateway.change("bob", merchant={"name": "Shop"})
+        await switch.connect()
+        return {"mandate_id": await switch.grant()}
+    return {}
+
+
 def with_field(fields, path, value):
     if isinstance(fields, list):
         return [with_field(fields[0], path, value)]
@@ -486,8 +512,11 @@ def with_field(fields, path, value):
 @pytest.mark.parametrize("method", [name for name in METHODS if may_need_approval(path_of(name))])
 async def test_every_field_that_takes_effect_changes_what_the_approver_reads(desk, method, monkeypatch):
     usual, variants = EXAMPLES[method]
+    usual, mismatched = usual | await create_revocable(desk, method), MISMATCHED.get(method, {})
     input_type = METHODS[method].input_type
-    assert set(list_fields(input_type)) == set(variants), "describe the field in proposal_text.py, and add it here"
+    assert set(list_fields(input_type)) == {*variants, *mismatched}, (
+        "describe the field in proposal_text.py, and add it here"
+    )
     for number in (1, 2):
         await desk.accept(await desk.propose("CloseWindow", number=number))
     hold = bank_pb2.BankTransaction(
@@ -502,6 +531,10 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
         return proposal.title, list(proposal.details)
 
     refused = {"accounts.iban": "DE89370400440532013000", "password_hash": KNOWN_HASH}
+    assert await read(usual)
+    for path, value in mismatched.items():
+        with pytest.raises(NotFound):
+            await read(usual | {path: value})
     for path, value in variants.items():
         fields = with_field(usual, path, refused.get(path, True) if value is REFUSED else value)
         if method == "AddUser" and path in ("subject", "invite"):  # each takes the place of the other

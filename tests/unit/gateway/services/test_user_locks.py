@@ -11,7 +11,6 @@ from nodes.core.activation import Activation
 from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.models import Reason
 from nodes.core.registry import lock, reconcile, secure, set_disabled, stamp
-from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.rpc.errors import InvalidArgument, NotFound, Unauthenticated
 from tests.unit.core.test_passkeys import WITH_BOTH
 from tests.unit.gateway.auth.test_api_keys import Keys
@@ -103,7 +102,6 @@ async def test_a_lock_does_not_revive_the_keys_that_the_certificate_has_invalida
 
 
 async def test_a_key_and_a_mandate_are_revoked_only_after_approval(alice):
-    alice.desk.services.append(ApiKeyService(alice.gateway.engine, alice.gateway.access))
     proposals = [
         await alice.desk.propose("RevokeUserApiKey", user="alice", id=alice.key.api_key.id, reason="leaked"),
         await alice.desk.propose("RevokeUserMandate", user="alice", mandate_id=alice.mandate_id, reason="fraud"),
