@@ -20,13 +20,14 @@ from nodes.core import mandates
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.registry import User, lock
-from nodes.gateway.access import Access
 from nodes.gateway.actions.submitter import Submitter
+from nodes.gateway.auth.authenticator import Authenticator
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs import admin as codec
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.mandates import describe_mandates
 from nodes.gateway.queries.views import describe_payments
+from nodes.gateway.registry.live import LiveRegistry
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable
 
@@ -35,7 +36,11 @@ _POLL_INTERVAL_S = 0.02
 
 
 async def lock_user(
-    access: Access, caller: Caller, request: admin_pb2.SecureUserRequest, state: GatewayState
+    registry: LiveRegistry,
+    authenticator: Authenticator,
+    caller: Caller,
+    request: admin_pb2.SecureUserRequest,
+    state: GatewayState,
 ) -> User:
     """Carry out the reversible part of ``request``, and return the locked user.
 
@@ -49,9 +54,9 @@ async def lock_user(
     key = request.idempotency_key and f"lock {request.idempotency_key}"
     if key and old.is_disabled and old.idempotency_key == key:
         return old
-    access.authenticator.require_current(caller)
+    authenticator.require_current(caller)
     new = replace(lock(old, clock.now_us()), idempotency_key=key)
-    return (await access.registry.commit_users(state, caller, why, [(old, new)], {}))[0]
+    return (await registry.commit_users(state, caller, why, [(old, new)], {}))[0]
 
 
 class Revoker:
