@@ -8,3 +8,6 @@ addEventListener("hashchange", () => {
   if (location.hash === document.querySelector(".skip").hash) history.replaceState(null, "", fragment);
   else location.reload();
 });
+
+// htmx would send the whole URL in a header, which a reverse proxy might log.
+document.addEventListener("htmx:before:request", ({ detail }) => delete detail.ctx.request.headers["HX-Current-URL"]);
