@@ -229,7 +229,8 @@ class UserSchema(_Schema):
     role: Literal["customer", "operator", "auditor"]
     """What the user is allowed to do. A `"customer"` pays and receives money. An `"auditor"` can read the records
     of all users, but cannot pay. An `"operator"` administers the cluster through the web console. Changing the
-    role ends the user's sessions. This key is required.
+    role ends the user's sessions. A promotion also removes the user's password and passkeys, so change
+    `password_hash` at the same time. This key is required.
     """
     password_hash: Annotated[str, AfterValidator(validate_password_hash)]
     """The Argon2id hash of the user's password, which begins with `$argon2id$v=19$`. Create it with
