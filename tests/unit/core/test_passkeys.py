@@ -109,8 +109,10 @@ def test_a_restore_keeps_only_the_passkeys_that_were_added_under_the_current_ide
 
 
 def test_users_json_changes_the_other_fields_but_sets_no_password_beside_a_passkey():
-    merged = merge(WITH_PHONE, declared("new", Role.AUDITOR), [], "priya", "INR")
-    assert (merged.role, merged.password_digest, merged.passkeys) == (Role.AUDITOR, "", WITH_PHONE.passkeys)
+    merged = merge(
+        WITH_PHONE, DeclaredUser(WITH_PHONE.name, Role.CUSTOMER, "new", is_disabled=True), [], "priya", "INR"
+    )
+    assert (merged.is_disabled, merged.password_digest, merged.passkeys) == (True, "", WITH_PHONE.passkeys)
     with pytest.raises(RegistryError, match="--remove-passkeys"):
         check_user(replace(WITH_PHONE, password_digest="new"))
 

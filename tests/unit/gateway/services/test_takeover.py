@@ -241,9 +241,9 @@ async def test_a_user_who_logs_in_at_a_provider_is_disabled_until_an_operator_en
 @pytest.mark.parametrize(
     ("method", "fields"),
     [
-        ("AddUser", {"name": "mallory", "role": Role.OPERATOR, "password_hash": NEW_HASH}),
-        ("ChangeUser", {"name": "alice", "password_hash": NEW_HASH}),
-        ("ChangeUser", {"name": "dave", "password_hash": NEW_HASH}),
+        ("AddUser", {"name": "mallory", "role": Role.OPERATOR, "invite": True}),
+        ("ChangeUser", {"name": "alice", "invite": True}),
+        ("ChangeUser", {"name": "dave", "invite": True}),
         ("ChangeUser", {"name": "bob", "role": Role.OPERATOR, "remove_merchant": True, "is_disabled": True}),
         ("ChangeUser", {"name": "dave", "subject": ""}),
         ("ChangeUser", {"name": "alice", "is_disabled": False}),
@@ -279,21 +279,23 @@ async def staff(switch):
 
 
 async def test_an_operator_at_a_provider_needs_a_recent_login(switch, staff):
-    await switch.call(staff, "ChangeUser", name="alice", password_hash=NEW_HASH, **WHY)
+    await switch.call(staff, "ChangeUser", name="alice", invite=True, **WHY)
     switch.gateway.clock.now_s += RECENT_LOGIN_S + 1
     with pytest.raises(PermissionDenied, match="log in again"):
-        await switch.call(staff, "ChangeUser", name="bob", password_hash=NEW_HASH, operator_password="any", **WHY)
+        await switch.call(staff, "ChangeUser", name="bob", invite=True, operator_password="any", **WHY)
 
 
 async def test_under_a_provider_for_staff_only_the_certificate_gives_staff_a_password(switch, staff):
+    await switch.gateway.add("olga")
+    await switch.gateway.change("olga", role=Role.OPERATOR, password_hash=NEW_HASH)
     changes = [
         {"name": "bob", "role": Role.AUDITOR, "remove_merchant": True},
-        {"name": "dave", "password_hash": NEW_HASH},
+        {"name": "olga", "invite": True},
         {"name": "dave", "is_disabled": False},
         {"name": "grace", "subject": ""},
     ]
     with pytest.raises(FailedPrecondition, match="staff login provider"):
-        await switch.call(staff, "AddUser", name="mallory", role=Role.OPERATOR, password_hash=NEW_HASH, **WHY)
+        await switch.call(staff, "AddUser", name="mallory", role=Role.OPERATOR, invite=True, **WHY)
     for change in changes:
         with pytest.raises(FailedPrecondition, match="staff login provider"):
             await switch.call(staff, "ChangeUser", **change, **WHY)
