@@ -11,6 +11,7 @@ from interbank import Unauthenticated
 from nodes.security.passwords import hash_password
 from tests.support.browser import assert_finished, button, confirm, is_submission
 from tests.support.failpoints import held_at
+from tests.support.pages import activate
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
@@ -157,12 +158,16 @@ def test_the_proposer_sees_only_the_link_and_the_approver_only_the_code(cluster,
     button(olga, "Accept").click()
     code = olga.locator(".secret").inner_text()
     dave.goto(link)
-    token = dave.locator(".secret").inner_text().partition("/activate#")[2]
+    url = dave.locator(".secret").inner_text()
+    token = url.partition("/activate#")[2]
     pages = dave, olga, open_page(cluster, "eve", link)
     seen = [[secret for secret in (token, code) if secret in page.content()] for page in pages]
     assert seen == [[token], [code], []]
     for page in pages:
         assert_finished(page)
+    assert [activate(url, "a phrase for one person", typed).status for typed in ("", code)] == [404, 200]
+    olga.reload()
+    assert code not in olga.content()
     logs = "".join(file.read_text() for file in cluster.folder.glob("logs/**/*.log"))
     assert [text in logs for text in ("lost phone", token, code)] == [True, False, False]
 
