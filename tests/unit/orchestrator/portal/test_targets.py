@@ -10,7 +10,7 @@ from orchestrator.portal.app import create_app
 from orchestrator.portal.targets import PAGES, allowed_target
 
 LINK = "/pay/" + "A" * 43
-NOT_PAGES = re.compile(r"/activity|/(login|static|pay)\b.*|.*/(live|actions|attempts|sales|export|_new)")
+NOT_PAGES = re.compile(r"/activate|/activity|/(login|static|pay)\b.*|.*/(live|actions|attempts|sales|export|_new)")
 
 
 def test_the_allow_list_has_exactly_the_pages_of_the_console():
