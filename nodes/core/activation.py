@@ -31,6 +31,8 @@ class Activation(Record, frozen=True):
 
     digest: str
     expires_at_us: int
+    keeps_mandates: bool = False
+    """Whether the mandates that the user has granted stay active when the link is used."""
 
     def accepts(self, token: str, code: str, now_us: int) -> bool:
         """Return whether the token and the code are correct, and the link has not expired."""

@@ -188,6 +188,7 @@ class _Order(_Change):
     idempotency_key: str = Field("", max_length=64)
     reason: str = ""
     operator_password: SecretStr = SecretStr("")
+    keep_mandates: bool = False
 
 
 @router.post("/{name}")
@@ -265,6 +266,7 @@ async def _translate(
     for field, option, is_set in (
         ("remove_merchant", "--no-merchant", order.verb == "no-merchant"),
         ("end_sessions", "--end-sessions", order.verb == "end-sessions"),
+        ("keep_mandates", "--keep-mandates", order.verb == "invite" and order.keep_mandates),
         ("invite", "--invite", order.verb == "add"),
     ):
         if is_set:

@@ -940,7 +940,10 @@ def test_only_an_operator_changes_access_which_ends_the_users_sessions(cluster, 
         assert log_in(cluster, user, NEW_PASSWORD).get("/").location == "/overview"
 
 
-def test_only_an_operator_creates_a_link_whose_use_ends_sessions_but_no_mandate(cluster, visit, newcomer):
+@pytest.mark.parametrize(("choice", "status"), [({}, "revoked"), ({"keep_mandates": "true"}, "active")])
+def test_only_an_operator_creates_a_link_whose_use_ends_sessions_and_mandates(
+    cluster, visit, newcomer, choice, status
+):
     dave, mandate_ids, owner = visit("dave"), grant(cluster, newcomer, 2), log_in(cluster, newcomer)
     dave.get(f"/users/{newcomer}").form(mandate_ids[0], reason="unknown merchant").submit()
     form = user_form(dave, newcomer, "invite")
@@ -948,14 +951,15 @@ def test_only_an_operator_creates_a_link_whose_use_ends_sessions_but_no_mandate(
         own = {"csrf_token": visit(other).csrf_token("/"), "operator_password": f"{other}123"}
         assert visit(other).post(form.url, **form.fields | own).code == "permission_denied"
     assert form.submit(operator_password="").status == 403
-    [url] = form.submit().texts(".secret")
+    [url] = form.submit(**choice).texts(".secret")
     assert is_logged_in(owner)
+    assert [cluster.shop.mandate(mandate_id).status for mandate_id in mandate_ids] == ["revoked", "active"]
     assert (activate(url, NEW_PASSWORD).status, is_logged_in(owner), log_in(cluster, newcomer)) == (
         200,
         False,
         None,
     )
-    assert [cluster.shop.mandate(mandate_id).status for mandate_id in mandate_ids] == ["revoked", "active"]
+    assert [cluster.shop.mandate(mandate_id).status for mandate_id in mandate_ids] == ["revoked", status]
     assert not form.submit().select(".secret")
 
 

@@ -832,8 +832,8 @@ class ChangeUserRequest(google.protobuf.message.Message):
     registration.
     """
     keep_mandates: builtins.bool
-    """If true, the mandates that the user has granted stay active when `password_hash` sets a new password. By
-    default, they are revoked.
+    """If true, the mandates that the user has granted stay active when `password_hash` sets a new password, or when
+    the link from `invite` is used. By default, they are revoked.
     """
     remove_passkeys: builtins.bool
     """If true, removes all of the user's passkeys. Use it, together with `password_hash`, for a user who has lost

@@ -182,11 +182,18 @@ def _describe_user_change(request: ChangeUserRequest, user: User | None, currenc
         if user.locked_at_us and not request.is_disabled:
             status += " The user's credentials, API keys and mandates work again, including any that a thief has."
         details.append(("Status", status))
-    for field in ("remove_passkeys", "keep_mandates"):
-        codec.check_field(field, not getattr(request, field), "requires a new password in the same request")
+    codec.check_field(
+        "remove_passkeys", not request.remove_passkeys, "requires a new password in the same request"
+    )
+    codec.check_field("keep_mandates", request.invite or not request.keep_mandates, "requires `invite`")
     if request.invite:
         details.append(_describe_link(request))
         replaced = f"Using the link replaces any password and all passkeys (currently {len(user.passkeys)})."
+        replaced += (
+            " The user's mandates stay active, including any that a thief has granted."
+            if request.keep_mandates
+            else " It also revokes the mandates that the user has granted."
+        )
         details.append(("Credentials", replaced))
         if user.secured_at_us and not (user.password_digest or user.passkeys or user.identity):
             details.append(

@@ -13,6 +13,8 @@ from nodes.core.activation import RANDOM_BYTES, claimed_user, needs_code, new_li
 from nodes.core.registry import RegistryError, User, activate
 from nodes.core.roles import Role
 from nodes.gateway.access import Access
+from nodes.gateway.actions.revocations import Revoker
+from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs.admin import check_field, parse_label
 from nodes.gateway.engine import PaymentEngine
@@ -20,7 +22,7 @@ from nodes.rpc.context import Caller, Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound
 
 
-def invite(user: User, caller: Caller) -> tuple[User, pb.ActivationLink]:
+def invite(user: User, caller: Caller, *, keeps_mandates: bool = False) -> tuple[User, pb.ActivationLink]:
     """Return the user's record with a new link, and the link's secrets. The record must then be committed.
 
     The link needs a code if a second operator approved the call. Raises `RegistryError` for a disabled user.
@@ -30,15 +32,16 @@ def invite(user: User, caller: Caller) -> tuple[User, pb.ActivationLink]:
     link = new_link(user.name, secrets.token_bytes(RANDOM_BYTES), clock.now_us(), has_code=bool(caller.approver))
     message = pb.ActivationLink(token=link.token, code=link.code)
     message.expires_at.FromMicroseconds(link.activation.expires_at_us)
-    return replace(user, activation=link.activation), message
+    return replace(user, activation=replace(link.activation, keeps_mandates=keeps_mandates)), message
 
 
 class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
     """Implements activation.proto."""
 
-    def __init__(self, engine: PaymentEngine, access: Access) -> None:
+    def __init__(self, engine: PaymentEngine, access: Access, submitter: Submitter) -> None:
         self._engine = engine
         self._access = access
+        self._revoker = Revoker(engine, submitter)
 
     async def CheckActivation(
         self, request: pb.CheckActivationRequest, context: Context
@@ -59,7 +62,7 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
         )
 
     async def Activate(self, request: pb.ActivateRequest, context: Context) -> pb.ActivateResponse:
-        """Replace the user's credentials, and use up the link in the same commit."""
+        """Replace the user's credentials and use up the link in one commit, and revoke the user's mandates."""
         caller, verify = current_caller(), partial(self._verify, request.token, request.code)
         user, passkey, password_hash = await self._engine.query(verify), None, ""
         if request.credential:
@@ -73,13 +76,24 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
         else:
             password_hash = await self._access.passwords.hash_new(user.name, request.new_password, caller)
 
+        why = user.name, "used an activation link"
+
+        async def revoke_mandates() -> None:
+            # To the staff, a user whose password a thief has changed looks like a user who has forgotten it.
+            if not (user.activation and user.activation.keeps_mandates):
+                await self._revoker.revoke_granted_mandates(user.name, why)
+
         async def commit(state: GatewayState) -> None:
             old = await verify(state)  # Another call may have used or voided the link in the meantime.
             changed = [(old, activate(old, passkey or password_hash))]
-            why, hashes = (old.name, "used an activation link"), {} if passkey else {old.name: password_hash}
+            hashes = {} if passkey else {old.name: password_hash}
             await self._access.registry.commit_users(state, caller, why, changed, hashes)
 
+        # Before the commit, because a used link cannot be retried after a crash, and again afterwards, because the
+        # old credentials may have granted a mandate in the meantime.
+        await revoke_mandates()
         await self._engine.query(commit)
+        await revoke_mandates()
         return pb.ActivateResponse(user=user.name, role=access_pb2.Role.ValueType(user.role))
 
     def _requires_passkey(self, user: User) -> bool:

@@ -8,6 +8,7 @@ import pytest
 from nodes.common.clock import clock
 from nodes.core import registry as rules
 from nodes.core.roles import Role
+from nodes.gateway.actions.revocations import Revoker
 from nodes.rpc.errors import NotFound, Unauthenticated
 from tests.support.authenticator import Authenticator
 from tests.unit.gateway.administered import entry, hash_cheaply
@@ -66,6 +67,35 @@ async def test_using_a_link_locks_out_the_lost_phone_and_its_session(links):
     assert await refusal(links.log_in_with(lost))
     with pytest.raises(Unauthenticated):
         links.as_token(session.token)
+
+
+async def test_using_a_link_revokes_the_granted_mandates_unless_the_operator_keeps_them(links):
+    granted, received = await links.grant(), await links.grant("bob", "alice")
+    for _ in range(2):  # The repeat replaces the link, and must keep the choice.
+        link = await links.invite(keep_mandates=True, idempotency_key="k")
+    await links.choose_password(link.token)
+    link = await links.invite()
+    assert await refusal(links.choose_password(link.token, "weak"))
+    assert await links.active_mandates() == {granted, received}
+    await links.choose_passkey(link.token)
+    assert await links.active_mandates() == {received}
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_no_mandate_outlives_a_link_through_a_crash_or_a_late_grant(links, monkeypatch, crashes):
+    await links.grant()
+    link, revoke = await links.invite(), Revoker.revoke_granted_mandates
+
+    async def interfere(*arguments):
+        is_used = not (await links.gateway.users())["alice"].HasField("link_expires_at")
+        if not (is_used and crashes):
+            await revoke(*arguments)
+        if not (is_used or crashes):
+            assert await links.grant()
+
+    monkeypatch.setattr(Revoker, "revoke_granted_mandates", interfere)
+    await links.choose_password(link.token)
+    assert not await links.active_mandates()
 
 
 async def test_every_bad_link_gets_the_same_answer(links, monkeypatch):

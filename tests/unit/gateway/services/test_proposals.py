@@ -459,7 +459,7 @@ EXAMPLES = {
         _USER_VARIANTS
         | {"name": "alice", "invite": None, "is_disabled": False}
         | dict.fromkeys(("end_sessions", "remove_merchant"), True)
-        | dict.fromkeys(("keep_mandates", "remove_passkeys"), REFUSED)
+        | {"keep_mandates": True, "remove_passkeys": REFUSED}
         | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True),
     ),
     "SecureUser": ({"name": "bob", "reason": "why"}, {"name": "alice", "reason": "another"}),

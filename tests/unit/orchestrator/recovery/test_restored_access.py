@@ -150,7 +150,7 @@ def test_a_used_link_stays_used_and_only_a_complete_recovery_keeps_an_unused_one
 
     async def use(token):
         async with running(folder) as gateway:
-            service = ActivationService(gateway.engine, gateway.access)
+            service = ActivationService(gateway.engine, gateway.access, gateway.submitter)
             try:
                 return (await service.Activate(ActivateRequest(token=token, new_password=NEW), None)).user
             except NotFound:
