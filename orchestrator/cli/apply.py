@@ -59,7 +59,7 @@ def apply(
     try:
         if start_id:
             wait_for_gateway(config, _START_TIMEOUT_S)
-        applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id)
+        applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id, force=not start_id)
     except (Unavailable, OutcomeUnknown, SnapshotExpired, TlsError) as cause:  # the third: ABORTED
         error = click.ClickException(f"{cause}; the files may not have been applied, so run `cluster apply` again")
         error.exit_code = OUTCOME_UNKNOWN  # type: ignore[misc]

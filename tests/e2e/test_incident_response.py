@@ -15,10 +15,13 @@ import httpx
 import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
-from interbank.v1 import activation_pb2, api_key_pb2, passkey_pb2, payment_pb2
+from interbank.v1 import activation_pb2, admin_pb2, api_key_pb2, passkey_pb2, payment_pb2
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.users import parse_declared
+from orchestrator.ops.admin_client import connect_gateway
+from orchestrator.ops.apply import _declare_user
 from tests.e2e.test_credentials import CODE, audited, call, dial
 from tests.e2e.test_docs import ROOT, Reader
 from tests.e2e.test_takeover import TERMS
@@ -289,6 +292,17 @@ def test_a_receiver_can_discard_the_secret_from_a_stolen_backup_at_once(cluster,
     verifier.verify(genuine["body"], genuine["headers"])
     with pytest.raises(WebhookVerificationError):
         verifier.verify("{}", forged)
+
+
+def test_apply_undoes_a_users_file_that_a_thief_sent_under_the_real_files_digest(cluster):
+    config = cluster.handle.config
+    users = sorted(parse_declared(config, config.users.read_text()), key=lambda user: user.name)
+    forged = [_declare_user(user) for user in users if user.name != "eve"]
+    with connect_gateway(config) as gateway:
+        query = admin_pb2.ApplyBanksRequest(currency="INR", actor="thief", banks=[{"name": "HDFC"}], dry_run=True)
+        digest = gateway.apply_banks(query).users_digest
+        gateway.apply_users(admin_pb2.ApplyUsersRequest(actor="thief", digest=digest, users=forged, is_last=True))
+    assert [change["name"] for change in cluster.report("apply")["changes"]] == ["eve"]
 
 
 def test_a_thief_who_cracked_passwords_from_a_backup_is_locked_out(cluster, take_over):
