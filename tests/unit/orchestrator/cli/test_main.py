@@ -12,6 +12,7 @@ import apsw
 import click
 import pytest
 
+import nodes.storage.sqlite.database  # noqa: F401 - the store registers its driver's disk errors
 from interbank import Unavailable
 from nodes.common.errors import ConfigError
 from orchestrator.cli import main as cli
