@@ -62,11 +62,11 @@ async def check_link(request: Request, console: CurrentConsole, form: _Form, ori
 @router.post("/password")
 async def set_password(request: Request, console: CurrentConsole, form: _Form) -> Response:
     """Use the link to set a password. A password that is refused leaves the link valid."""
-    await _check(request, console, form)
+    checked = await _check(request, console, form)
     if form.new_password != form.repeated:
         raise invalid_request(("new_password", "the two entries differ; type the password again in both fields"))
     order = pb.ActivateRequest(token=form.token, code=form.code, new_password=form.new_password)
-    return await _activate(request, console, order)
+    return await _activate(request, console, order, checked)
 
 
 @router.post("/passkey")
@@ -78,7 +78,7 @@ async def create_passkey(
     if not x_passkey_created:
         raise PasskeyPrompt("create", checked.passkey_options)
     order = pb.ActivateRequest(token=form.token, code=form.code, credential=x_passkey_created)
-    return await _activate(request, console, order)
+    return await _activate(request, console, order, checked)
 
 
 async def _check(
@@ -97,11 +97,13 @@ async def _check(
     return checked
 
 
-async def _activate(request: Request, console: Console, order: pb.ActivateRequest) -> Response:
+async def _activate(
+    request: Request, console: Console, order: pb.ActivateRequest, checked: pb.CheckActivationResponse
+) -> Response:
     metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
     with console.gateway.connect() as gateway:
-        done = await gateway.activation.Activate(order, metadata=metadata, timeout=deadlines.call_s)
-    return _step(request, "done", user=done.user, has_passkey=bool(order.credential))
+        await gateway.activation.Activate(order, metadata=metadata, timeout=deadlines.call_s)
+    return _step(request, "done", checked=checked, has_passkey=bool(order.credential))
 
 
 def _step(request: Request, step: str, status: int = 200, **context: object) -> Response:

@@ -16,7 +16,7 @@ from playwright.sync_api import expect
 
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.ports import reserve_port
-from tests.e2e.test_passkeys import Device
+from tests.e2e.test_passkeys import Device, look_at
 from tests.support.browser import assert_finished, button
 from tests.support.running_cluster import RunningCluster, call
 from tests.support.tools import require_programs, skip_for_lack_of
@@ -205,6 +205,23 @@ def test_a_customer_adds_a_passkey_after_a_new_login_and_a_stolen_cookie_then_pa
         visitor.goto(link)
         button(visitor, "Pay ₹250.00").click()
         expect(visitor.get_by_role("main")).to_contain_text(outcome)
+
+
+def test_an_activation_link_gives_a_customer_a_passkey_that_only_confirms(cluster, open_page, link):
+    as_hdfc(cluster, "enrol", "dora", "--subject", "c-1007")
+    cluster.run("account", "deposit", "dora@HDFC", "500", "--id", "cash-3", "--reason", "cash")
+    page = open_page(cluster, "", cluster.run("user", "invite", "dora").stdout.split()[-1], **PHONE)
+    Device(page)
+    expect(page.get_by_text("does not log you in")).to_be_visible()
+    expect(page.locator("[type=password]")).to_have_count(0)
+    look_at(page, "activation-provider")
+    button(page, "Create a passkey").click()
+    expect(page.locator(".notice.green")).to_contain_text("does not log you in")
+    look_at(page, "activation-provider-done")
+    page.goto(link)
+    log_in(page, "Log in with HDFC", "c-1007")
+    button(page, "Pay ₹250.00").click()
+    expect(page.get_by_role("main")).to_contain_text("You paid")
 
 
 def test_a_restore_keeps_later_enrolments_and_removals_and_no_log_has_the_secret(cluster, open_page):

@@ -87,6 +87,7 @@ class CheckActivationResponse(google.protobuf.message.Message):
     REQUIRES_PASSKEY_FIELD_NUMBER: builtins.int
     PASSKEY_OPTIONS_FIELD_NUMBER: builtins.int
     ROLE_FIELD_NUMBER: builtins.int
+    HAS_PROVIDER_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The name of the user whose credentials the link sets."""
     requires_passkey: builtins.bool
@@ -99,6 +100,10 @@ class CheckActivationResponse(google.protobuf.message.Message):
     """
     role: interbank.v1.access_pb2.Role.ValueType
     """The role of the user."""
+    has_provider: builtins.bool
+    """True if the user logs in through an OpenID Connect provider. The user's passkey then confirms payments and
+    changes, but cannot log in.
+    """
     def __init__(
         self,
         *,
@@ -106,8 +111,9 @@ class CheckActivationResponse(google.protobuf.message.Message):
         requires_passkey: builtins.bool = ...,
         passkey_options: builtins.str = ...,
         role: interbank.v1.access_pb2.Role.ValueType = ...,
+        has_provider: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_provider", b"has_provider", "passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user"]) -> None: ...
 
 Global___CheckActivationResponse: typing_extensions.TypeAlias = CheckActivationResponse
 

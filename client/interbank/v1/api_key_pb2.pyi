@@ -35,7 +35,7 @@ class _ApiKeyStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._E
     DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     API_KEY_STATUS_UNSPECIFIED: _ApiKeyStatus.ValueType  # 0
     API_KEY_STATUS_ACTIVE: _ApiKeyStatus.ValueType  # 1
-    """The key can be used."""
+    """The key can be used, except while its user is disabled."""
     API_KEY_STATUS_REVOKED: _ApiKeyStatus.ValueType  # 2
     """The key was revoked by its owner or by an operator."""
     API_KEY_STATUS_EXPIRED: _ApiKeyStatus.ValueType  # 3
@@ -48,7 +48,7 @@ class ApiKeyStatus(_ApiKeyStatus, metaclass=_ApiKeyStatusEnumTypeWrapper):
 
 API_KEY_STATUS_UNSPECIFIED: ApiKeyStatus.ValueType  # 0
 API_KEY_STATUS_ACTIVE: ApiKeyStatus.ValueType  # 1
-"""The key can be used."""
+"""The key can be used, except while its user is disabled."""
 API_KEY_STATUS_REVOKED: ApiKeyStatus.ValueType  # 2
 """The key was revoked by its owner or by an operator."""
 API_KEY_STATUS_EXPIRED: ApiKeyStatus.ValueType  # 3

@@ -59,6 +59,7 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
             role=access_pb2.Role.ValueType(user.role),
             requires_passkey=self._requires_passkey(user),
             passkey_options=options,
+            has_provider=bool(user.identity),
         )
 
     async def Activate(self, request: pb.ActivateRequest, context: Context) -> pb.ActivateResponse:
