@@ -10,6 +10,9 @@ idempotency key in place of the link. A repeated import therefore knows what to 
     an idempotency key      either                 repeat the request, which returns a new link
     a link                  yes                    keep the link
     a link                  no                     report an error: the file is from another cluster
+
+Expired links are renewed only on request, because a row may describe a namesake of the existing user. A renewal
+is logged in the same way as an addition.
 """
 
 import csv
@@ -36,7 +39,7 @@ from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.ops.admin_client import AdminClient, query_banks
-from orchestrator.ops.users import confirm, describe_link, list_users
+from orchestrator.ops.users import LINK_EXPIRED, confirm, describe_link, describe_status, list_users
 from orchestrator.output.errors import CommandError
 
 _PENDING = "pending:"
@@ -65,6 +68,9 @@ class ImportReport:
     """The users whose links an earlier run has written to the links file."""
     skipped: list[str] = field(default_factory=list)
     """The users who already existed, and have no link in the links file."""
+    renewed: list[str] = field(default_factory=list)
+    expired: list[str] = field(default_factory=list)
+    """The users who have no credential, and whose expired links were not renewed."""
     refused: list[str] = field(default_factory=list)
 
 
@@ -81,6 +87,7 @@ class UserImport:
         self._config, self._gateway, self._source, self._links = config, gateway, source, links
         self._rows = _read_links(links)
         self._users = {user.name: user for user in list_users(config)}
+        self._expired = {name for name, user in self._users.items() if describe_status(user) == LINK_EXPIRED}
         has_ledger, _ = query_banks(config, lambda bank: bank.status().bank.HasField("own_ledger"))
         self._own_ledgers = {name for name, bank in config.banks.items() if bank.ledger or has_ledger.get(name)}
         self._account_owners = {
@@ -149,16 +156,24 @@ class UserImport:
     def _has_link(self, name: str) -> bool:
         return name in self._rows and not self._rows[name]["link"].startswith(_PENDING)
 
-    def run(self, actor: str, reason: str, progress: Callable[[int, int], None]) -> ImportReport:
-        """Add the users, and call ``progress(done, count)`` now and then. Raises `interbank.ClientError`."""
+    def run(self, actor: str, reason: str, progress: Callable[[int, int], None], *, renew: bool) -> ImportReport:
+        """Add the users, and call ``progress(done, count)`` now and then. Raises `interbank.ClientError`.
+
+        With ``renew``, also replace the expired links of the members who have no credential.
+        """
         report, pending = ImportReport(), []
         for name, member in self._members.items():
-            if self._has_link(name):
+            is_expired = name in self._expired
+            if is_expired and not renew:
+                report.expired.append(name)
+            elif self._has_link(name) and not is_expired:
                 report.kept.append(name)
-            elif name in self._users and name not in self._rows:
+            elif name in self._users and name not in self._rows and not is_expired:
                 report.skipped.append(name)
             else:
-                row = self._rows.setdefault(name, {"name": name, "link": _PENDING + uuid4().hex})
+                if is_expired or name not in self._rows:
+                    self._rows[name] = {"name": name, "link": _PENDING + uuid4().hex}
+                row = self._rows[name]
                 row.update((escape_formula(title), cell) for title, cell in member.other_cells.items())
                 pending.append(name)
         if not pending:
@@ -167,29 +182,44 @@ class UserImport:
             if done % max(100, len(pending) // _SAVES_MAX) == 0:
                 self._save()
                 progress(done, len(pending))
-            self._add(admin_pb2.AddUserRequest(name=name, actor=actor, reason=reason), report)
+            if self._invite(name, actor, reason, report):
+                (report.renewed if renew and name in self._users else report.added).append(name)
         self._save()
         return report
 
-    def _add(self, request: admin_pb2.AddUserRequest, report: ImportReport) -> None:
-        name, member = request.name, self._members[request.name]
-        request.role, request.invite = ROLE_CUSTOMER, True
-        request.idempotency_key = self._rows[name]["link"].removeprefix(_PENDING)
-        request.accounts.add(bank=member.bank, opening_minor=member.opening_minor)
+    def _invite(self, name: str, actor: str, reason: str, report: ImportReport) -> bool:
+        """Put a link into a pending row and return True, or remove the row and report why."""
         try:
-            link = describe_link(self._config, confirm(partial(self._gateway.add_user, request)))
+            link = describe_link(self._config, confirm(partial(self._request_link, name, actor, reason)))
         except FailedPrecondition as error:
             if name not in self._users:
                 del self._rows[name]
-                report.refused.append(f"{self._source}, line {member.line}: {error}")
-                return
+                report.refused.append(f"{self._source}, line {self._members[name].line}: {error}")
+                return False
             link = {}
         if link:
             self._rows[name].update(link)
-            report.added.append(name)
         else:  # The user has been changed since an earlier run added them.
             del self._rows[name]
             report.skipped.append(name)
+        return bool(link)
+
+    def _request_link(
+        self, name: str, actor: str, reason: str
+    ) -> admin_pb2.AddUserResponse | admin_pb2.ChangeUserResponse:
+        member, key = self._members[name], self._rows[name]["link"].removeprefix(_PENDING)
+        if name in self._expired:
+            return self._gateway.change_user(
+                admin_pb2.ChangeUserRequest(
+                    name=name, invite=True, actor=actor, reason=reason, idempotency_key=key
+                )
+            )
+        # This also completes an interrupted renewal, because the key is that of the user's last change.
+        request = admin_pb2.AddUserRequest(
+            name=name, role=ROLE_CUSTOMER, invite=True, actor=actor, reason=reason, idempotency_key=key
+        )
+        request.accounts.add(bank=member.bank, opening_minor=member.opening_minor)
+        return self._gateway.add_user(request)
 
     def _save(self) -> None:
         columns = [*dict.fromkeys([*_LINK_COLUMNS, *(column for row in self._rows.values() for column in row)])]

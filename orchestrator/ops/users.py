@@ -5,6 +5,7 @@ import stat
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from typing import TypeVar
 from uuid import uuid4
@@ -27,6 +28,7 @@ from orchestrator.supervisor.control import is_responding
 from orchestrator.waiting import Deadline
 
 _LOCK_TIMEOUT_S = 60.0
+LINK_EXPIRED = "link expired"
 _RETRY_FOR_S = 15.0
 """Longer than a takeover or a restart of the gateway."""
 
@@ -60,6 +62,17 @@ def list_users(config: ClusterConfig, prefix: str = "") -> Iterator[admin_pb2.Us
         while page.next_page_token:
             page = gateway.list_users(prefix=prefix, page_token=page.next_page_token)
             yield from page.users
+
+
+def describe_status(listed: admin_pb2.User) -> str:
+    """Return the status that `cluster user ls` shows."""
+    if listed.is_disabled:
+        return "disabled"
+    if not listed.needs_password:
+        return "enabled"
+    if not listed.HasField("link_expires_at"):
+        return "no password"
+    return "invited" if listed.link_expires_at.ToDatetime(UTC) > datetime.now(UTC) else LINK_EXPIRED
 
 
 def has_passkey(config: ClusterConfig, name: str) -> bool:

@@ -35,6 +35,7 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
         (restored.folder / "cluster.yaml").unlink()
         output = restored.run("restore", "--yes", str(backup), "--keys", keys, "--uncertain-access", "keep").stderr
         assert "Restored the databases, configuration and certificates from" in output
+        assert "`cluster user import --renew`" in output, "the remedy for the links that a restore expires"
         assert f"{saved['decisions']:,} transactions, money OK 38,000.00 INR" in output
         assert "If you revoked a certificate" in output
         restored.run("up")

@@ -127,6 +127,9 @@ def test_securing_locks_a_user_out_and_the_command_to_enable_them_restores_their
     assert proposal_link(dave)
     with pytest.raises(Unauthenticated):
         cluster.client("charlie")
+    dave.goto("/users/charlie")
+    expect(dave.get_by_role("list", name="API keys").locator(".badge")).to_have_text("suspended")
+    assert '"suspended"' in cluster.run("user", "keys", "charlie", "-o", "json").stdout
     cluster.run("user", "enable", "charlie")
     with cluster.client("charlie") as charlie:
         assert [key.status for key in charlie.api_keys()] == ["active"]

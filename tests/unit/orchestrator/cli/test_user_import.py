@@ -12,6 +12,7 @@ from click.testing import CliRunner
 
 from interbank import errors
 from interbank.v1 import account_pb2, admin_pb2
+from nodes.core import activation
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from orchestrator.cli.users import user
@@ -43,19 +44,24 @@ class Operator:
         self.after_add()
         return response
 
+    def change_user(self, request):
+        response = self.call("ChangeUser", request)
+        self.after_add()
+        return response
+
     def list_users(self, **fields):
         return self.call("ListUsers", admin_pb2.ListUsersRequest(**fields))
 
     def list_accounts(self, bank):
         return account_pb2.ListAccountsResponse(accounts=[{"account": f"former@{bank}"}])
 
-    async def run(self, text=MEMBERS):
+    async def run(self, text=MEMBERS, *options):
         (self.folder / "members.csv").write_bytes(text.encode())
         arguments = ["import", self.folder / "members.csv", "--links", self.links, "-o", "json", "--by", "priya"]
-        arguments += ["-f", self.folder / "cluster.yaml"]
+        arguments += ["-f", self.folder / "cluster.yaml", *options]
         return await asyncio.to_thread(CliRunner().invoke, user, [*map(str, arguments)])
 
-    async def interrupt(self, text, *, after):
+    async def interrupt(self, text, *options, after):
         """Lose the response to a request that the gateway has committed."""
         calls = count(1)
 
@@ -64,7 +70,7 @@ class Operator:
                 raise KeyboardInterrupt
 
         self.after_add = fail
-        assert (await self.run(text)).exit_code
+        assert (await self.run(text, *options)).exit_code
 
     def rows(self, delimiter=","):
         lines = self.links.read_text("utf-8-sig").splitlines()
@@ -138,6 +144,30 @@ async def test_an_import_changes_no_user_after_the_links_file_was_deleted(operat
     operator.links.unlink()
     report = json.loads((await operator.run(MEMBERS + "alice,HDFC,1\n")).stdout)
     assert (report["skipped"], await operator.gateway.users()) == (["frank", "grace", "alice"], before)
+
+
+@pytest.mark.parametrize("keeps_file", [True, False])
+async def test_a_renewal_replaces_only_the_expired_links_of_members_without_a_credential(
+    operator, monkeypatch, keeps_file
+):
+    text, late = MEMBERS + "active,HDFC,\ndisabled,HDFC,\n", ["frank", "grace"]
+    with monkeypatch.context() as patch:
+        patch.setattr(activation, "LIFETIME_DAYS", -1)
+        await operator.run(text + "unlisted,HDFC,\n")
+        await operator.gateway.change("active", password_hash=cached_hash("chosen"))
+        await operator.gateway.change("active", invite=True)
+        await operator.gateway.change("disabled", is_disabled=True)
+    text += "recent,HDFC,\n"
+    assert json.loads((await operator.run(text)).stdout)["expired"] == late
+    written, before = operator.rows(), await operator.gateway.users()
+    if not keeps_file:
+        operator.links.unlink()
+    await operator.interrupt(text, "--renew", after=1)
+    assert [json.loads((await operator.run(text, "--renew")).stdout)["renewed"] for _ in range(2)] == [late, []]
+    rows, after = operator.rows(), await operator.gateway.users()
+    assert [name for name in after if after[name] != before[name]] == late
+    assert [name for name in rows if rows[name]["expires_at"] > written[name]["expires_at"]] == late
+    assert [*rows] == ([*written] if keeps_file else late)
 
 
 async def test_a_name_that_is_taken_during_the_import_gets_no_link_and_fails_the_command(operator):
