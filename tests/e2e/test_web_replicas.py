@@ -22,6 +22,7 @@ from orchestrator.ops.status import NEEDS_ATTENTION
 from tests.e2e.test_webhooks import ENDPOINTS, Customer, await_payments, receiver, verified  # noqa: F401
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import call
+from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -42,6 +43,7 @@ def cluster(tmp_path_factory):
         settings["api"]["address"] = f"{BALANCER}:443"
         settings["liveness"] = {"hung_after": "60s"}  # so that a frozen process stays frozen
         path.write_text(yaml.safe_dump(settings))
+        decline_safeguards(path)
         cluster.config = load_config(path)
         cluster.printed = cluster.run("up").stderr
         cluster.urls = {name: node.url for name, node in cluster.nodes().items()}
