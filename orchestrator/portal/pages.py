@@ -1,6 +1,7 @@
 """Builds the console's responses: whole pages, htmx fragments, and streams that update part of a page."""
 
 import asyncio
+import hashlib
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -61,6 +62,15 @@ def _to_qr_code(url: str) -> str:
     return Markup(svg)  # noqa: S704 - it has only the coordinates of the modules
 
 
+def _short_reference(transaction_id: str) -> str:
+    """Return six digits, such as ``042-917``, that a payer and a payee can compare on their screens.
+
+    The digits are not unique, and the payer can influence them, so no program may identify a payment by them.
+    """
+    digits = str(int.from_bytes(hashlib.sha256(transaction_id.encode()).digest()))
+    return f"{digits[-6:-3]}-{digits[-3:]}"
+
+
 def _enum_name(message: Message, field: str) -> str:
     """Return the last word of an enum field's value, as ``paid`` for PAYMENT_REQUEST_STATUS_PAID."""
     values = message.DESCRIPTOR.fields_by_name[field].enum_type
@@ -80,6 +90,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name, qr_code=_to_qr_code)
     templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)
     templates.filters.update(period=_period_name, describe_period=describe_period)
+    templates.filters.update(short_reference=_short_reference)
     templates.globals["periods"] = PERIODS
     templates.globals["kind_sets"] = {name: kinds.names_of(members) for name, members in _KIND_SETS.items()}
     return templates
