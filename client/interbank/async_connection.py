@@ -15,7 +15,7 @@ from interbank.connection import (
     forbid_fork,
     trace_metadata,
 )
-from interbank.deadlines import deadlines
+from interbank.deadlines import default_deadline_s
 from interbank.errors import Cancelled, ClientClosed, TlsError, Unauthenticated, from_rpc_error
 from interbank.models import SessionInfo
 from interbank.names import Identity, PeerKind
@@ -94,7 +94,7 @@ class AsyncConnection:
         **options: Any,
     ) -> Response:
         """Call the stub method that ``get_method`` returns for the current channel. Raises `ClientError`."""
-        timeout = deadlines.call_s if timeout is None else timeout
+        timeout = default_deadline_s(request) if timeout is None else timeout
         self.refresh_channel()
         channel = self.channel  # keeps it open if another task switches to a new one during the call
         if trace := trace_metadata():

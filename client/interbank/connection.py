@@ -13,7 +13,7 @@ from typing import Any, Self, TypeVar, cast
 
 import grpc
 
-from interbank.deadlines import deadlines
+from interbank.deadlines import default_deadline_s
 from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, from_rpc_error, is_disconnected
 from interbank.names import Identity, PeerKind, is_address_list
 from interbank.resolver import resolve
@@ -225,7 +225,7 @@ class Connection:
         _active_pids.append(pid := os.getpid())
         try:
             if not self._is_closed:
-                timeout = deadlines.call_s if timeout is None else min(timeout, _TIMEOUT_MAX_S)
+                timeout = default_deadline_s(request) if timeout is None else min(timeout, _TIMEOUT_MAX_S)
                 return _run_blocking(partial(get_method(), request, timeout=timeout, **options))
         except ValueError:  # raised by gRPC, before it sends, if another thread has closed the channel
             if not self._is_closed:

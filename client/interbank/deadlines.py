@@ -24,6 +24,8 @@ class Deadlines:
     """The deadline for a query, or for a change that involves no bank."""
     attempt_s: float = 10.0
     """The deadline for one attempt at a transaction, or for another call that needs several steps."""
+    login_s: float = 55.0
+    """The deadline for a call that may wait in the login queue. Reverse proxies commonly give up after 60 s."""
     slow_call_s: float = 60.0
     """The deadline for a call that reads many records or makes many transactions."""
     positions_s: float = 3.0
@@ -70,6 +72,12 @@ class Deadlines:
 
 
 deadlines = Deadlines()
+
+
+def default_deadline_s(request: object) -> float:
+    """Return the deadline for a query or a change. A request that contains a password waits in the login queue."""
+    has_password = any(getattr(request, name, "") for name in ("password", "new_password", "operator_password"))
+    return deadlines.login_s if has_password else deadlines.call_s
 
 
 def scale_deadlines(payment_timeout_s: float) -> None:

@@ -130,9 +130,7 @@ async def create_api_key(caller: CurrentCaller, body: ApiKeyRequest) -> ApiKeyWi
     message = api_keys.creation_request(body.password, body.name, body.scopes, limit_minor, expires_in)
     try:
         with caller.connect() as gateway:
-            new = await gateway.api_keys.CreateApiKey(
-                message, metadata=caller.metadata, timeout=deadlines.attempt_s
-            )
+            new = await gateway.api_keys.CreateApiKey(message, metadata=caller.metadata, timeout=deadlines.login_s)
     except FailedPrecondition as error:
         raise Problem(409, "too_many_api_keys", error.message) from None
     return ApiKeyWithSecret(**dict(_to_resource(new.api_key)), secret=new.secret)

@@ -8,9 +8,8 @@ address, or the identity in its client certificate once the TLS handshake has ve
 import asyncio
 import socket
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from ipaddress import ip_address, ip_network
 from typing import Any
 
 from cryptography import x509
@@ -23,7 +22,6 @@ from nodes.common.tasks import cancel_all
 from nodes.http_server.problems import Problem
 
 _CONNECTIONS_MAX = 2048
-_CONNECTIONS_PER_SOURCE = 512
 _HEAD_TIMEOUT_S = 10.0
 """The time allowed for the TLS handshake, and separately for the URL and headers of each request."""
 _SEND_TIMEOUT_S = 30.0
@@ -162,18 +160,16 @@ class Acceptor:
     """Accepts connections and enforces the connection limits, counting each connection before its TLS handshake.
 
     ``create`` builds a connection from the initial state of its requests. ``get_context`` returns the TLS context,
-    or None for plain HTTP. A proxy in one of the networks ``trusted_proxies`` represents many clients, so it is
-    subject only to the total limit.
+    or None for plain HTTP. One address may use all connections that no other address needs, because a crowd or a
+    proxy can be behind it.
     """
 
     def __init__(
         self,
         create: Callable[[dict[str, Any]], Connection],
         get_context: Callable[[], ssl.SSLContext | None],
-        trusted_proxies: Iterable[str],
     ) -> None:
         self._create, self._get_context = create, get_context
-        self._proxies = [ip_network(each) for each in trusted_proxies]
         # The other half is for logs, the store, the gateway and webhooks.
         self._limit = min(_CONNECTIONS_MAX, raise_descriptor_limit(2 * _CONNECTIONS_MAX) // 2)
         self._tasks: dict[Connection, asyncio.Task[None]] = {}
@@ -191,10 +187,7 @@ class Acceptor:
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
             connection, source = self._create({"peer": peer[:2]}), source_of(peer[0])
-            is_proxy = any(ip_address(peer[0]) in each for each in self._proxies)
-            if len(self._owned.get(source, ())) >= _CONNECTIONS_PER_SOURCE and not is_proxy:
-                self._evict(self._owned[source])
-            elif len(self._owners) >= self._limit:
+            if len(self._owners) >= self._limit:
                 self._evict(max(self._owned.values(), key=len))
             self._set_owner(connection, source)
             self._tasks[connection] = asyncio.create_task(self._serve(connection, accepted))

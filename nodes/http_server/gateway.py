@@ -1,11 +1,12 @@
 """An asynchronous connection to the gateway, shared by many callers who each send their own credentials."""
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Literal
+from typing import Literal, TypeVar
 
 import grpc
+from fastapi import Request
 
 from interbank.errors import from_rpc_error, unpack_detail
 from interbank.names import Identity, PeerKind
@@ -30,7 +31,10 @@ from interbank.v1 import (
     settlement_pb2_grpc,
     webhook_pb2_grpc,
 )
+from nodes.common.tasks import cancel_all
 from nodes.http_server.problems import Problem
+
+_Response = TypeVar("_Response")
 
 _CALLS_PER_CHANNEL = 64
 """The gateway limits the concurrent streams on a connection. Without this lower limit, gRPC would queue a payment
@@ -57,6 +61,24 @@ class Proposed(Exception):
     def __init__(self, proposal: proposal_pb2.Proposal) -> None:
         super().__init__(proposal.id)
         self.proposal = proposal
+
+
+async def cancel_on_disconnect(request: Request, call: Awaitable[_Response]) -> _Response:
+    """Await ``call``, but cancel it and raise `Problem` if the HTTP client leaves. Read the body first."""
+    task = asyncio.ensure_future(call)
+
+    async def wait_for_disconnect() -> None:
+        while (await request.receive())["type"] != "http.disconnect":
+            pass
+
+    watcher = asyncio.create_task(wait_for_disconnect())
+    try:
+        await asyncio.wait([task, watcher], return_when=asyncio.FIRST_COMPLETED)
+        if not task.done():
+            raise Problem(408, "request_timeout", "the connection was closed before the response was ready")
+        return task.result()
+    finally:
+        await cancel_all(task, watcher)
 
 
 class Stubs:

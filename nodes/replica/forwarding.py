@@ -62,6 +62,7 @@ class _LeaderClient:
         self._open_channel = open_channel
         self._batcher = CallBatcher(channel)
         self._stream_counts = Counter[grpc.aio.Channel]()
+        self._unary_slots = asyncio.Semaphore(_STREAMS_PER_CHANNEL)
 
     async def run(self, router: Router, set_broken: Callable[[bool], None]) -> None:
         """Be the route until the stream ends."""
@@ -98,8 +99,11 @@ class _LeaderClient:
                     raise LeaderError(Status.FromString(result.status))
                 if result:
                     return _decoder(call.method)(result.response)
-            method: Any = self._channel.unary_unary(call.method, response_deserializer=_decoder(call.method))
-            return cast(Message, await method(request, metadata=metadata, timeout=call.context.time_remaining()))
+            async with self._unary_channel() as channel:
+                method: Any = channel.unary_unary(call.method, response_deserializer=_decoder(call.method))
+                return cast(
+                    Message, await method(request, metadata=metadata, timeout=call.context.time_remaining())
+                )
         except grpc.aio.AioRpcError as error:
             raise _translate(error) from None
         except (grpc.aio.UsageError, StreamLost):  # the former if the channel is closed
@@ -121,6 +125,16 @@ class _LeaderClient:
                 )
             async for response in upstream:
                 await call.write(response)
+
+    @asynccontextmanager
+    async def _unary_channel(self) -> AsyncIterator[grpc.aio.Channel]:
+        """Provide the main channel unless it is full, so that no call waits here behind queued logins."""
+        if self._unary_slots.locked():
+            async with self._stream_channel() as channel:
+                yield channel
+        else:
+            async with self._unary_slots:
+                yield self._channel
 
     @asynccontextmanager
     async def _stream_channel(self) -> AsyncIterator[grpc.aio.Channel]:

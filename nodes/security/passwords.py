@@ -9,14 +9,18 @@ Sources: RFC 9106; OWASP Password Storage Cheat Sheet; OWASP ASVS 5.0, section 6
 import os
 import re
 import string
+import threading
 import unicodedata
 from base64 import b64encode
 from collections.abc import Collection
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import NamedTuple
 
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+from nacl.bindings import crypto_pwhash_str_verify, crypto_pwhash_STRBYTES
+from nacl.exceptions import InvalidkeyError
 
 
 class _Cost(NamedTuple):
@@ -38,6 +42,8 @@ _CONTEXT_WORDS = frozenset({"bank", "cluster", "gateway", "money", "payment", "p
 _COST_MIN = _Cost(19 * 1024, 2, 1)
 _COST_MAX = _Cost(256 * 1024, 16, 4)
 """The gateway verifies passwords for unauthenticated callers, so the cost is bounded."""
+_CONCURRENT_KIB_MAX = 32 * 1024
+_large_hash_lock = threading.Lock()
 _SALT_BYTES = 16
 _HASH_BYTES = 32
 
@@ -92,14 +98,20 @@ def hash_password(password: str, like: str = "") -> str:
         lanes=cost.lanes,
         memory_cost=cost.memory_kib,
     )
-    return argon2id.derive_phc_encoded(_encode(password))
+    with _limit_memory(like):
+        return argon2id.derive_phc_encoded(_encode(password))
 
 
 def verify_password(password: str, password_hash: str) -> bool:
     """Return whether ``password`` matches the hash."""
     try:
-        Argon2id.verify_phc_encoded(_encode(password), password_hash)
-    except InvalidKey:
+        with _limit_memory(password_hash):
+            # libsodium is faster, but PyNaCl refuses hashes with an unusually long salt or digest.
+            if len(password_hash) < crypto_pwhash_STRBYTES:
+                crypto_pwhash_str_verify(password_hash.encode(), _encode(password))
+            else:
+                Argon2id.verify_phc_encoded(_encode(password), password_hash)
+    except (InvalidKey, InvalidkeyError):
         return False
     return True
 
@@ -136,6 +148,12 @@ def _common_passwords() -> frozenset[str]:
     from zxcvbn.frequency_lists import FREQUENCY_LISTS  # noqa: PLC0415 - takes 40 ms, and is rarely needed
 
     return frozenset(FREQUENCY_LISTS["passwords"])
+
+
+def _limit_memory(password_hash: str) -> AbstractContextManager[object]:
+    """Return a context that lets only one thread at a time compute a hash that needs much memory."""
+    is_large = _PHC_STRING.fullmatch(password_hash) and _parse_cost(password_hash).memory_kib > _CONCURRENT_KIB_MAX
+    return _large_hash_lock if is_large else nullcontext()
 
 
 def _parse_cost(password_hash: str) -> _Cost:

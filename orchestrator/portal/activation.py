@@ -20,7 +20,7 @@ from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem, invalid_request, to_problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
 from orchestrator.portal.pages import page
-from orchestrator.portal.sessions import source_address
+from orchestrator.portal.sessions import call_as_visitor, source_address
 from orchestrator.portal.state import Console, CurrentConsole
 
 _Header = Annotated[str, Header()]
@@ -85,11 +85,7 @@ async def _check(
     request: Request, console: Console, form: _Fields, origin: str = ""
 ) -> pb.CheckActivationResponse:
     query = pb.CheckActivationRequest(token=form.token, code=form.code, origin=origin)
-    metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
-    with console.gateway.connect() as gateway:
-        checked: pb.CheckActivationResponse = await gateway.activation.CheckActivation(
-            query, metadata=metadata, timeout=deadlines.call_s
-        )
+    checked = await call_as_visitor(request, console, lambda gateway: gateway.activation.CheckActivation, query)
     if console.is_customers_only and checked.role != ROLE_CUSTOMER:
         raise Problem(
             403, "permission_denied", "this site is for customers: open the link at the console for staff"
@@ -102,7 +98,7 @@ async def _activate(
 ) -> Response:
     metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
     with console.gateway.connect() as gateway:
-        await gateway.activation.Activate(order, metadata=metadata, timeout=deadlines.call_s)
+        await gateway.activation.Activate(order, metadata=metadata, timeout=deadlines.login_s)
     return _step(request, "done", checked=checked, has_passkey=bool(order.credential))
 
 

@@ -27,7 +27,6 @@ from interbank.v1 import payment_pb2
 from nodes.core.providers import STAFF
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem, to_problem
-from nodes.rpc.context import FORWARDED_FOR_KEY
 from nodes.rpc.errors import PASSKEY_FIELD
 from orchestrator.portal import attempts
 from orchestrator.portal.cookies import APPROVAL_PATH, has_timed_out
@@ -36,11 +35,11 @@ from orchestrator.portal.pages import page, redirect
 from orchestrator.portal.sessions import (
     CurrentSession,
     Session,
+    call_as_visitor,
     current_session,
     end_session,
     list_providers,
     report_activity,
-    source_address,
     start_session,
 )
 from orchestrator.portal.state import Console, CurrentConsole
@@ -259,12 +258,10 @@ async def _send(console: Console, session: Session, link: str, attempt: attempts
 
 
 async def _read_checkout(request: Request, console: Console, link: str) -> pb.Checkout:
-    metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
-    with console.gateway.connect() as gateway:
-        query = pb.GetCheckoutRequest(link=link)
-        response: pb.GetCheckoutResponse = await gateway.checkout.GetCheckout(
-            query, metadata=metadata, timeout=_TIMEOUT_S
-        )
+    query = pb.GetCheckoutRequest(link=link)
+    response = await call_as_visitor(
+        request, console, lambda gateway: gateway.checkout.GetCheckout, query, _TIMEOUT_S
+    )
     return response.checkout
 
 

@@ -63,7 +63,7 @@ async def begin(request: Request, console: CurrentConsole, provider: _Provider) 
         _require_audience(console, provider)
         with console.gateway.connect() as gateway:
             begun = await gateway.oidc.BeginLogin(
-                order, metadata=_metadata(request), timeout=deadlines.call_s + _PROVIDER_ALLOWANCE_S
+                order, metadata=_metadata(request), timeout=deadlines.login_s
             )
     except ClientError as error:
         return await _show_failure(request, console, target, error)
@@ -98,7 +98,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
             raise Unauthenticated(f"the login {'was cancelled' if is_cancelled else 'has failed'} at the provider")
         with console.gateway.connect() as gateway:
             done = await gateway.oidc.CompleteLogin(
-                order, metadata=_metadata(request), timeout=deadlines.call_s + _PROVIDER_ALLOWANCE_S
+                order, metadata=_metadata(request), timeout=deadlines.login_s
             )
     except ClientError as error:
         return await _show_failure(request, console, target, error)

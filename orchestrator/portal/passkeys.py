@@ -10,13 +10,16 @@ from fastapi import APIRouter, Form, Header, Request, Response
 from fastapi.responses import JSONResponse
 
 from interbank import ClientError, Rejected, ResourceExhausted, Unauthenticated
-from interbank.deadlines import deadlines
 from interbank.v1 import passkey_pb2 as pb
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem, to_problem
-from nodes.rpc.context import FORWARDED_FOR_KEY
 from orchestrator.portal.pages import load_page
-from orchestrator.portal.sessions import CurrentSession, adopt_session, login_scope, source_address
+from orchestrator.portal.sessions import (
+    CurrentSession,
+    adopt_session,
+    call_as_visitor,
+    login_scope,
+)
 from orchestrator.portal.state import CurrentConsole
 from orchestrator.portal.targets import allowed_target
 
@@ -36,19 +39,17 @@ async def log_in(
     Errors are returned as problem documents.
     """
     target = allowed_target(request.query_params.get("next", ""))
-    metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
     try:
-        with console.gateway.connect() as gateway:
-            if not x_passkey_credential:
-                query = pb.BeginPasskeyLoginRequest(origin=origin)
-                begun = await gateway.passkeys.BeginPasskeyLogin(
-                    query, metadata=metadata, timeout=deadlines.call_s
-                )
-                raise PasskeyPrompt("get", begun.challenge.options)
-            login = pb.CompletePasskeyLoginRequest(
-                credential=x_passkey_credential, scope=login_scope(console, target)
+        if not x_passkey_credential:
+            query = pb.BeginPasskeyLoginRequest(origin=origin)
+            begun = await call_as_visitor(
+                request, console, lambda gateway: gateway.passkeys.BeginPasskeyLogin, query
             )
-            done = await gateway.passkeys.CompletePasskeyLogin(login, metadata=metadata, timeout=deadlines.call_s)
+            raise PasskeyPrompt("get", begun.challenge.options)
+        login = pb.CompletePasskeyLoginRequest(credential=x_passkey_credential, scope=login_scope(console, target))
+        done = await call_as_visitor(
+            request, console, lambda gateway: gateway.passkeys.CompletePasskeyLogin, login
+        )
     except (Rejected, ResourceExhausted, Unauthenticated) as error:
         return to_problem(error).to_response()
     except ClientError:  # Its message may have an internal address.

@@ -1,11 +1,12 @@
 """The rate limit on failed logins, which slows down password guessing without locking users out.
 
-Each attempt is charged to three leaky buckets before the password is verified. The charge is refunded if the
+Each attempt is charged to three leaky buckets before its result is revealed. The charge is refunded if the
 password is correct.
 
 - The bucket for the user and source together has the tightest limit. It stops an attacker, but does not affect the
   same user at another source.
-- The bucket for the source stops password spraying across many users.
+- The bucket for the source stops password spraying across many users. A crowd behind one address also
+  mistypes many passwords, so each user who logs in cancels one failure in this bucket, once in ten minutes.
 - The bucket for the user has the loosest limit. It bounds guessing from many sources, and can therefore delay the
   real user. It does not apply to a source from which the user has logged in before.
 
@@ -18,7 +19,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from cachetools import LRUCache
+from cachetools import LRUCache, TTLCache
 
 from nodes.common.limits import LeakyBuckets
 from nodes.rpc.errors import ResourceExhausted
@@ -35,6 +36,9 @@ PER_USER_AND_SOURCE = FailureLimit(10, 15.0)
 PER_SOURCE = FailureLimit(24, 2.0)
 PER_USER = FailureLimit(50, 2.0)
 
+CREDIT_INTERVAL_S = 600.0
+"""How often one user can cancel a failure. An attacker needs 300 accounts to double the rate of one source."""
+
 _BUCKETS_MAX = 10_000
 """The maximum number of buckets of each kind. A source can fill one new bucket every 2 s, so it takes more than a
 hundred sources to evict a bucket early.
@@ -50,6 +54,7 @@ class LoginLimiter:
             for limit in (PER_USER_AND_SOURCE, PER_SOURCE, PER_USER)
         }
         self._has_logged_in = LRUCache[tuple[str, str], bool](_BUCKETS_MAX)
+        self._has_credited = TTLCache[str, bool](_BUCKETS_MAX, CREDIT_INTERVAL_S, clock)
 
     def check(self, user: str, source: str) -> None:
         """Raise `ResourceExhausted`, with the time to wait, if a bucket is full."""
@@ -68,6 +73,9 @@ class LoginLimiter:
         """Undo `charge` for an attempt whose password was correct."""
         self._add(user, source, -1)
         self._has_logged_in[user, source] = True
+        if user not in self._has_credited:
+            self._has_credited[user] = True
+            self._buckets[PER_SOURCE].add(source, -1)
 
     def _add(self, user: str, source: str, failures: int) -> list[tuple[FailureLimit, float]]:
         """Add to the buckets of an attempt; return their limits and levels."""

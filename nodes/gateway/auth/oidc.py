@@ -20,8 +20,8 @@ import hmac
 import secrets
 import time
 from base64 import urlsafe_b64encode
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from functools import partial
 from hashlib import sha256
 
@@ -39,7 +39,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
 from nodes.gateway.registry.live import LiveRegistry, secret_note
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, ResourceExhausted, Unauthenticated, Unavailable
-from nodes.rpc.interceptors.limits import ConcurrencyLimit
+from nodes.rpc.fair_queue import FairQueue
 from nodes.security.id_tokens import IdTokenError, UnknownKey, has_subject_claims, read_subject, verify_id_token
 from nodes.security.provider_client import CodeRefused, ProviderClient, ProviderError
 
@@ -53,7 +53,7 @@ class _Party:
 
     def __init__(self, provider: Provider, monotonic: Callable[[], float], proxy: Proxy | None) -> None:
         self.client = ProviderClient(provider, monotonic, proxy)
-        self.in_flight = ConcurrencyLimit("logins", per_identity=_IN_FLIGHT_PER_SOURCE, total=_IN_FLIGHT_MAX)
+        self.queue = FairQueue(_IN_FLIGHT_MAX, _IN_FLIGHT_PER_SOURCE)
         self.used = TTLCache[str, None](_USED_TICKETS_MAX, TICKET_LIFETIME_S, monotonic)
         self._key = secrets.token_bytes(32)
 
@@ -91,7 +91,7 @@ class OidcLogins:
 
     async def begin(self, request: pb.BeginLoginRequest, host: str) -> pb.BeginLoginResponse:
         """Begin a login for the browser at the IP address ``host``. Raises `RpcError`."""
-        with self._calling(request.provider, host) as party:
+        async with self._calling(request.provider, host) as party:
             endpoint = (await party.client.discover()).authorization_endpoint
         payload = f"{int(self._monotonic() - self._started_s)}.{secrets.token_hex(16)}"
         ticket = f"{payload}.{party.derive('ticket', payload, request.redirect_uri)}"
@@ -105,7 +105,7 @@ class OidcLogins:
 
         Raises `RpcError` if the login fails, or if the user is unknown or disabled.
         """
-        with self._calling(request.provider, host) as party:
+        async with self._calling(request.provider, host) as party:
             provider, since = party.client.provider, self._clock() - self._check_ticket(party, request)
             discovery = await party.client.discover()
             has_issuer = request.issuer or discovery.authorization_response_iss_parameter_supported
@@ -169,8 +169,8 @@ class OidcLogins:
             claims = await client.fetch_userinfo(tokens, claims["sub"]) or claims
         return read_subject(claims, provider)
 
-    @contextmanager
-    def _calling(self, name: str, host: str) -> Iterator[_Party]:
+    @asynccontextmanager
+    async def _calling(self, name: str, host: str) -> AsyncIterator[_Party]:
         """Provide a provider's party, within its limits, and turn its failures into `RpcError`."""
         self._registry.require_open()
         if (provider := self._registry.providers.get(name)) is None:
@@ -181,7 +181,7 @@ class OidcLogins:
                 party.client.close()
             party = self._parties[name] = _Party(provider, self._monotonic, self.proxy)
         try:
-            with party.in_flight.hold(source_of(host)):
+            async with party.queue.turn(source_of(host)):
                 yield party
         except IdTokenError as error:
             raise Unauthenticated(f"the ID token from {_describe(name)} {error}", cause=_cause_of(error)) from None

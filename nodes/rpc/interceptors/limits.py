@@ -46,6 +46,8 @@ class Limits:
     """
     exempt_methods: frozenset[str] = frozenset()
     """Methods, as ``/package.Service/Method``, that no limit applies to."""
+    queued_methods: frozenset[str] = frozenset()
+    """Methods that wait in a bounded queue of their own, and therefore count only towards the rate limit."""
 
 
 class Admission(NamedTuple):
@@ -78,6 +80,7 @@ class LimitsInterceptor(Interceptor):
         self.rejections: Counter[tuple[str, str]] = Counter()
         """The number of rejections by identity and by the name of the limit in `Limits`."""
         self._exempt_methods = limits.exempt_methods | {WATCH_METHOD}
+        self._queued_methods = limits.queued_methods
         self._concurrency = ConcurrencyLimit("calls", per_identity=limits.max_concurrent_calls)
         self._rate = limits.rate_limit or 0
         self._buckets = LeakyBuckets(clock, leak_rate=self._rate, max_keys=_CLIENTS_TRACKED)
@@ -85,6 +88,9 @@ class LimitsInterceptor(Interceptor):
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Admit a client's call if it is within both limits."""
         key = self.acquire(call)
+        if call.method in self._queued_methods:
+            self.release(key)
+            return await proceed(call)
         try:
             if key and self._rate:
                 _admit.set(partial(self._charge, call.authenticated_caller.identity.path, key))
@@ -139,7 +145,7 @@ class LimitsInterceptor(Interceptor):
 class ConcurrencyLimit:
     """Limits the number of operations in flight for each identity, and optionally in total.
 
-    ``what`` is the name of the operations in error messages, such as "logins".
+    ``what`` is the name of the operations in error messages, such as "statements".
     """
 
     def __init__(self, what: str, *, per_identity: int, total: int | None = None) -> None:

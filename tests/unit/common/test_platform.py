@@ -57,3 +57,22 @@ def test_a_process_is_told_from_another_and_from_none(monkeypatch, is_linux):
     assert platform.process_start(os.getpid()) == platform.process_start(os.getpid()) != platform.process_start(1)
     with pytest.raises((FileNotFoundError, ProcessLookupError)):
         platform.process_start(2**30)
+
+
+@pytest.mark.parametrize(
+    ("group", "files", "cores"),
+    [
+        ("0::/a/b", {"a/b/cpu.max": "max 100000"}, 6),
+        ("0::/a/b", {"a/b/cpu.max": "max 100000", "a/cpu.max": "400000 100000"}, 3),
+        ("0::/", {"cpu.max": "50000 100000"}, 1),
+        ("1:cpu:/a", {"cpu/cpu.cfs_quota_us": "300000", "cpu/cpu.cfs_period_us": "100000"}, 2),
+        ("1:cpu:/", {"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, 6),
+    ],
+)
+def test_background_threads_respect_the_affinity_and_the_cpu_quota(tmp_path, monkeypatch, group, files, cores):
+    monkeypatch.setattr(platform, "IS_LINUX", True)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(6), raising=False)
+    for path, text in [("proc/self/cgroup", group), *((f"sys/fs/cgroup/{name}", files[name]) for name in files)]:
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(text)
+    assert platform.count_background_cores(tmp_path) == cores

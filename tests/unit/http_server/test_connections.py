@@ -122,10 +122,9 @@ async def test_a_client_that_does_not_read_is_disconnected(serve, connect, monke
     assert len(await until_closed(reader)) < 20_000_000
 
 
-@pytest.mark.parametrize("limit", ["_CONNECTIONS_MAX", "_CONNECTIONS_PER_SOURCE"])
 @pytest.mark.parametrize("sent", [b"", request("/live")], ids=["idle", "busy"])
-async def test_too_many_connections_cost_only_their_source(serve, connect, monkeypatch, limit, sent):
-    monkeypatch.setattr(connections, limit, 4)
+async def test_too_many_connections_cost_only_their_source(serve, connect, monkeypatch, sent):
+    monkeypatch.setattr(connections, "_CONNECTIONS_MAX", 4)
     monkeypatch.setattr(connections, "_HEAD_TIMEOUT_S", 3600)
     earlier = await connect(port := await serve())
     flood = [await connect(port, sent, "127.0.0.9") for _ in range(10)]

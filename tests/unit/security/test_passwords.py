@@ -1,6 +1,7 @@
 """Password hashes, and the policy for new passwords."""
 
 import pytest
+from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from nodes.security.passwords import (
     dummy_hash,
@@ -80,3 +81,15 @@ def test_a_strong_password_may_consist_of_any_characters(text):
 def test_a_malformed_weak_or_expensive_hash_is_rejected(invalid, expected):
     with pytest.raises(ValueError, match=f"{expected}.*`cluster user hash-password`"):
         validate_password_hash(invalid)
+
+
+@pytest.mark.parametrize(
+    ("salt_bytes", "length", "lanes", "memory_kib"),
+    [(16, 16, 4, 19459), (38, 33, 1, 19456), (39, 33, 1, 19456), (68, 68, 3, 33000)],
+    ids=["shortest", "127 characters", "128 characters", "longest"],
+)
+def test_every_shape_of_valid_hash_can_be_verified(salt_bytes, length, lanes, memory_kib):
+    argon2id = Argon2id(salt=bytes(salt_bytes), length=length, iterations=2, lanes=lanes, memory_cost=memory_kib)
+    hashed = validate_password_hash(argon2id.derive_phc_encoded("grüße".encode()))
+    assert verify_password("grüße", hashed)
+    assert not verify_password("grüsse", hashed)

@@ -1,9 +1,17 @@
 """The rate limit on failed logins slows guessers without locking users out."""
 
+from contextlib import suppress
+
 import pytest
 
 from nodes.common.limits import source_of
-from nodes.gateway.auth.login_limiter import PER_SOURCE, PER_USER, PER_USER_AND_SOURCE, LoginLimiter
+from nodes.gateway.auth.login_limiter import (
+    CREDIT_INTERVAL_S,
+    PER_SOURCE,
+    PER_USER,
+    PER_USER_AND_SOURCE,
+    LoginLimiter,
+)
 from nodes.rpc.errors import ResourceExhausted
 
 BURST = PER_USER_AND_SOURCE.burst
@@ -60,6 +68,19 @@ def test_correct_passwords_neither_count_nor_make_up_for_wrong_ones(limiter):
         limiter.charge("alice", "shell")
         limiter.refund("alice", "shell")
     assert count_allowed(limiter, [("alice", "shell")] * 5) == 1
+
+
+def test_an_account_earns_a_sprayer_only_one_guess_in_each_interval(limiter, clock):
+    for _ in range(2):
+        guesses = 0
+        with suppress(ResourceExhausted):
+            while guesses < 100:
+                limiter.charge(f"user-{guesses}", "thief")
+                guesses += 1
+                limiter.charge("mallory", "thief")
+                limiter.refund("mallory", "thief")
+        assert guesses == PER_SOURCE.burst + 1
+        clock.now_s += CREDIT_INTERVAL_S + 1
 
 
 def test_the_error_says_when_one_more_attempt_is_allowed(limiter, clock):

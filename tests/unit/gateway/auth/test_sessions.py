@@ -20,7 +20,9 @@ from nodes.gateway.access import Access
 from nodes.gateway.auth import passwords, sessions
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.gateway.auth.session_scope import SessionScope
+from nodes.rpc import fair_queue
 from nodes.rpc.errors import ResourceExhausted, RpcError, Unauthenticated, Unavailable
+from nodes.rpc.fair_queue import Busy
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
@@ -32,12 +34,14 @@ from tests.unit.gateway.enrolling import CONSOLE
 from tests.unit.gateway.support import settle
 
 ENDED = "this session has ended: log in again"
+THREADS = 2
 OTHER = "thumbprint-of-another"
 ALICE, EVE = USERS = entry("alice"), entry("eve", Role.AUDITOR)
 
 
 @pytest.fixture
-async def gateway(administered: Administered) -> Administered:
+async def gateway(administered: Administered, monkeypatch: pytest.MonkeyPatch) -> Administered:
+    monkeypatch.setattr(passwords, "count_background_cores", lambda: THREADS)
     await administered.start()
     await administered.apply(USERS)
     return administered
@@ -225,28 +229,46 @@ async def test_concurrent_correct_passwords_do_not_count_as_wrong(access: Access
     assert len({each.token for each in result}) == count
 
 
-async def test_excess_logins_are_rejected_and_the_rest_verified_one_at_a_time(
-    access: Access, hashing: SlowHashing
+async def test_excess_logins_are_told_busy_and_the_rest_verified_on_all_cores(
+    access, hashing, monkeypatch
 ) -> None:
+    monkeypatch.setattr(fair_queue, "WAITING_MAX", 64 - 2 * THREADS)
     tasks = [
         asyncio.create_task(access.passwords.log_in(f"user-{number % 7}", "wrong", caller(f"thumbprint-{number}")))
-        for number in range(1000)
+        for number in range(100)
     ]
-    assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
+    for _ in range(THREADS):
+        assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
     hashing.go.set()
-    error = await asyncio.gather(*tasks, return_exceptions=True)
-    codes = [each.code for each in error if isinstance(each, RpcError)]
-    assert codes.count(grpc.StatusCode.UNAUTHENTICATED) == 64
-    assert codes.count(grpc.StatusCode.RESOURCE_EXHAUSTED) == 936
-    assert all(each.retry_after_s for each in error[64:] if isinstance(each, RpcError))
-    assert hashing.running_max == 1
+    errors = await asyncio.gather(*tasks, return_exceptions=True)
+    assert list(map(type, errors)) == [Unauthenticated] * 64 + [Busy] * 36
+    assert all(error.retry_after_s for error in errors if isinstance(error, Busy))
+    assert hashing.running_max == THREADS
 
 
-@pytest.mark.parametrize(("client", "share"), [(caller(), 32), (CONSOLE, 8)], ids=["certificate", "console"])
-async def test_one_source_gets_only_its_share_of_the_logins_in_flight(access: Access, client, share: int) -> None:
-    logins = (access.passwords.log_in("alice", "alice123", client, host="10.0.0.1") for _ in range(share + 1))
-    results = await asyncio.gather(*logins, return_exceptions=True)
-    assert [isinstance(result, ResourceExhausted) for result in results] == [False] * share + [True]
+async def test_a_crowd_at_one_address_logs_in_although_every_fifth_password_is_mistyped(gateway, hashing) -> None:
+    hashing.go.set()
+    await gateway.apply([replace(ALICE, name=f"member{number}") for number in range(300)])
+
+    async def log_in(number: int) -> object:
+        attempt = partial(gateway.access.passwords.log_in, f"member{number}", caller=CONSOLE, host="10.0.0.1")
+        if number % 5 == 0:
+            with pytest.raises(Unauthenticated):
+                await attempt("rihgt")
+        return await attempt("right")
+
+    assert all(await asyncio.gather(*map(log_in, range(300))))
+
+
+async def test_a_correct_guess_is_not_confirmed_if_concurrent_guesses_reach_the_limit(access, hashing) -> None:
+    verify = Mock(side_effect=lambda password, stored: password == "right" and hashing(password, stored))
+    with patch.object(passwords, "verify_password", verify):
+        lucky = asyncio.create_task(login_error(access, "alice", "right"))
+        errors = await asyncio.gather(*(login_error(access, "alice", "guess") for _ in range(100)))
+        hashing.go.set()
+        assert isinstance(await lucky, ResourceExhausted)
+    assert list(map(type, errors)).count(Unauthenticated) == PER_USER_AND_SOURCE.burst
+    assert verify.call_count <= PER_USER_AND_SOURCE.burst + 2 * THREADS
 
 
 async def test_guesses_at_one_address_do_not_lock_the_user_out_at_another(access: Access) -> None:
@@ -276,15 +298,15 @@ async def test_a_rate_limited_login_is_rejected_without_queuing(access: Access, 
     await other
 
 
-async def test_a_login_rejected_for_load_does_not_count_as_wrong(access: Access, hashing: SlowHashing) -> None:
+async def test_a_login_rejected_for_load_does_not_count_as_wrong(access, hashing, monkeypatch) -> None:
+    monkeypatch.setattr(fair_queue, "WAITING_MAX", 64 - 2 * THREADS)
     tasks = [
         asyncio.create_task(access.passwords.log_in(f"user-{n}", "wrong", caller(f"thumbprint-{n}")))
         for n in range(64)
     ]
     assert await asyncio.to_thread(hashing.entered.acquire, timeout=10)
-    busy = "this node has too many logins in flight; retry later"
     for _ in range(PER_USER_AND_SOURCE.burst * 2):
-        assert (await login_error(access, "alice", "right")).message == busy
+        assert isinstance(await login_error(access, "alice", "right"), Busy)
     hashing.go.set()
     await asyncio.gather(*tasks, return_exceptions=True)
     assert (await access.passwords.log_in("alice", "right", caller())).user == "alice"

@@ -48,6 +48,15 @@ async def test_nodes_and_operators_have_no_limits(tmp_path, kind, name):
         await asyncio.gather(*(watch.read() for watch in watches))
 
 
+async def test_a_queued_method_holds_no_concurrency_slot_but_counts_towards_the_rate(clock):
+    interceptor = LimitsInterceptor(Limits(1, rate_limit=2, queued_methods=frozenset({"Login"})), clock)
+    caller = Caller(Identity(CLUSTER, PeerKind.CLIENT, "shell"), "", None)
+    waiting = SimpleNamespace(authenticated_caller=caller, method="Login")
+    await interceptor.intercept(waiting, lambda _: admit(interceptor))
+    with pytest.raises(ResourceExhausted):
+        await admit(interceptor, method="Login")
+
+
 async def admit(interceptor, name="shell", method="Pay", items=0, principal=None, kind=PeerKind.CLIENT):
     async def proceed(_):
         return admit_items(items)
