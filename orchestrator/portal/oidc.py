@@ -45,8 +45,6 @@ _COMPLETED = "completed"
 """Replaces the ticket in the cookie of a login that has succeeded."""
 _FIRST_PASSKEY = "/security?add=passkey"
 """The target of a login that the user makes to add a first passkey."""
-_PROVIDER_ALLOWANCE_S = 15.0
-"""This is longer than the gateway waits for a provider, so that the page can show the gateway's error."""
 
 router = APIRouter(prefix="/login/{provider}")
 
@@ -62,9 +60,7 @@ async def begin(request: Request, console: CurrentConsole, provider: _Provider) 
     try:
         _require_audience(console, provider)
         with console.gateway.connect() as gateway:
-            begun = await gateway.oidc.BeginLogin(
-                order, metadata=_metadata(request), timeout=deadlines.login_s
-            )
+            begun = await gateway.oidc.BeginLogin(order, metadata=_metadata(request), timeout=deadlines.login_s)
     except ClientError as error:
         return await _show_failure(request, console, target, error)
     response = redirect(begun.authorization_url)
@@ -97,9 +93,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
             is_cancelled = parameters.get("error") == "access_denied"
             raise Unauthenticated(f"the login {'was cancelled' if is_cancelled else 'has failed'} at the provider")
         with console.gateway.connect() as gateway:
-            done = await gateway.oidc.CompleteLogin(
-                order, metadata=_metadata(request), timeout=deadlines.login_s
-            )
+            done = await gateway.oidc.CompleteLogin(order, metadata=_metadata(request), timeout=deadlines.login_s)
     except ClientError as error:
         return await _show_failure(request, console, target, error)
     csrf_token = secrets.token_hex(32)

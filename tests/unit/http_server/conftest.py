@@ -10,6 +10,7 @@ from fastapi.responses import StreamingResponse
 from interbank import Movement, PaymentView, Statement, Unavailable
 from interbank.feed import CsvEncoder, statements_to_parts
 from interbank.names import PeerKind
+from nodes.http_server.gateway import cancel_on_disconnect
 from nodes.http_server.problems import EXPECTED_ERRORS, to_problem
 from nodes.http_server.server import WebOptions, WebServer
 from nodes.http_server.statements import download
@@ -27,6 +28,11 @@ app = FastAPI(exception_handlers=dict.fromkeys(EXPECTED_ERRORS, lambda _, error:
 @app.api_route("/echo", methods=["GET", "POST"])
 async def echo(request: Request):
     return {"client": request.client.host, "url": str(request.url), "body": (await request.body()).decode()}
+
+
+@app.get("/queued")
+async def queued(request: Request):
+    return await cancel_on_disconnect(request, app.state.call)
 
 
 @app.get("/large")

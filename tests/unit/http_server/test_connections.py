@@ -52,6 +52,15 @@ async def is_served(connection):
     return b"200 OK" in await reader.readuntil(b"}")
 
 
+async def test_a_call_is_cancelled_when_its_client_leaves(serve, connect):
+    serve.state.call = call = asyncio.Future()
+    _, writer = await connect(port := await serve(), request("/queued"))
+    assert await is_served(await connect(port))
+    assert not call.done()
+    writer.close()
+    await until(call.cancelled)
+
+
 async def test_pipelined_requests_are_answered_in_order(serve, connect):
     bodies = [b"%d" % number for number in range(100)]
     reader, _ = await connect(await serve(), b"".join(request("/echo", each) for each in bodies))

@@ -18,6 +18,7 @@ from nodes.rpc.errors import STATUS_KEY, PermissionDenied, Unavailable
 from nodes.rpc.server import NodeServer
 from orchestrator.config.ports import reserve_port
 from tests.support.stub_gateway import BEARER, CODE, StubGateway, StubPayments, fails, login, pay
+from tests.support.timing import until
 
 
 @pytest.fixture
@@ -44,6 +45,29 @@ async def test_the_leader_sees_the_callers_own_certificate_address_and_credentia
     [caller] = leader.payments.callers
     assert (caller.identity.name, caller.principal.user, caller.passkey_credential) == ("shell", "alice", "signed")
     assert caller.host in ("127.0.0.1", "::1")
+
+
+@pytest.fixture
+def queued_logins(monkeypatch):
+    """Make logins wait forever, and provide their tasks. Request this fixture before ``replicas``."""
+    tasks = []
+
+    async def wait(*_):
+        tasks.append(asyncio.current_task())
+        await asyncio.Future()
+
+    monkeypatch.setattr(StubPayments, "Login", wait)
+    monkeypatch.setattr("nodes.rpc.transport._STREAMS_PER_CONNECTION", 8)
+    monkeypatch.setattr("nodes.replica.forwarding._STREAMS_PER_CHANNEL", 4)
+    return tasks
+
+
+async def test_more_logins_than_one_connection_carries_reach_the_leader_and_can_leave(queued_logins, replicas):
+    # The stream of payments takes one of the eight places on the follower's connection.
+    calls = [asyncio.ensure_future(login(replicas[1])) for _ in range(8)]
+    await until(lambda: len(queued_logins) == len(calls))
+    await cancel_all(*calls)
+    await until(lambda: all(task.done() for task in queued_logins))
 
 
 async def test_the_leaders_error_arrives_with_its_details(replicas):

@@ -284,7 +284,8 @@ async def test_a_stalled_provider_delays_only_its_own_logins(gateway, monkeypatc
         stalled.may_respond.clear()
         await gateway.declare(ICICI={"issuer": stalled.issuer})
         monkeypatch.setattr(provider_client, "TIMEOUT_S", 600)
-        waiting = [asyncio.create_task(gateway.begin("ICICI")) for _ in range(9)]
+        monkeypatch.setattr("nodes.rpc.fair_queue.WAITING_MAX", 1)
+        waiting = [asyncio.create_task(gateway.begin("ICICI")) for _ in range(10)]
         with pytest.raises(ResourceExhausted):
             await waiting.pop()
         await gateway.log_in("HDFC", "1")
