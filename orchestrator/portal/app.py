@@ -27,6 +27,7 @@ from orchestrator.portal import (
     webhooks,
 )
 from orchestrator.portal.cookies import APPROVAL_PATH
+from orchestrator.portal.i18n import with_negotiated_locale
 from orchestrator.portal.pages import load_templates, respond_with_error
 from orchestrator.portal.state import Console
 
@@ -78,6 +79,7 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
     packages = [group.package for group in groups]
     app = FastAPI(openapi_url=None, telemetry={"tracing": False})
     app.state.console, app.state.stop, app.state.templates = console, stop, load_templates(*packages)
+    app.add_middleware(with_negotiated_locale)
     for group in groups:
         for router in group.routers:
             app.include_router(router)

@@ -27,6 +27,7 @@ from nodes.http_server.problems import to_problem
 from orchestrator.ops.explain import describe_request_state
 from orchestrator.output.html import template_environment
 from orchestrator.output.mandates import PERIODS, describe_period
+from orchestrator.portal import i18n
 from orchestrator.portal.targets import allowed_target
 
 _KIND_SETS = {
@@ -86,6 +87,10 @@ def _period_name(terms: checkout_pb2.MandateTerms) -> str:
 def load_templates(*packages: str) -> jinja2.Environment:
     """Return the Jinja environment for `render`, with each package's ``templates`` and the console's filters."""
     templates = template_environment(*packages)
+    templates.add_extension("jinja2.ext.i18n")
+    templates.policies["ext.i18n.trimmed"] = True
+    templates.install_gettext_callables(i18n._, i18n.ngettext, newstyle=True, pgettext=i18n.pgettext)  # type: ignore[attr-defined]
+    templates.globals["language"] = lambda: i18n.language_tag(i18n.current_locale.get())
     templates.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name, qr_code=_to_qr_code)
     templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)
