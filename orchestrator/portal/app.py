@@ -22,6 +22,7 @@ from orchestrator.portal import (
     oidc,
     passkeys,
     payment,
+    receive,
     security,
     sessions,
     webhooks,
@@ -54,6 +55,7 @@ CUSTOMER_SCREENS = Screens(
             webhooks,
             api_keys,
             checkout,
+            receive,
             approval,
             payment,
         )

@@ -34,7 +34,7 @@ def _minor(field: str, text: str, currency: str) -> int:
         raise invalid_field(field, str(error)) from error
 
 
-def _answer(request: Request, error: ClientError, payment_id: str) -> Response:
+def answer_with_error(request: Request, error: ClientError, payment_id: str) -> Response:
     """Show an error by replacing only the form's message. The form keeps its idempotency key."""
     if isinstance(error, Unauthenticated | PermissionDenied):
         raise error
@@ -101,7 +101,7 @@ async def charge(
         answer = await session.call(console, lambda gateway: gateway.checkout.Charge, order)
         result = TransactionResult.from_proto(answer.payment)
     except ClientError as error:
-        return _answer(request, error, form.payment_id)
+        return answer_with_error(request, error, form.payment_id)
     if result.outcome == "declined":
         return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
     return receipt(request, "account_charged.html.j2", result=result)
@@ -172,7 +172,7 @@ async def _find_named_request(
     return None
 
 
-class _NewRequest(BaseModel):
+class NewRequest(BaseModel):
     """The fields of the form. With a ``period``, the request asks for a mandate."""
 
     payment_id: str
@@ -187,11 +187,12 @@ class _NewRequest(BaseModel):
     per_charge: str = ""
     per_period: str = ""
 
-    def to_proto(self, user: str, currency: str) -> pb.CreatePaymentRequestRequest:
-        """Return the gateway's request. Raises `InvalidArgument`."""
+    async def create(self, console: Console, session: Session) -> pb.PaymentRequest:
+        """Create the payment request at the gateway. Raises `ClientError`."""
+        currency = console.config.currency
         message = pb.CreatePaymentRequestRequest(
             request_id=self.payment_id,
-            payee_account=f"{user}@{self.bank}",
+            payee_account=f"{session.user}@{self.bank}",
             amount_minor=_minor("amount", self.amount, currency),
             currency=currency,
             description=self.description,
@@ -204,20 +205,20 @@ class _NewRequest(BaseModel):
             message.mandate.period = pb.Period.Value(f"PERIOD_{self.period.upper() or 'UNSPECIFIED'}")
             message.mandate.per_charge_minor = _minor("most_per_charge", self.per_charge, currency)
             message.mandate.per_period_minor = _minor("most_per_period", self.per_period, currency)
-        return message
+        created = await session.call(console, lambda gateway: gateway.checkout.CreatePaymentRequest, message)
+        return created.payment_request
 
 
 @router.post("/requests")
 async def create_request(
-    request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_NewRequest, Form()]
+    request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewRequest, Form()]
 ) -> Response:
     """Create a payment request, and replace the form with its payment link."""
     try:
-        order = form.to_proto(session.user, console.config.currency)
-        created = await session.call(console, lambda gateway: gateway.checkout.CreatePaymentRequest, order)
+        created = await form.create(console, session)
     except ClientError as error:
-        return _answer(request, error, form.payment_id)
-    response = receipt(request, "account_requested.html.j2", created=created.payment_request)
+        return answer_with_error(request, error, form.payment_id)
+    response = receipt(request, "account_requested.html.j2", created=created)
     response.headers["HX-Trigger"] = "request-created"  # The list beside the form reloads.
     return response
 

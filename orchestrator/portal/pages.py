@@ -146,13 +146,19 @@ def toast(request: Request, text: str, command: str = "", status: int = 200) -> 
 
 
 async def live(
-    request: Request, render_fragment: Callable[[], Awaitable[str]], interval_s: float = 1.0
+    request: Request,
+    render_fragment: Callable[[], Awaitable[str]],
+    interval_s: float = 1.0,
+    is_due: Callable[[], bool] = lambda: True,
 ) -> Response:
     """Stream a page fragment as server-sent events, sending it again whenever it changes.
 
     The template macro ``live`` receives the events. While ``render_fragment`` raises `ClientError`, the page keeps
     the last fragment and marks it as stale. The stream ends when the session ends, or at the idle deadline of the
     request's cookie. Raises `PermissionDenied` if the gateway denies access to the first fragment.
+
+    While ``is_due`` returns False, the last fragment counts as current and the gateway is not called. It must
+    therefore return True once the session has ended or the gateway has become unavailable.
     """
 
     async def render_or_fail() -> str | ClientError:
@@ -175,7 +181,8 @@ async def live(
             with suppress(TimeoutError):
                 await asyncio.wait_for(request.app.state.stop.wait(), interval_s)
                 return  # the server waits for its responses to end
-            current = await render_or_fail()
+            if isinstance(current, ClientError) or is_due():
+                current = await render_or_fail()
         yield "event: logged-out\ndata:\n\n"
 
     if isinstance(first := await render_or_fail(), PermissionDenied):

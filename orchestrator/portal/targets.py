@@ -16,6 +16,8 @@ PAGES = (
     "/account/api-keys",
     "/account/mandates",
     "/account/mandates/{}",
+    "/account/receive",
+    "/account/receive/poster",
     "/account/requests",
     "/account/statement",
     "/account/webhooks",

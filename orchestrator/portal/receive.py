@@ -1,0 +1,174 @@
+"""The Receive screen, on which a stall watches its payments arrive, and each account's printable QR code.
+
+Many stalls keep the screen open all day, so it does not poll the gateway. It reads the newest payments again only
+after the user's event feed has reported a change.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from typing import Annotated, Any
+from urllib.parse import quote
+
+from fastapi import APIRouter, Depends, Form, Request, Response
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from interbank import ClientError, NotFound, PermissionDenied
+from interbank.models import Balances, Page, new_payment_id
+from interbank.v1 import checkout_pb2, feed_pb2
+from interbank.v1 import payment_pb2 as pb
+from nodes.common.clock import clock
+from orchestrator.portal.checkout import NewRequest, answer_with_error
+from orchestrator.portal.pages import live, load_page, page, render
+from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.state import Console, CurrentConsole
+
+_SALES = pb.PaymentFilter(
+    kinds=[pb.TRANSACTION_KIND_PAYMENT, pb.TRANSACTION_KIND_CAPTURE], outcome=pb.OUTCOME_COMMITTED
+)
+
+
+async def _require_customer(session: CurrentSession) -> None:
+    if session.role != "customer":
+        raise PermissionDenied("only a customer can receive payments")
+
+
+router = APIRouter(prefix="/account", dependencies=[Depends(_require_customer)])
+
+
+class _FeedWatch:
+    """Streams a page fragment that depends only on the transactions of the session's user."""
+
+    def __init__(self, console: Console, session: Session) -> None:
+        self._console, self._session = console, session
+        self._next_event: asyncio.Task[None] | None = None
+
+    async def stream(self, request: Request, render_fragment: Callable[[], Awaitable[str]]) -> Response:
+        """Respond as `live` does, but render again only after an event, or when the event stream has ended."""
+
+        async def watch_and_render() -> str:
+            self.cancel()
+            # The cursor is read first, so that a payment that commits during the rendering is not missed.
+            query = feed_pb2.ListEventsRequest(after="now")
+            end = await self._session.call(self._console, lambda gateway: gateway.feed.ListEvents, query)
+            self._next_event = asyncio.create_task(self._wait_for_event(end.cursor))
+            return await render_fragment()
+
+        return await live(
+            request, watch_and_render, is_due=lambda: not self._next_event or self._next_event.done()
+        )
+
+    def cancel(self) -> None:
+        """Close the event stream from the gateway."""
+        if self._next_event:
+            self._next_event.cancel()
+
+    async def _wait_for_event(self, cursor: str) -> None:
+        # A failover or the end of the session fails the stream. The next rendering reports an error that persists.
+        with suppress(ClientError), self._console.gateway.connect() as gateway:
+            query = feed_pb2.WatchEventsRequest(after=cursor)
+            call = gateway.feed.WatchEvents(query, metadata=self._session.metadata)
+            try:
+                async for message in call:
+                    if message.events:
+                        return
+            finally:
+                call.cancel()
+
+
+async def _open_watch(console: CurrentConsole, session: CurrentSession) -> AsyncIterator[_FeedWatch]:
+    watch = _FeedWatch(console, session)
+    try:
+        yield watch
+    finally:
+        watch.cancel()
+
+
+_CurrentWatch = Annotated[_FeedWatch, Depends(_open_watch)]
+
+
+@router.get("/receive")
+async def receive(
+    request: Request, console: CurrentConsole, session: CurrentSession, request_id: str = ""
+) -> Response:
+    """Show the newest incoming payments, below the one-time code of the payment request ``request_id``, if any."""
+    return page(
+        request,
+        "account_receive.html.j2",
+        payment_id=new_payment_id(),
+        banks=await _read_banks(console, session),
+        session_end=Timestamp(seconds=int(session.expires_at)),
+        idle_timeout_s=console.idle_timeout_s,
+        **await _read_received(console, session, request_id),
+    )
+
+
+@router.get("/receive/live")
+async def receive_live(
+    request: Request, console: CurrentConsole, session: CurrentSession, watch: _CurrentWatch, request_id: str = ""
+) -> Response:
+    """Stream updates to the incoming payments and to the one-time code."""
+
+    async def fragment() -> str:
+        return render(request, "account_received.html.j2", **await _read_received(console, session, request_id))
+
+    return await watch.stream(request, fragment)
+
+
+@router.post("/receive")
+async def start_sale(
+    request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewRequest, Form()]
+) -> Response:
+    """Create a payment request, and load the screen with its one-time code and a form for the next sale."""
+    try:
+        created = await form.create(console, session)
+    except ClientError as error:
+        return answer_with_error(request, error, form.payment_id)
+    return load_page(f"/account/receive?request_id={created.request_id}")
+
+
+@router.get("/receive/poster")
+async def poster(request: Request, console: CurrentConsole, session: CurrentSession, bank: str = "") -> Response:
+    """Show the permanent link and QR code of the user's account at ``bank``, or of the user's first account."""
+    banks = await _read_banks(console, session)
+    if (bank := bank or next(iter(banks), "")) not in banks:
+        raise NotFound("you have no such account")
+    # The cluster.yaml of an exported console has no addresses. Its server applies public_url to each request.
+    origin = console.config.console.checkout_url if console.config.console else str(request.base_url)
+    url = f"{origin.removesuffix('/')}/to/{quote(session.user)}@{bank}"
+    return page(request, "account_poster.html.j2", banks=banks, bank=bank, url=url)
+
+
+@router.get("/requests/live")
+async def request_live(
+    request: Request, console: CurrentConsole, session: CurrentSession, watch: _CurrentWatch, request_id: str
+) -> Response:
+    """Stream updates to a payment request that was just created on the Requests screen."""
+
+    async def fragment() -> str:
+        created = await _read_request(console, session, request_id)
+        return render(request, "account_requested_state.html.j2", created=created)
+
+    return await watch.stream(request, fragment)
+
+
+async def _read_banks(console: Console, session: Session) -> list[str]:
+    """Return the banks at which the user has an account that is not known to be closed."""
+    answer = await session.call(console, lambda gateway: gateway.payments.GetBalance, pb.GetBalanceRequest())
+    funds = Balances.from_proto(answer)
+    banks = [balance.account.partition("@")[2] for balance in funds.balances if balance.status != "closed"]
+    return [*banks, *funds.unavailable_banks]
+
+
+async def _read_request(console: Console, session: Session, request_id: str) -> checkout_pb2.PaymentRequest:
+    query = checkout_pb2.GetPaymentRequestRequest(request_id=request_id)
+    found = await session.call(console, lambda gateway: gateway.checkout.GetPaymentRequest, query)
+    return found.payment_request
+
+
+async def _read_received(console: Console, session: Session, request_id: str) -> dict[str, Any]:
+    sale = await _read_request(console, session, request_id) if request_id else None
+    query = pb.ListPaymentsRequest(filter=_SALES)
+    newest = Page.from_proto(await session.call(console, lambda gateway: gateway.payments.ListPayments, query))
+    received = [payment for payment in newest.payments if payment.direction == "incoming"]
+    return {"sale": sale, "received": received, "now_s": clock.now_s()}

@@ -1,0 +1,17 @@
+// Nobody touches a stall's screen between sales. While the screen is visible, it extends the session as a click
+// would (activity.js), and keeps the display on.
+(() => {
+  const intervalMs = (1000 * document.querySelector("[data-idle-timeout-s]").dataset.idleTimeoutS) / 5;
+  const body = new URLSearchParams({ csrf_token: document.querySelector("main").dataset.csrfToken });
+  let wakeLock;
+
+  function stayAwake() {
+    if (document.hidden) return;
+    fetch("/activity", { method: "POST", body }).catch(() => {});
+    if (wakeLock?.released !== false) navigator.wakeLock?.request("screen").then((lock) => (wakeLock = lock), () => {});
+  }
+
+  document.addEventListener("visibilitychange", stayAwake);
+  setInterval(stayAwake, intervalMs);
+  stayAwake();
+})();
