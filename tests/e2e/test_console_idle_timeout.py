@@ -65,6 +65,14 @@ def test_typing_in_one_tab_keeps_another_current_after_the_first_cookie_has_expi
     assert typing.get_by_label("Memo").input_value().startswith("x")
 
 
+def test_a_stall_that_nobody_touches_outlasts_the_timeout(cluster, open_page):
+    stall, later = open_page(cluster, "shop", "/account/receive"), open_page(cluster, "shop", "/account")
+    expect(later.get_by_text(EXPLANATION)).to_be_visible()
+    cluster.shell("charlie", "pay shop@HDFC 1 from ICICI memo tea")
+    expect(stall.locator(".received")).to_contain_text("tea")
+    assert stall.request.get("/activity").ok
+
+
 def test_the_approval_page_times_out_and_a_late_approval_pays_nothing(cluster, open_page):
     with cluster.client("shop") as shop:
         url = shop.create_payment_request("shop@HDFC", "250", "INR", description="Coffee").url

@@ -12,6 +12,7 @@ from datetime import timedelta
 from functools import cache, partial
 from types import SimpleNamespace
 from unittest.mock import Mock
+from itertools import islice
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -293,6 +294,34 @@ def test_without_the_gateway_staff_can_only_watch_the_cluster_and_an_operator_un
             assert visit("dave").post("/chaos", action=action).status == 503
         for path in ("/payments", "/accounts", "/users", "/settlement", "/in-doubt", "/audit-log"):
             assert visit("dave").get(path, HTML).status == 503, path
+
+
+# -- receiving ------------------------------------------------------------------
+
+
+def test_a_stall_reads_only_after_an_event_lists_only_money_received_and_notices_a_logout(cluster, newcomer):
+    stall, account = log_in(cluster, newcomer), f"{newcomer}@ICICI"
+    with cluster.client(newcomer) as owner, stall.http.stream("GET", "/account/receive/live") as response:
+        events = islice(read_events(response), 60)
+        with cluster.gateway.intercepting("payments.ListPayments") as reads:
+            assert [name for name, _ in islice(events, 3)] == ["current", "", "current"]
+        assert not reads
+
+        owner.pay(account, "alice@ICICI", "1", "INR")
+        cluster.alice.authorize("alice@ICICI", account, "1", "INR")
+        paid = cluster.alice.pay("alice@ICICI", account, "1", "INR", memo=HOSTILE).transaction_id
+        fragment = next(data for _, data in events if paid in data)
+        assert (fragment.count("<li"), HOSTILE in fragment) == (1, False)
+
+        stall.copy().post("/logout")
+        assert "logged-out" in dict(events)
+
+
+def test_a_poster_has_the_link_of_the_chosen_account_and_of_no_missing_account(cluster, visit):
+    for bank in ("HDFC", "ICICI"):
+        page = visit("alice").get("/account/receive/poster", bank=bank)
+        assert page.texts(".poster code") == [f"{cluster.url}/to/alice@{bank}"]
+    assert visit("shop").get("/account/receive/poster", bank="ICICI").status == 404
 
 
 # -- sessions -------------------------------------------------------------------
