@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
+from itertools import islice
 from types import SimpleNamespace
 from unittest.mock import Mock
-from itertools import islice
 from urllib.parse import urlsplit
 from uuid import uuid4
 
