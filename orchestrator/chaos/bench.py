@@ -9,6 +9,7 @@ The callers share the machine with the nodes, so their cost is reported as well.
 the same run.
 """
 
+import asyncio
 import json
 import os
 import platform
@@ -17,7 +18,7 @@ import subprocess
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -28,10 +29,19 @@ import psutil
 from nodes.common.platform import IS_LINUX, fsync, written_bytes
 from orchestrator.chaos.harness import checker
 from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
-from orchestrator.chaos.harness.generator import SLOTS_PER_S, CallStyle, GeneratorConfig, LoadGenerator, Window
+from orchestrator.chaos.harness.generator import (
+    SLOTS_PER_S,
+    CallStyle,
+    GeneratorConfig,
+    LoadGenerator,
+    Samples,
+    Window,
+)
 from orchestrator.chaos.harness.report import percentile, render_page
+from orchestrator.chaos.harness.shoppers import SHOP, CheckoutStyle, Shoppers
 from orchestrator.chaos.harness.workload import COMMITTED
 from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
+from orchestrator.config.ports import reserve_port
 from orchestrator.ops.admin_client import connect_member
 from orchestrator.ops.audit import audit_files, audit_running, bank_databases
 from orchestrator.output.errors import CommandError
@@ -42,6 +52,8 @@ from orchestrator.supervisor.process import module_command
 
 _PAYERS = 4
 _PAYEES = 1000
+_SHOPPERS = 16
+_WAITING_PAGES = 500
 _OPENING_BALANCE = "1,000,000,000,000.00"
 _MIN_WARM_UP_S = 0.5
 _FSYNC_SAMPLES = 50
@@ -78,6 +90,8 @@ class BenchLoad:
     """The number of replicas of each node, on PostgreSQL. 0 means a single process on SQLite."""
     arrivals_per_s: float = 0
     """The total rate of an open-loop load, in payments per second. 0 selects a closed loop."""
+    checkout: CheckoutStyle | None = None
+    """If this is set, the callers are customers who complete whole checkouts in a browser."""
 
     @property
     def title(self) -> str:
@@ -87,6 +101,8 @@ class BenchLoad:
             parts.append(f"{self.batch:,} a message")
         elif self.callers > 1:
             parts.append(f"{self.callers} at once")
+        if self.checkout and self.checkout.uses_passkeys:
+            parts.append("passkeys")
         if self.history:
             parts.append(f"{self.history:,} before")
         if self.payees > _PAYEES:
@@ -100,9 +116,13 @@ class BenchLoad:
         balances = {f"payer-{number}": _OPENING_BALANCE for number in range(self.payers)}
         # The load saturates the machine. A slow one should show as latency, not as takeovers and declines.
         settings = "liveness: {hung_after: 5m}"
-        return ClusterSpec(
+        spec = ClusterSpec(
             banks, balances, settings, "bench.local", self.replicas, lease_duration="10s", payment_timeout="30s"
         )
+        if not self.checkout:
+            return spec
+        settings += "".join(f"\n{name}: {{address: localhost:{reserve_port()}}}" for name in WEB)
+        return replace(spec, opening_balances=balances | {SHOP: "0"}, merchants=[SHOP], settings=settings)
 
     def generator_config(self, cluster: ClusterHandle, user: str = "") -> GeneratorConfig:
         """Return the load generator's settings.
@@ -143,6 +163,20 @@ def make_loads(
     ]
 
 
+def make_checkout_loads(customers: int, *, uses_passkeys: bool = False) -> list[BenchLoad]:
+    """Return the loads that consist of whole checkouts. ``customers`` is the size of a crowd."""
+    usual = CheckoutStyle(uses_passkeys=uses_passkeys)
+    return [
+        BenchLoad(name, CallStyle.UNARY, callers=count, payers=count, payees=0, checkout=style)
+        for name, count, style in (
+            ("checkout", _SHOPPERS, usual),
+            ("waiting-pages", _SHOPPERS, replace(usual, waiting_pages=_WAITING_PAGES)),
+            ("crowd", customers, replace(usual, is_crowd=True)),
+            ("crowd-one-address", customers, replace(usual, is_crowd=True, shares_address=True)),
+        )
+    ]
+
+
 @contextmanager
 def bench_cluster(
     load: BenchLoad, parent: Path, settings: str = "", configure: Callable[[ClusterFolder], None] = lambda _: None
@@ -159,6 +193,8 @@ def bench_cluster(
 
 
 def _preload(cluster: TempCluster, load: BenchLoad) -> None:
+    if load.checkout:
+        return
     if load.replicas:  # PostgreSQL is not running yet, so the gateway orders the payees' accounts opened
         users = json.loads(cluster.config.users.read_bytes())["users"]
         payee = users[0] | {"accounts": dict.fromkeys(cluster.config.banks, 0)}
@@ -182,7 +218,7 @@ def _preload(cluster: TempCluster, load: BenchLoad) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ProcessCost:
-    """The resources that one process has used. ``role`` is gateway, bank, postgres, ledger or generator."""
+    """The resources that one process has used. ``role`` is the role of a node, or generator."""
 
     name: str
     role: str
@@ -208,6 +244,11 @@ class BenchResult:
         """Return the CPU time per payment, in microseconds, summed over all processes with this role."""
         return sum(cost.cpu_s for cost in self.costs if cost.role == role) * 1e6 / (self.window.payments or 1)
 
+    @property
+    def cluster_cpu_us(self) -> float:
+        """The CPU time per payment of all measured processes except the callers, in microseconds."""
+        return sum(map(self.cpu_us_per_payment, {cost.role for cost in self.costs} - {"generator"}))
+
     def latency_ms(self, percent: float) -> float:
         """Return a percentile of the latency."""
         return percentile(self.window.latencies_ms, percent)
@@ -222,28 +263,21 @@ def measure(
     `bench_cluster`. In that case it is stopped before the audit, because auditing the files is faster. Raises
     `CommandError` or `interbank.ClientError`.
     """
-    config = load.generator_config(cluster, user)
     recorded = checker.count_committed(cluster)
-    progress("logging in")
-    with closing(_CostMeter(cluster)) as meter, LoadGenerator(config) as generator:
-        progress("warming up")
-        generator.run_for(max(_MIN_WARM_UP_S, for_s / 10))
-        progress(f"measuring for {for_s:g} s")
-        # Status calls take time under load, so they stay outside the window and its CPU readings.
-        fsyncs_before, before = meter.count_fsyncs(), meter.read_costs(generator.pid)
-        span = generator.run_for(for_s)
-        after, fsyncs_after = meter.read_costs(generator.pid), meter.count_fsyncs()
-        samples = generator.stop()
-    fsyncs = fsyncs_after - fsyncs_before
-    costs = [
-        replace(
-            last,
-            cpu_s=last.cpu_s - first.cpu_s,
-            fsyncs=fsyncs[last.name],
-            written_bytes=last.written_bytes - first.written_bytes,
-        )
-        for first, last in zip(before, after, strict=True)
-    ]
+    if load.checkout:
+        progress("checking out")
+        samples, window, costs = asyncio.run(measure_checkouts(cluster, load, for_s))
+    else:
+        config = load.generator_config(cluster, user)
+        progress("logging in")
+        with closing(_CostMeter(cluster, ignored=WEB)) as meter, LoadGenerator(config) as generator:
+            progress("warming up")
+            generator.run_for(max(_MIN_WARM_UP_S, for_s / 10))
+            progress(f"measuring for {for_s:g} s")
+            with meter.measuring(generator.pid):
+                span = generator.run_for(for_s)
+            samples = generator.stop()
+        window, costs = samples.window(*span), meter.costs
 
     progress("auditing")
     findings = checker.check_in_doubt(cluster)
@@ -258,16 +292,33 @@ def measure(
         with postgres.running(cluster.config):
             report = audit_files(cluster.config.database(GATEWAY), bank_databases(cluster.config, {}))
     findings += checker.all_findings(checker.check_audit(report))
-    return BenchResult(load, samples.window(*span), costs, dict(samples.outcomes), findings)
+    return BenchResult(load, window, costs, dict(samples.outcomes), findings)
+
+
+async def measure_checkouts(
+    cluster: ClusterHandle, load: BenchLoad, for_s: float
+) -> tuple[Samples, Window, list[ProcessCost]]:
+    """Measure from the start of the first checkout to the end of the last, so that none is counted in part."""
+    assert load.checkout
+    samples, shoppers = Samples(), Shoppers(cluster, load.callers, load.checkout)
+    async with shoppers.prepared(samples):
+        with closing(_CostMeter(cluster, ignored=())) as meter, meter.measuring(os.getpid()):
+            from_s = time.monotonic()
+            await shoppers.buy(for_s, samples)
+            window = samples.window(from_s, time.monotonic())
+    return samples, window, meter.costs
 
 
 class _CostMeter:
     """Reads the counters of the nodes on this host, and of the generator."""
 
-    def __init__(self, cluster: ClusterHandle) -> None:
+    def __init__(self, cluster: ClusterHandle, ignored: Collection[str]) -> None:
+        self.costs: list[ProcessCost] = []
         config = cluster.config
         self._processes = {
-            name: (node.role, node.pid) for name, node in cluster.nodes().items() if node.pid and name not in WEB
+            name: (node.role, node.pid)
+            for name, node in cluster.nodes().items()
+            if node.pid and name not in ignored
         }
         self._clients = {
             each.name: connect_member(config, each) for each in config.members if each.name in self._processes
@@ -276,6 +327,23 @@ class _CostMeter:
     def close(self) -> None:
         for client in self._clients.values():
             client.close()
+
+    @contextmanager
+    def measuring(self, generator_pid: int) -> Iterator[None]:
+        """Set ``costs`` to what each process uses during the block."""
+        # Status calls take time under load, so they stay outside the window and its CPU readings.
+        fsyncs_before, before = self.count_fsyncs(), self.read_costs(generator_pid)
+        yield
+        after, fsyncs = self.read_costs(generator_pid), self.count_fsyncs() - fsyncs_before
+        self.costs = [
+            replace(
+                last,
+                cpu_s=last.cpu_s - first.cpu_s,
+                fsyncs=fsyncs[last.name],
+                written_bytes=last.written_bytes - first.written_bytes,
+            )
+            for first, last in zip(before, after, strict=True)
+        ]
 
     def count_fsyncs(self) -> Counter[str]:
         return Counter({name: client.status().commits for name, client in self._clients.items()})
@@ -360,6 +428,17 @@ def process_rows(result: BenchResult) -> list[tuple[str, ...]]:
     return [("PROCESS", "CPU US/PAYMENT", "CPU", "MB", "FSYNCS", "PAYMENTS/FSYNC", "BYTES/PAYMENT"), *rows]
 
 
+def describe_checkouts(results: Sequence[BenchResult]) -> list[str]:
+    """Return a line for each load of whole checkouts, because the table omits the cost of the web servers."""
+    return [
+        f"{result.load.title}: {result.window.payments:,} paid and {sum(result.not_committed.values()):,} failed;"
+        f" {result.window.payments_per_s:.1f} checkouts a second;"
+        f" {result.cluster_cpu_us / 1000:.0f} ms of CPU each, including the console and the HTTP API"
+        for result in results
+        if result.load.checkout
+    ]
+
+
 def list_problems(results: Sequence[BenchResult]) -> list[str]:
     """Return a line for each outcome other than committed, and for each finding."""
     return [
@@ -410,6 +489,7 @@ def write_report(folder: Path, results: Sequence[BenchResult], machine: dict[str
         "bench.html.j2",
         machine=machine,
         rows=summary_rows(results),
+        checkouts=describe_checkouts(results),
         problems=list_problems(results),
         throughput={title: [result.window.payments_per_s] for title, result in by_title.items()},
         cpu_us={title: list(map(result.cpu_us_per_payment, _ROLES)) for title, result in by_title.items()},

@@ -27,7 +27,7 @@ from orchestrator.waiting import TIMEOUT_S
 
 _LOADS_HERE = ("one", "unary", "callers", "batch")
 """The loads that need only a user with two accounts."""
-_LOADS_ON_POSTGRES = (*_LOADS_HERE, "hot-accounts")
+_LOADS_ON_POSTGRES = (*_LOADS_HERE, "hot-accounts", "checkout", "waiting-pages", "crowd", "crowd-one-address")
 _LOADS = (*_LOADS_ON_POSTGRES, "many-banks", "many-accounts", "history")
 
 
@@ -77,6 +77,13 @@ _LOADS = (*_LOADS_ON_POSTGRES, "many-banks", "many-accounts", "history")
     " measure several sizes.",
 )
 @click.option(
+    "--customers",
+    type=click.IntRange(1, 4000),
+    default=300,
+    help="The number of customers in the `crowd` and `crowd-one-address` workloads.",
+)
+@click.option("--passkeys", is_flag=True, help="Use passkeys instead of passwords in the checkout workloads.")
+@click.option(
     "--postgres",
     "replicas",
     flag_value=1,
@@ -121,6 +128,8 @@ def bench(
     banks: int,
     accounts: int,
     histories: tuple[int, ...],
+    customers: int,
+    passkeys: bool,
     replicas: int | None,
     here: bool,
     user: str,
@@ -150,6 +159,13 @@ def bench(
       many-accounts  Like batch, but to many different payees.
       history        Like batch, but with many earlier payments on record.
 
+    \b
+    Workloads of whole checkouts, through the HTTP API and the approval page:
+      checkout           16 customers at a time open a link, log in and pay.
+      waiting-pages      Like checkout, beside 500 open pages that nobody pays.
+      crowd              Many customers arrive together, and each pays once.
+      crowd-one-address  Like crowd, but all customers share one IP address.
+
     The `many-banks`, `many-accounts` and `history` workloads run only on SQLite. With `--here`, set
     CLUSTER_PASSWORD to the user's password, or to an API key with the scope `pay`.
 
@@ -174,6 +190,7 @@ def bench(
     loads = [
         replace(load, replicas=replicas or 0)
         for load in benchmark.make_loads(callers, batches, banks, accounts, histories)
+        + benchmark.make_checkout_loads(customers, uses_passkeys=passkeys)
         if load.name in names
     ]
     existing, disk = None, scratch
@@ -204,7 +221,8 @@ def bench(
         if output == "json":
             click.echo(json.dumps(benchmark.results_to_json(results, machine)))
         elif results:
-            lines = [*render_table(benchmark.summary_rows(results)), *benchmark.list_problems(results)]
+            lines = [*render_table(benchmark.summary_rows(results)), *benchmark.describe_checkouts(results)]
+            lines += benchmark.list_problems(results)
             for result in results if output == "wide" else ():
                 lines += ["", result.load.title, *render_table(benchmark.process_rows(result))]
             click.echo("\n".join(lines))
