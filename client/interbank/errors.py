@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError, Message
 
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import payment_pb2 as pb
-from interbank.v1.error_details_pb2 import BadRequest, RetryInfo, Status
+from interbank.v1.error_details_pb2 import BadRequest, ErrorInfo, RetryInfo, Status
 
 Detail = TypeVar("Detail", bound=Message)
 
@@ -60,6 +60,8 @@ class ClientError(Exception):
 
     If it is true, repeat the call with the same idempotency key to learn the outcome.
     """
+    reason = ""
+    """A stable code for the cause, such as ``"WRONG_CREDENTIALS"``, or empty if the gateway sent none."""
     payment_id: str | None = None
     """The payment ID of the failed call, or None if the call was not a payment.
 
@@ -247,12 +249,15 @@ def from_rpc_error(error: grpc.RpcError, peer: str = GATEWAY, address: str = "")
         return DeadlineExceeded(f"{peer} did not respond in time{at}")
     if code is grpc.StatusCode.CANCELLED and message in ("", code.name):  # a local cancellation has a message
         return Cancelled(f"{peer} dropped the call")
-    return _from_status(
+    converted = _from_status(
         code,
         message if peer == GATEWAY else f"{peer} reports: {message}",
         [(each.field, each.description) for each in bad_request.field_violations] if bad_request else [],
         retry_info.retry_delay.ToMilliseconds() / 1000 if retry_info else None,
     )
+    if info := unpack_detail(error, ErrorInfo):
+        converted.reason = info.reason
+    return converted
 
 
 def is_disconnected(error: grpc.RpcError) -> bool:

@@ -115,10 +115,7 @@ def parse_amount(amount: str | Decimal, currency: str) -> int:
         )
     exponent = EXPONENTS[currency]
     if len(fraction) > exponent:
-        raise ValueError(
-            f"{quote(text)} has more than the {exponent} decimals of {currency};"
-            f" write it like {format_amount(1000 * 10**exponent, currency)}"
-        )
+        raise ValueError(f"{quote(text)} has more than the {exponent} decimals of {currency}; round it")
     minor = int(whole + fraction.ljust(exponent, "0"))
     if minor > AMOUNT_MAX:
         raise ValueError(f"{quote(text)} is more than the largest amount, {format_amount(AMOUNT_MAX, currency)}")
@@ -148,12 +145,9 @@ def _split_number(text: str, currency: str) -> tuple[str, str]:
             )
     # Each mark has the other's meaning in half of the world, and three digits after it fit both meanings.
     if (match := _ONE_SEPARATOR.fullmatch(number)) and (match[2] == ",") == (EXPONENTS[currency] >= 3):
-        small = _decimal_to_text(Decimal(f"{match[1]}.{match[3]}"))
-        fits = len(small.partition(".")[2]) <= EXPONENTS[currency]
-        advice = "one of these" if fits else f"the first of these, or use at most {EXPONENTS[currency]} decimals"
         raise ValueError(
-            f"{quote(text)} is an ambiguous amount: it can mean {match[1]}{match[3]} or {small} {currency};"
-            f" write {advice}"
+            f"{quote(text)} is an ambiguous amount: {match[2]!r} can be the decimal mark or separate thousands;"
+            f" write it with no thousands separator, and at most {EXPONENTS[currency]} decimals after a point"
         )
     if match := _NUMBER.fullmatch(number):
         return match["whole"].replace(",", ""), match["fraction"] or ""
@@ -161,7 +155,7 @@ def _split_number(text: str, currency: str) -> tuple[str, str]:
         whole = re.sub(r"\D", "", match[1])
         raise ValueError(
             f"{quote(text)} is not an amount: the decimal mark is the point, and commas separate thousands;"
-            f" write {whole}.{match[2]} or {int(whole + match[2])}, whichever you mean"
+            f" write {whole}.{match[2]} if the comma is your decimal mark"
         )
     raise _not_an_amount(text, number, currency)
 

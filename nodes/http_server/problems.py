@@ -52,7 +52,7 @@ class Problem(Exception):
     """An error that is sent as an HTTP response with a problem document.
 
     ``violations`` contains a (field, description) pair for each invalid field. ``members`` are added to the
-    document as extra fields.
+    document as extra fields. ``cause`` is the `ClientError.reason`, which is not part of the document.
     """
 
     def __init__(
@@ -62,10 +62,12 @@ class Problem(Exception):
         detail: str,
         violations: Sequence[tuple[str, str]] = (),
         headers: Mapping[str, str] | None = None,
+        cause: str = "",
         **members: object,
     ) -> None:
         super().__init__(detail)
         self.status, self.code, self.detail = status, code, detail
+        self.cause = cause
         self.violations, self.headers, self.members = violations, headers, members
 
     @property
@@ -146,7 +148,7 @@ def _from_client_error(error: errors.ClientError) -> Problem:
         headers["Retry-After"] = str(math.ceil(error.retry_after_s))
     elif status == HTTPStatus.TOO_MANY_REQUESTS:
         status, code = 413, "too_large"
-    return Problem(status, code, error.message, getattr(error, "violations", ()), headers)
+    return Problem(status, code, error.message, getattr(error, "violations", ()), headers, error.reason)
 
 
 def _describe(error: Mapping[str, Any]) -> str:

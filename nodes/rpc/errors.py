@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 
 import grpc
 from google.protobuf.message import Message
-from google.rpc.error_details_pb2 import BadRequest, RetryInfo
+from google.rpc.error_details_pb2 import BadRequest, ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status
 
 from nodes.core.validation import FieldViolation
@@ -25,14 +25,15 @@ class RpcError(Exception):
     ``about`` is written only to the audit log. It identifies an existing user whom the call concerns although the
     caller has not authenticated as that user, for example after a wrong password. ``audit_fields`` contains extra
     fields for the audit log line that records a denial. ``cause`` is written only to the request log. It tells an
-    operator what went wrong if ``message`` must not reveal that to the caller.
+    operator what went wrong if ``message`` must not reveal that to the caller. ``reason`` is a stable code
+    from docs/reference/status-codes.md, for an error that its status and its violations do not identify.
     """
 
     code = grpc.StatusCode.INTERNAL
     details: Sequence[Message] = ()
     """Further messages that the caller receives as error details."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         message: str,
         violations: Sequence[FieldViolation] = (),
@@ -41,6 +42,7 @@ class RpcError(Exception):
         about: str = "",
         audit_fields: Mapping[str, str] | None = None,
         cause: str = "",
+        reason: str = "",
     ) -> None:
         super().__init__(message)
         self.message = message
@@ -49,6 +51,7 @@ class RpcError(Exception):
         self.about = about
         self.audit_fields = audit_fields or {}
         self.cause = cause
+        self.reason = reason
 
     def trailing_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
         """Return the error details as trailing metadata, or an empty tuple if there are no details."""
@@ -56,7 +59,7 @@ class RpcError(Exception):
         return ((STATUS_KEY, status.SerializeToString()),) if status.details else ()
 
     def to_status(self) -> Status:
-        """Return the status, with google.rpc.BadRequest and RetryInfo as details."""
+        """Return the status, with google.rpc.BadRequest, RetryInfo and ErrorInfo as details."""
         status = Status(code=self.code.value[0], message=self.message)
         if self.violations:
             bad_request = BadRequest()
@@ -67,6 +70,8 @@ class RpcError(Exception):
             retry_info = RetryInfo()
             retry_info.retry_delay.FromMilliseconds(math.ceil(self.retry_after_s * 1000))
             status.details.add().Pack(retry_info)
+        if self.reason:
+            status.details.add().Pack(ErrorInfo(reason=self.reason, domain="interbank"))
         for detail in self.details:
             status.details.add().Pack(detail)
         return status

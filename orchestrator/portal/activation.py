@@ -17,9 +17,11 @@ from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.core.activation import needs_code
 from nodes.core.passkeys import passkey_host
 from nodes.http_server.gateway import PasskeyPrompt
-from nodes.http_server.problems import Problem, invalid_request, to_problem
+from nodes.http_server.problems import Problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
+from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import page
+from orchestrator.portal.problems import TRANSLATED, FormError, localize
 from orchestrator.portal.sessions import call_as_visitor, source_address
 from orchestrator.portal.state import Console, CurrentConsole
 
@@ -64,7 +66,7 @@ async def set_password(request: Request, console: CurrentConsole, form: _Form) -
     """Use the link to set a password. A password that is refused leaves the link valid."""
     checked = await _check(request, console, form)
     if form.new_password != form.repeated:
-        raise invalid_request(("new_password", "the two entries differ; type the password again in both fields"))
+        raise FormError(_("New password: the two entries differ; type the password again in both fields"))
     order = pb.ActivateRequest(token=form.token, code=form.code, new_password=form.new_password)
     return await _activate(request, console, order, checked)
 
@@ -88,7 +90,10 @@ async def _check(
     checked = await call_as_visitor(request, console, lambda gateway: gateway.activation.CheckActivation, query)
     if console.is_customers_only and checked.role != ROLE_CUSTOMER:
         raise Problem(
-            403, "permission_denied", "this site is for customers: open the link at the console for staff"
+            403,
+            "permission_denied",
+            _("this site is for customers: open the link at the console for staff"),
+            cause=TRANSLATED,
         )
     return checked
 
@@ -112,7 +117,9 @@ def respond_with_error(request: Request, error: Exception) -> Response:
     """Replace the page if the link is invalid. Otherwise keep the form, and show the error below it."""
     if isinstance(error, NotFound):
         return _step(request, "invalid", 404)
-    problem = to_problem(error)
+    problem = localize(error)
     if problem.status >= 500 or problem.code == "certificate_rejected":  # It may contain an internal address.
-        problem = Problem(503, "unavailable", "the service did not respond: try again in a moment")
+        problem = Problem(
+            503, "unavailable", _("the service did not respond: try again in a moment"), cause=TRANSLATED
+        )
     return page(request, "activation_step.html.j2", problem.status, step="refused", problem=problem)

@@ -6,12 +6,13 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 from pydantic import BaseModel, Field, SecretStr
 
-from interbank import ApiKey, ClientError, InvalidArgument, NewApiKey, Unauthenticated
+from interbank import ApiKey, ClientError, NewApiKey, Unauthenticated
 from interbank.api_keys import creation_request
-from interbank.money import parse_amount
 from interbank.v1 import api_key_pb2 as pb
-from nodes.http_server.problems import to_problem
+from orchestrator.portal.amounts import read_amount
+from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import load_page, page, receipt
+from orchestrator.portal.problems import FormError, localize
 from orchestrator.portal.sessions import CurrentSession
 from orchestrator.portal.state import CurrentConsole
 
@@ -37,9 +38,9 @@ class _NewKey(BaseModel):
     def to_request(self, currency: str) -> pb.CreateApiKeyRequest:
         """Return the gateway's request. Raises `InvalidArgument`."""
         try:
-            limit_minor = parse_amount(self.daily_limit, currency) if self.daily_limit.strip() else None
+            limit_minor = read_amount(self.daily_limit, currency) if self.daily_limit.strip() else None
         except ValueError as error:
-            raise InvalidArgument(f"daily limit: {error}") from error
+            raise FormError(_("Daily limit: %(problem)s") % {"problem": error}) from error
         expires_in = timedelta(days=self.days) if self.days else None
         return creation_request(self.password.get_secret_value(), self.name, self.scope, limit_minor, expires_in)
 
@@ -60,7 +61,7 @@ async def create_key(
     except Unauthenticated:
         raise
     except ClientError as error:
-        problem = to_problem(error)
+        problem = localize(error)
         return page(request, "api_keys_answer.html.j2", problem.status, problem=problem)
     return receipt(request, "api_keys_created.html.j2", new=NewApiKey.from_proto(created))
 

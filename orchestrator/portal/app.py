@@ -8,7 +8,7 @@ from fastapi import APIRouter, FastAPI, Request, Response
 from fastapi.staticfiles import StaticFiles
 
 from nodes.http_server.gateway import Gateway, PasskeyPrompt
-from nodes.http_server.problems import EXPECTED_ERRORS, to_problem
+from nodes.http_server.problems import EXPECTED_ERRORS
 from nodes.http_server.server import WebServer
 from nodes.rpc.errors import PASSKEY_FIELD
 from orchestrator.config.cluster_yaml import ClusterConfig
@@ -30,6 +30,7 @@ from orchestrator.portal import (
 from orchestrator.portal.cookies import APPROVAL_PATH
 from orchestrator.portal.i18n import with_negotiated_locale
 from orchestrator.portal.pages import load_templates, respond_with_error
+from orchestrator.portal.problems import localize
 from orchestrator.portal.state import Console
 
 
@@ -95,7 +96,7 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
 
 
 async def _respond_with_error(request: Request, error: Exception) -> Response:
-    problem = to_problem(error)
+    problem = localize(error)
     is_from_script = request.headers.get("sec-fetch-mode") != "navigate"
     if (isinstance(error, PasskeyPrompt) and is_from_script) or PASSKEY_FIELD in dict(problem.violations):
         return problem.to_response()  # static/passkeys.js reads it

@@ -31,6 +31,7 @@ from nodes.rpc.errors import PASSKEY_FIELD
 from orchestrator.portal import attempts
 from orchestrator.portal.cookies import APPROVAL_PATH, has_timed_out
 from orchestrator.portal.demo_users import working_demo_users
+from orchestrator.portal.i18n import N_, _
 from orchestrator.portal.pages import page, redirect
 from orchestrator.portal.sessions import (
     CurrentSession,
@@ -48,7 +49,7 @@ _Link = Annotated[str, Path(pattern="^[A-Za-z0-9_-]{43}$")]
 _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
 _TIMEOUT_S = 5.0
 """How long to wait for the gateway before showing the payer a page that explains the delay."""
-_NO_FRESH_LOGIN = "your bank's login cannot confirm recurring payments: ask the bank, or use another account"
+_NO_FRESH_LOGIN = N_("your bank's login cannot confirm recurring payments: ask the bank, or use another account")
 _DEMO_USERS_MAX = 3
 _PURPOSE_HEADERS = "sec-purpose", "purpose", "x-purpose", "x-moz"
 """The standard header that marks a prefetch, and its predecessors in Chrome, Safari and Firefox."""
@@ -141,7 +142,10 @@ async def log_in(
     try:
         return await start_session(request, console, login, redirect(APPROVAL_PATH + link))
     except ClientError as error:
-        return await show_login(request, console, link, to_problem(error).status, user=user)
+        code = to_problem(error).status
+        is_busy = code == HTTPStatus.TOO_MANY_REQUESTS and error.reason != "TOO_MANY_FAILURES"
+        message = _("The service is busy. Try again in a moment") if is_busy else ""
+        return await show_login(request, console, link, code, message, user=user)
 
 
 @router.post("/logout")
@@ -170,7 +174,7 @@ async def show_login(
     """Show the payment request with a login form.
 
     This page is for a visitor who is not logged in as a customer, or who must log in again to grant a mandate.
-    ``code`` is the HTTP status of a failed login, and ``error`` explains why a login at an OIDC provider failed.
+    ``code`` is the HTTP status of a failed login, and ``error`` explains the failure if the status does not.
     """
     try:
         checkout = await _read_checkout(request, console, link)
@@ -218,7 +222,7 @@ async def _show_to_customer(
     elif view.is_for_another_payer:
         response = _page(request, "another_payer", link, checkout)
     elif view.needs_fresh_authentication:  # a new login, so that no attempt has to keep a password
-        error = _NO_FRESH_LOGIN if view.cannot_authenticate_afresh else ""
+        error = _(_NO_FRESH_LOGIN) if view.cannot_authenticate_afresh else ""
         response = await show_login(request, console, link, error=error, user=session.user)
     else:
         query = payment_pb2.GetBalanceRequest()

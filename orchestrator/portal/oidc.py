@@ -27,7 +27,9 @@ from interbank.v1 import oidc_pb2 as pb
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S
 from nodes.rpc.context import FORWARDED_FOR_KEY
 from orchestrator.portal import approval, cookie_jar
+from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import page, redirect
+from orchestrator.portal.problems import TRANSLATED
 from orchestrator.portal.sessions import (
     adopt_session,
     describe_login_failure,
@@ -91,7 +93,13 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
         _require_audience(console, provider)
         if not order.code:  # anybody can write this URL, so the page repeats nothing of it
             is_cancelled = parameters.get("error") == "access_denied"
-            raise Unauthenticated(f"the login {'was cancelled' if is_cancelled else 'has failed'} at the provider")
+            failure = Unauthenticated(
+                _("the login was cancelled at the provider")
+                if is_cancelled
+                else _("the login has failed at the provider")
+            )
+            failure.reason = TRANSLATED
+            raise failure
         with console.gateway.connect() as gateway:
             done = await gateway.oidc.CompleteLogin(order, metadata=_metadata(request), timeout=deadlines.login_s)
     except ClientError as error:
@@ -123,7 +131,7 @@ def _encode_login(ticket: str, target: str) -> str:
 
 def _decode_login(value: str) -> tuple[str, str]:
     """Return the ticket and the target in a login's cookie, or "" and "/" if it is missing or damaged."""
-    ticket, _, encoded = value.partition(":")
+    ticket, _colon, encoded = value.partition(":")
     with suppress(ValueError):
         return ticket, allowed_target(urlsafe_b64decode(f"{encoded}==").decode())
     return "", "/"

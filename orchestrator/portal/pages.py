@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -18,16 +17,17 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from markupsafe import Markup
 
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
-from interbank.models import describe_reason, describe_role
+from interbank.models import describe_role
 from interbank.money import format_money
 from interbank.names import transaction_id_from_key
 from interbank.v1 import checkout_pb2
 from nodes.core import kinds
-from nodes.http_server.problems import to_problem
 from orchestrator.ops.explain import describe_request_state
 from orchestrator.output.html import template_environment
 from orchestrator.output.mandates import PERIODS, describe_period
 from orchestrator.portal import i18n
+from orchestrator.portal.amounts import amount_field
+from orchestrator.portal.problems import describe_decline, explain, localize, to_sentence
 from orchestrator.portal.targets import allowed_target
 
 _KIND_SETS = {
@@ -48,11 +48,6 @@ def _format_time(
     at = datetime.fromisoformat(at) if isinstance(at, str) else at
     at = at.ToDatetime(UTC) if isinstance(at, Timestamp) else at
     return at.astimezone(ZoneInfo(context["config"].time_zone)).strftime(form)
-
-
-def _to_sentence(message: str) -> str:
-    """Capitalize a message, and write the name of a field at its start as words."""
-    return re.sub(r"^\w+:|^\w", lambda start: start[0].replace("_", " ").capitalize(), message)
 
 
 def _to_qr_code(url: str) -> str:
@@ -91,11 +86,12 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.policies["ext.i18n.trimmed"] = True
     templates.install_gettext_callables(i18n._, i18n.ngettext, newstyle=True, pgettext=i18n.pgettext)  # type: ignore[attr-defined]
     templates.globals["language"] = lambda: i18n.language_tag(i18n.current_locale.get())
-    templates.filters.update(money=format_money, time=_format_time, reason=describe_reason, sentence=_to_sentence)
+    templates.filters.update(money=format_money, time=_format_time, reason=describe_decline, sentence=to_sentence)
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name, qr_code=_to_qr_code)
     templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)
     templates.filters.update(period=_period_name, describe_period=describe_period)
     templates.filters.update(short_reference=_short_reference)
+    templates.filters.update(explain=explain, amount_field=amount_field)
     templates.globals["periods"] = PERIODS
     templates.globals["kind_sets"] = {name: kinds.names_of(members) for name, members in _KIND_SETS.items()}
     return templates
@@ -174,7 +170,7 @@ async def live(
             if request.state.cookie.remaining_s <= 0:
                 return  # the browser connects again, which succeeds only if it has a newer cookie
             if isinstance(current, ClientError):
-                yield _event("stale", current.message)
+                yield _event("stale", localize(current).detail)
             else:
                 yield _event("current", "") + (_event("", current) if current != previous else "")
                 previous = current
@@ -197,7 +193,7 @@ def _event(name: str, data: str) -> str:
 
 async def respond_with_error(request: Request, error: Exception) -> Response:
     """Respond to an error with a toast for htmx, a page for a browser, or a problem document for other clients."""
-    problem = to_problem(error)
+    problem = localize(error)
     is_htmx, is_browser = "hx-request" in request.headers, "text/html" in request.headers.get("accept", "")
     if problem.status == 401 and (is_htmx or is_browser):
         asked = urlsplit(

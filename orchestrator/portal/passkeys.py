@@ -12,8 +12,10 @@ from fastapi.responses import JSONResponse
 from interbank import ClientError, Rejected, ResourceExhausted, Unauthenticated
 from interbank.v1 import passkey_pb2 as pb
 from nodes.http_server.gateway import PasskeyPrompt
-from nodes.http_server.problems import Problem, to_problem
+from nodes.http_server.problems import Problem
+from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import load_page
+from orchestrator.portal.problems import localize
 from orchestrator.portal.sessions import (
     CurrentSession,
     adopt_session,
@@ -51,10 +53,10 @@ async def log_in(
             request, console, lambda gateway: gateway.passkeys.CompletePasskeyLogin, login
         )
     except (Rejected, ResourceExhausted, Unauthenticated) as error:
-        return to_problem(error).to_response()
+        return localize(error).to_response()
     except ClientError:  # Its message may have an internal address.
         return Problem(
-            503, "unavailable", "you cannot be logged in at the moment: try again shortly"
+            503, "unavailable", _("you cannot be logged in at the moment: try again shortly")
         ).to_response()
     return adopt_session(request, console, done.login, JSONResponse({"next": target}), target)
 
@@ -82,7 +84,7 @@ async def add_passkey(  # noqa: PLR0913
         try:
             begun = await session.call(console, lambda gateway: gateway.passkeys.BeginPasskeyRegistration, query)
         except Rejected as error:
-            return to_problem(error).to_response()
+            return localize(error).to_response()
         raise PasskeyPrompt("create", begun.options)
     order = pb.AddPasskeyRequest(credential=x_passkey_created, name=name)
     try:
@@ -90,7 +92,7 @@ async def add_passkey(  # noqa: PLR0913
     except ClientError as error:
         if not error.may_have_moved:
             raise
-        detail = (
+        detail = _(
             "the passkey may not have been added: reload this page, and if it asks you to log in, use the passkey"
         )
         return Problem(503, "unavailable", detail).to_response()

@@ -7,8 +7,9 @@ from fastapi import APIRouter, Form, Request, Response
 from interbank import ApiKey, Unauthenticated
 from interbank.v1 import api_key_pb2, checkout_pb2, passkey_pb2
 from interbank.v1 import payment_pb2 as pb
-from nodes.http_server.problems import invalid_request
+from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import load_page, page
+from orchestrator.portal.problems import FormError
 from orchestrator.portal.sessions import CurrentSession, Session, start_session
 from orchestrator.portal.state import Console, CurrentConsole
 
@@ -84,9 +85,9 @@ async def change_password(
 ) -> Response:
     """Change the password, which replaces all sessions of the user with a new one for this browser."""
     if new_password != repeated:
-        raise invalid_request(("new_password", "the two entries differ; type the password again in both fields"))
+        raise FormError(_("New password: the two entries differ; type the password again in both fields"))
     login = pb.LoginRequest(user=session.user, password=password, new_password=new_password)
     try:
         return await start_session(request, console, login, load_page(f"{router.prefix}?changed=true"))
     except Unauthenticated:  # as such, it would lead to the login page
-        raise invalid_request(("password", "this is not your current password; nothing was changed")) from None
+        raise FormError(_("Password: this is not your current password; nothing was changed")) from None

@@ -17,9 +17,11 @@ from pydantic import BaseModel, SecretStr
 from interbank import ClientError, PermissionDenied, Unauthenticated, Unavailable
 from interbank.models import EVENT_TYPES
 from interbank.v1 import webhook_pb2
-from nodes.http_server.problems import Problem, to_problem
+from nodes.http_server.problems import Problem
 from orchestrator.ops.api_client import request_api
+from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import load_page, page, receipt, toast
+from orchestrator.portal.problems import localize
 from orchestrator.portal.sessions import CurrentSession, Session
 from orchestrator.portal.state import Console, CurrentConsole
 
@@ -88,13 +90,13 @@ async def _reveal_secret(
         is_for_role = isinstance(error, PermissionDenied) and session.role != "customer"
         if is_for_role or isinstance(error, Unauthenticated):
             raise
-        problem = to_problem(error)
+        problem = localize(error)
         return page(request, "account_webhook_answer.html.j2", problem.status, problem=problem, **context)
     try:
         # A second rotation would end the secret that the shop still uses.
         response = await _call_api(console, session, "POST", path, json=new, is_repeatable=False)
     except (Unavailable, Problem) as error:
-        problem = to_problem(error)
+        problem = localize(error)
         context["is_unknown"] = isinstance(error, Unavailable)
         return page(request, "account_webhook_answer.html.j2", problem.status, problem=problem, **context)
     return receipt(request, "account_webhook_secret.html.j2", endpoint=response.json(), **context)
@@ -148,7 +150,9 @@ async def send_test_event(
 ) -> Response:
     """Queue an event of the type ``webhook.test``."""
     await _call_api(console, session, "POST", f"webhook_endpoints/{endpoint_id}/test")
-    return _announce_delivery(request, "A test event is being sent. Its result appears under Webhook deliveries.")
+    return _announce_delivery(
+        request, _("A test event is being sent. Its result appears under Webhook deliveries.")
+    )
 
 
 @router.post("/{endpoint_id}/deliveries/{event_id}/resend")
@@ -157,7 +161,7 @@ async def resend_event(
 ) -> Response:
     """Send an event again, with the same event ID."""
     await _call_api(console, session, "POST", f"webhook_endpoints/{endpoint_id}/deliveries/{event_id}/retry")
-    return _announce_delivery(request, "The event is being sent again, with the same ID.")
+    return _announce_delivery(request, _("The event is being sent again, with the same ID."))
 
 
 def _announce_delivery(request: Request, text: str) -> Response:
@@ -183,5 +187,7 @@ async def _call_api(console: Console, session: Session, method: str, path: str, 
         console.server.log.warning("api_unavailable", cause=error.message)
         raise Unavailable("the HTTP API is unavailable; try again later") from None
     if response.is_client_error:
-        raise Problem(response.status_code, response.json()["code"], response.json()["detail"])
+        refusal = response.json()
+        violations = [(error["field"], error["message"]) for error in refusal.get("errors", [])]
+        raise Problem(response.status_code, refusal["code"], refusal["detail"], violations)
     return response

@@ -86,3 +86,21 @@ class BadRequest(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["field_violations", b"field_violations"]) -> None: ...
 
 Global___BadRequest: typing_extensions.TypeAlias = BadRequest
+
+@typing.final
+class ErrorInfo(google.protobuf.message.Message):
+    """The part of `google.rpc.ErrorInfo` that identifies the cause of an error."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: builtins.int
+    reason: builtins.str
+    """A stable code for the cause of the error, such as `WRONG_CREDENTIALS`."""
+    def __init__(
+        self,
+        *,
+        reason: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["reason", b"reason"]) -> None: ...
+
+Global___ErrorInfo: typing_extensions.TypeAlias = ErrorInfo

@@ -62,7 +62,7 @@ class LoginLimiter:
         wait_s = max((level + 1 - limit.burst) * limit.interval_s for limit, level in levels)
         if wait_s > 0:
             message = f"too many failed login attempts: try again in {math.ceil(wait_s)} s"
-            raise ResourceExhausted(message, retry_after_s=wait_s)
+            raise ResourceExhausted(message, retry_after_s=wait_s, reason="TOO_MANY_FAILURES")
 
     def charge(self, user: str, source: str) -> None:
         """Count an attempt as failed. Raises `ResourceExhausted` if a bucket is already full."""

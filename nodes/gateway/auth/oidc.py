@@ -119,9 +119,12 @@ class OidcLogins:
             raise Unauthenticated(
                 f"your login is valid, but you are not a user here: ask {remedy} to add you",
                 audit_fields={"provider": provider.name, "claim": identity.claim, "subject": subject},
+                reason="NOT_A_USER",
             )
         if not self._registry.admits(user):
-            raise Unauthenticated(f"the user {user.name} was disabled or removed", about=user.name)
+            raise Unauthenticated(
+                f"the user {user.name} was disabled or removed", about=user.name, reason="NOT_A_USER"
+            )
         self._check_ticket(party, request)  # again, and nothing suspends until it is marked
         if len(party.used) >= _USED_TICKETS_MAX:  # to forget one would allow its replay
             raise ResourceExhausted(

@@ -99,7 +99,7 @@ class PasskeyVerifier:
     def require_origin(self, origin: str) -> None:
         """Raise `FailedPrecondition`, with the reason, unless passkeys work on a page at ``origin``."""
         if origin not in self._origins:
-            raise FailedPrecondition(self._explain_origin())
+            raise FailedPrecondition(self._explain_origin(), reason="PASSKEY_WRONG_ORIGIN")
 
     def begin_login(self, origin: str) -> pb.PasskeyChallenge:
         """Return a login challenge that any user's passkey can sign. Raises the same error as `require_origin`."""

@@ -72,14 +72,16 @@ class StepUp:
         if not self.can_log_in_afresh(name):
             raise PermissionDenied(
                 "this action requires a fresh login, which your login provider cannot confirm: contact the"
-                " provider's administrator"
+                " provider's administrator",
+                reason="FRESH_LOGIN_UNSUPPORTED",
             )
         if not self.is_login_fresh(caller, purpose):
             if self._sessions.provider_of(name):
                 minutes = RECENT_LOGIN_S // 60
                 raise PermissionDenied(
                     f"this action requires a login within the last {minutes} minutes: log in again, and then"
-                    " repeat the action"
+                    " repeat the action",
+                    reason="FRESH_LOGIN_REQUIRED",
                 )
             raise PermissionDenied(
                 "this action requires you to enter your password again", [("password", "is required")]

@@ -73,7 +73,9 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
                 caller, request.credential, name, clock.now_us(), link=request.token
             )
         elif self._requires_passkey(user):
-            raise FailedPrecondition("you cannot have a password here: create a passkey instead")
+            raise FailedPrecondition(
+                "you cannot have a password here: create a passkey instead", reason="PASSWORD_NOT_ALLOWED"
+            )
         else:
             password_hash = await self._access.passwords.hash_new(user.name, request.new_password, caller)
 

@@ -97,7 +97,7 @@ document.addEventListener("submit", (event) => {
   isSent = true;
   disarm();
   const label = button().textContent;
-  button().textContent = "Processing…";
+  button().textContent = button().dataset.processing;
   if (event.target.hasAttribute("data-passkey")) {
     event.preventDefault();
     approveWithPasskey(event.target, label);

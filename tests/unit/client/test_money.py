@@ -81,15 +81,15 @@ def test_anything_but_a_plain_amount_is_rejected(text):
 @pytest.mark.parametrize(
     ("amount", "currency", "message"),
     [
-        *(("2,500", code, f"can mean 2500 or 2.5 {code}") for code in ("TND", "KWD", "BHD", "CLF")),
-        ("12,500 TND", "TND", "can mean 12500 or 12.5 TND"),
-        ("100,000", "TND", "can mean 100000 or 100 TND"),
-        *(("2.500", code, f"can mean 2500 or 2.5 {code}") for code in ("EUR", "JPY")),
-        ("0,500", "INR", "write 0.500 or 500"),
-        ("0,500", "TND", "write 0.500 or 500"),
-        ("2,50", "EUR", "write 2.50 or 250"),
-        ("1.000,50", "EUR", "write 1000.50 or"),
-        ("2\u00a0452,00", "CZK", "write 2452.00 or"),
+        *(("2,500", code, "ambiguous") for code in ("TND", "KWD", "BHD", "CLF")),
+        ("12,500 TND", "TND", "ambiguous"),
+        ("100,000", "TND", "ambiguous"),
+        *(("2.500", code, "ambiguous") for code in ("EUR", "JPY")),
+        ("0,500", "INR", "write 0.500 if"),
+        ("0,500", "TND", "write 0.500 if"),
+        ("2,50", "EUR", "write 2.50 if"),
+        ("1.000,50", "EUR", "write 1000.50 if"),
+        ("2\u00a0452,00", "CZK", "write 2452.00 if"),
         ("1.5", "JPY", "more than the 0 decimals of JPY"),
         ("$5", "INR", "'$' is not its code or symbol"),
         ("5 USD", "INR", "'USD' is not its code or symbol"),
@@ -106,9 +106,19 @@ def test_anything_but_a_plain_amount_is_rejected(text):
         *((Decimal(text), "INR", "is not an amount") for text in ("-1", "NaN", "sNaN", "Inf", "1e999999")),
     ],
 )
-def test_a_rejection_shows_both_readings_or_names_what_is_wrong(amount, currency, message):
+def test_a_rejection_names_what_is_wrong(amount, currency, message):
     with pytest.raises(ValueError, match=re.escape(message)):
         parse_amount(amount, currency)
+
+
+@pytest.mark.parametrize(
+    ("text", "currency"), [("3,50", "EUR"), ("3,50", "JPY"), ("3.505", "EUR"), ("3,500", "TND"), ("1.0000", "EUR")]
+)
+def test_a_rejection_never_suggests_a_larger_amount(text, currency):
+    with pytest.raises(ValueError, match=text) as raised:
+        parse_amount(text, currency)
+    numbers = re.findall(r"\d[\d,.]*", str(raised.value).replace(text, ""))
+    assert all(Decimal(number.replace(",", "")) < 4 for number in numbers)
 
 
 @pytest.mark.parametrize("amount", [10.5, 10, True, None])
