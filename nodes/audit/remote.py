@@ -201,6 +201,7 @@ class _RemoteReader:
         changes = [each for page in state for each in page.registry_changes if each.entry <= self._head.number]
         users = dict.fromkeys(each for page in state for each in page.users if each.entry <= self._head.number)
         passwords = {user: each for page in state for user, each in page.passwords.items()}
+        names = {row.user: row for page in state for row in page.display_names}
         return GatewayRecords(
             epoch=epoch,
             decisions=self._spool(spool, self._fetch_records(progress), list[Decision]),
@@ -210,7 +211,7 @@ class _RemoteReader:
                 recoveries, resolutions, windows, changes
             ),
             recoveries=recoveries,
-            registry=RegistryRecords(changes, list(users), passwords),
+            registry=RegistryRecords(changes, list(users), passwords, list(names.values())),
             windows=windows,
             files=[each for page in state for each in page.files],
             count=self.count,

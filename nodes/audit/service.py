@@ -19,6 +19,7 @@ from msgspec.structs import astuple
 from interbank.tls import MESSAGE_BYTES_MAX
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
+from nodes.core.display_names import DisplayName
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Decision, Record
@@ -65,6 +66,7 @@ class StatePage(Record, frozen=True):
     """
     registry_changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
+    display_names: Sequence[DisplayName] = ()
 
 
 class SnapshotExpired(Exception):
@@ -156,6 +158,9 @@ class GatewayAuditService(_AuditService[GatewayStore]):
                 files=await store.read_files(start, RECORDS_PAGE),
                 registry_changes=(await registry.changes(offset=start, limit=RECORDS_PAGE))[0],
                 users=await registry.read_rows(start, RECORDS_PAGE),
+                display_names=await registry.read_display_rows(start, RECORDS_PAGE)
+                if request.include_passwords
+                else [],
             )
 
         if request.include_passwords:

@@ -15,6 +15,7 @@ from typing import Self, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from nodes.core.display_names import DisplayName
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint, genesis_head
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
@@ -172,11 +173,12 @@ class Chain(Struct, frozen=True):
 
 
 class RegistryRecords(Struct, frozen=True):
-    """The contents of the registry. ``passwords`` is empty if the password hashes were not read."""
+    """The contents of the registry. An audit of a running node reads no ``passwords`` or ``display_names``."""
 
     changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
     passwords: Mapping[str, StoredPassword] = {}
+    display_names: Sequence[DisplayName] = ()
 
     @property
     def changed_at_us(self) -> int:

@@ -18,7 +18,7 @@ from interbank.spreadsheets import (
     fold_column_name,
 )
 from nodes.core.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
-from orchestrator.cli.options import Group, output_option
+from orchestrator.cli.options import Group, display_name_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import CommandError
@@ -95,8 +95,9 @@ def customer() -> None:
     "file",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     help="Enrol all customers in this CSV file, instead of a single NAME. The file must have the header"
-    " `name,subject`, followed by one line for each customer.",
+    " `name,subject` or `name,subject,display_name`, followed by one line for each customer.",
 )
+@display_name_option
 @_encoding_option
 @_reason_option
 @_bank_options
@@ -104,6 +105,7 @@ def customer_enrol(
     *,
     name: str | None,
     subject: str | None,
+    display_name: str | None,
     file: Path | None,
     encoding: str,
     reason: str,
@@ -121,10 +123,10 @@ def customer_enrol(
       cluster customer enrol carol --subject 248289761001 --gateway pay.example.org:50052
       cluster customer enrol --csv customers.csv --bank HDFC
     """
-    if file and name is None and subject is None:
-        customers = _read_customers(file, ["name", "subject"], encoding)
+    if file and (name, subject, display_name) == (None, None, None):
+        customers = _read_customers(file, ["name", "subject"], encoding, allows_names=True)
     elif name and subject is not None and not file:
-        customers = [{"name": name, "subject": subject}]
+        customers = [{"name": name, "subject": subject, "display_name": display_name or ""}]
     else:
         raise click.UsageError("give either NAME and --subject, or --csv")
     with _connect(**options) as gateway:
@@ -233,8 +235,12 @@ def _connect(*, folder: Path, bank: str | None, gateway: str | None) -> "Custome
     return CustomerClient(gateway, tls)
 
 
-def _read_customers(file: Path, columns: list[str], encoding: str) -> list[dict[str, str]]:
+def _read_customers(
+    file: Path, columns: list[str], encoding: str, *, allows_names: bool = False
+) -> list[dict[str, str]]:
     """Return each line by column: a name, and then subjects. All are checked before any is sent."""
+    from nodes.core.display_names import parse_display_name
+
     content = file.read_bytes()
     try:
         codec = choose_encoding(content, encoding, "`--encoding windows-1252`")
@@ -250,17 +256,23 @@ def _read_customers(file: Path, columns: list[str], encoding: str) -> list[dict[
     customers = []
     try:
         header = [fold_column_name(cell) for cell in next(filled_rows, [])]
-        if sorted(filter(None, header)) != sorted(map(fold_column_name, columns)):
+        optional = ["displayname"] if allows_names and "displayname" in header else []
+        if sorted(filter(None, header)) != sorted(map(fold_column_name, columns + optional)):
             raise ValueError(f"must be the header `{','.join(columns)}`")
         for row in filled_rows:
             cells = dict(zip(header, row, strict=False))
+            display_name = cells.get("displayname", "")
             name, *subjects = (cells.get(fold_column_name(column), "") for column in columns)
-            if not (name and all(map(is_identifier, subjects))) or sum(map(bool, row)) > len(columns):
+            if not (name and all(map(is_identifier, subjects))) or sum(map(bool, row)) > len(columns) + bool(
+                display_name
+            ):
                 wanted = "a subject" if len(subjects) == 1 else "two subjects"
                 raise ValueError(f"must have a name and {wanted} of {IDENTIFIER_RULE}")
             if _ROUNDED_NUMBER.fullmatch(subject := cells["subject"]):
                 raise ValueError(f"a spreadsheet has rounded the subject to {subject}; format its column as text")
             customers.append(dict(zip(columns, [normalize_user(name), *subjects], strict=True)))
+            if display_name:
+                customers[-1]["display_name"] = parse_display_name(display_name)
     except (ValueError, csv.Error) as error:
         raise CommandError(f"{file}, line {max(rows.line_num, 1)}: {error}") from error
     return customers

@@ -311,3 +311,18 @@ output_option = click.option(
     " `json` is for scripts.",
 )
 """The option ``-o table|wide|json``."""
+
+
+def _parse_display_name(text: str) -> str:
+    from nodes.core.display_names import parse_display_name
+
+    return parse_display_name(text)
+
+
+display_name_option = click.option(
+    "--display-name",
+    type=_parse_display_name,
+    metavar="TEXT",
+    help="The person's name, given name first, as in `Anna Schmidt`. Payers see a shortened form before they pay."
+    " The name is erased when the user is disabled or removed.",
+)

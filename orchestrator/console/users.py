@@ -62,6 +62,7 @@ class _Change(BaseModel):
         "",
         "add",
         "disable",
+        "display-name",
         "enable",
         "invite",
         "limits",
@@ -189,6 +190,8 @@ class _Order(_Change):
     reason: str = ""
     operator_password: SecretStr = SecretStr("")
     keep_mandates: bool = False
+    display_name: str = ""
+    """Only the confirmation form asks for the name, because a proxy may log the query of the first request."""
 
 
 @router.post("/{name}")
@@ -254,6 +257,10 @@ async def _translate(
             fields[f"remove_{limit}_limit"] = minor_or_none is None
             text = "none" if minor_or_none is None else format_amount(minor_or_none, currency)
             options += [f"--{limit.replace('_', '-')}", text]
+    display_name = order.display_name.strip()
+    if order.verb == "display-name" or (order.verb == "add" and display_name):
+        fields["display_name"] = display_name
+        options += ["--display-name", display_name] if display_name else ["--no-display-name"]
     if merchant := order.merchant():
         fields["merchant"] = {"name": merchant.name, "origins": merchant.origins}
         options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]

@@ -36,6 +36,7 @@ from interbank.spreadsheets import (
 )
 from interbank.v1 import admin_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
+from nodes.core.display_names import parse_display_name
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.ops.admin_client import AdminClient, query_banks
@@ -57,6 +58,7 @@ class _Member:
     bank: str
     opening_minor: int
     other_cells: Mapping[str, str]
+    display_name: str
 
 
 @dataclass
@@ -109,8 +111,9 @@ class UserImport:
             yield (
                 line,
                 (
-                    "the header must contain the columns name and bank, and may contain opening_balance; other"
-                    " columns must be distinct, and cannot be link, expires_at, role, password, balance or amount"
+                    "the header must contain the columns name and bank, and may contain opening_balance and"
+                    " display_name; other columns must be distinct, and cannot be link, expires_at, role,"
+                    " password, balance or amount"
                 ),
             )
             return
@@ -130,7 +133,13 @@ class UserImport:
                 if first_lines.setdefault(name, line) != line:
                     raise ValueError(f"{name} is also on line {first_lines[name]}: list each user only once")
                 opening_minor = parse_amount(amount, self._config.currency)
-                self._members[name] = _Member(line, fold_bank(values["bank"]), opening_minor, others)
+                self._members[name] = _Member(
+                    line,
+                    fold_bank(values["bank"]),
+                    opening_minor,
+                    others,
+                    _parse_name_cell(values.get("displayname", "")),
+                )
                 self._check(name, self._members[name])
             except ValueError as error:
                 yield line, str(error)
@@ -218,6 +227,7 @@ class UserImport:
         request = admin_pb2.AddUserRequest(
             name=name, role=ROLE_CUSTOMER, invite=True, actor=actor, reason=reason, idempotency_key=key
         )
+        request.display_name = member.display_name
         request.accounts.add(bank=member.bank, opening_minor=member.opening_minor)
         return self._gateway.add_user(request)
 
@@ -230,6 +240,13 @@ class UserImport:
             [escape_formula(row.get(column, "")) for column in columns] for row in self._rows.values()
         )
         atomic_write(self._links, text.getvalue().encode("utf-8-sig"))  # Excel needs the byte order mark.
+
+
+def _parse_name_cell(cell: str) -> str:
+    try:
+        return cell and parse_display_name(" ".join(cell.split()))
+    except ValueError as error:
+        raise ValueError(f"the display name {error}") from None
 
 
 def _read_links(path: Path) -> dict[str, dict[str, str]]:

@@ -23,6 +23,7 @@ from nodes.common.progress import Progress
 from nodes.core import mandates
 from nodes.core.activation import Activation
 from nodes.core.api_keys import KeyStatus
+from nodes.core.display_names import DisplayName
 from nodes.core.hash_chain import HashChain
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
 from nodes.core.mandates import format_mandate_id
@@ -53,8 +54,8 @@ from nodes.gateway.services.retirement import find_obligations
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.interface import GatewayStore
-from nodes.storage.registry_change import store_registry_change
-from nodes.storage.registry_tables import USERS_NOTE, RegistryWrites
+from nodes.storage.registry_change import erase_departed, erase_display_names, store_registry_change
+from nodes.storage.registry_tables import DISPLAY_NAME, USERS_NOTE, RegistryWrites
 from orchestrator.recovery.replay import TrustedLog
 
 _ENDINGS = (GATEWAY_ONLY & FOLLOWUPS) | MANDATE_ENDINGS
@@ -118,6 +119,8 @@ class LaterChanges:
 
         One name can have several records, because a bank may have enrolled a name that was lost in a recovery.
         """
+        self.display_names: dict[str, DisplayName] = {}
+        """The newest display name or erasure of each user."""
         self.settings: RegistryChange | None = None
         """The most recent registry change that was made by applying cluster.yaml."""
         self._store, self._backup_sequence = store, backup_sequence
@@ -141,6 +144,7 @@ class LaterChanges:
         self.add_users(records.registry.users)
         self._add_settings(records.registry.changes)
         self._add_passwords(records.registry.passwords.items())
+        self.add_display_names(records.registry.display_names)
         await self._add_decisions(read())
         return is_intact and not any(verifier.finish())
 
@@ -156,6 +160,8 @@ class LaterChanges:
                         self._add_settings(decode_changes(row.record for row in change.rows)[0])
                     elif change.table == "password":
                         self._add_passwords((row.user, row.password) for row in change.rows)
+                    elif change.table == DISPLAY_NAME:
+                        self.add_display_names(change.rows)
                 yield from commit.decisions
 
         await self._add_decisions(read())
@@ -166,6 +172,16 @@ class LaterChanges:
             owners, bank = self.users.setdefault(user.name, {}), user.enrolled_by
             owners[bank] = reconcile(owners[bank], user) if bank in owners else user
             self._note_owner(user)
+
+    def add_display_names(self, rows: Iterable[DisplayName]) -> None:
+        """Merge rows into `display_names`. The rows may be given in any order."""
+        for row in rows:
+            if row.set_at_us >= self.display_names.get(row.user, row).set_at_us:
+                self.display_names[row.user] = row
+
+    def has_changed_owner(self, user: User) -> bool:
+        """Return whether a user's name has also belonged to somebody else."""
+        return self.users[user.name].keys() != {user.enrolled_by}
 
     def merge_into(self, name: str, known: User | None) -> User:
         """Return the user called ``name``, with all later changes merged into the ``known`` record.
@@ -262,9 +278,15 @@ async def carry_over(
     if restored and not restored.second_approver and later.settings and later.settings.second_approver:
         required = replace(restored, actor=actor, reason="restored", at_us=_now_us(), second_approver=True)
         await store_registry_change(store, hash_chain, required)
+    for names in pages(sorted(later.display_names)):
+        later.add_display_names((await store.registry.load_display_rows(names)).values())
+        writes = RegistryWrites(display_names=[later.display_names[name] for name in names])
+        await store.commit(GatewayChanges(registry=writes))
     for names in pages(sorted(later.users)):
         known = await store.registry.load_users(names)
         merged = [later.merge_into(name, known.get(name)) for name in names]
+        contested = {user.name for user in (*known.values(), *merged) if later.has_changed_owner(user)}
+        await erase_display_names(store, contested, _now_us())
         for index, user in enumerate(merged if old_file is not None else ()):
             if (before := known.get(user.name)) and before.declared != user.declared:  # A newer file was applied.
                 merged[index] = declare_as(user, declarations.get(user.name, before.declared))
@@ -302,6 +324,7 @@ async def keep_retired(store: GatewayStore, banks: Iterable[str], actor: str) ->
         settings = retire_bank(settings, bank)
     change = replace(settings, actor=actor, reason="restored", at_us=_now_us())
     await store_registry_change(store, state.chain, change)
+    await erase_departed(store, change.retired, change.at_us)
 
 
 async def was_users_file_applied_after(store: GatewayStore, at_us: int) -> bool:
@@ -434,6 +457,9 @@ async def review_uncertain_access(
     creates any that are missing from ``store``. Raises `ChoiceNeeded` if ``choice`` is None.
     """
     uncertain = UncertainAccess(cause, is_revoked=choice is AccessChoice.REVOKE)
+    # An incomplete log may record a user's departure, but lack the erasure of the user's display name.
+    settings = await store.registry.newest_banks()
+    await erase_departed(store, settings.retired if settings else (), _now_us())
     await _review_users(store, uncertain, actor, {user.name: user for user in declared})
     now_us = _now_us()
     async for grants, requests in _read_in_force(store, now_us):

@@ -134,6 +134,7 @@ class User(google.protobuf.message.Message):
     NEEDS_PASSWORD_FIELD_NUMBER: builtins.int
     LINK_EXPIRES_AT_FIELD_NUMBER: builtins.int
     PASSKEYS_FIELD_NUMBER: builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The user name, which is unique in the cluster."""
     role: interbank.v1.access_pb2.Role.ValueType
@@ -161,6 +162,8 @@ class User(google.protobuf.message.Message):
     """True if the user cannot log in because they have no password, passkey or provider. This is the case after
     an invitation, a promotion or `SecureUser`, until the user follows an activation link or is given a password.
     """
+    display_name: builtins.str
+    """The user's full display name. It is empty if the user has none."""
     @property
     def limits(self) -> Global___UserLimits:
         """The limits on how much the user may pay."""
@@ -203,9 +206,10 @@ class User(google.protobuf.message.Message):
         needs_password: builtins.bool = ...,
         link_expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         passkeys: collections.abc.Iterable[interbank.v1.passkey_pb2.Passkey] | None = ...,
+        display_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "display_name", b"display_name", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -671,6 +675,7 @@ class AddUserRequest(google.protobuf.message.Message):
     SUBJECT_FIELD_NUMBER: builtins.int
     OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
     INVITE_FIELD_NUMBER: builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the new user. Required. It consists of 1 to 64 letters, digits, underscores, hyphens and single
     inner dots, starts with a letter or a digit, and is converted to lower case.
@@ -703,6 +708,10 @@ class AddUserRequest(google.protobuf.message.Message):
     """If true, the response contains an activation link (see `ActivationService`). It cannot be combined with
     `password_hash`.
     """
+    display_name: builtins.str
+    """The person's name, given name first, which payers see in a shortened form. Optional. It consists of up to 64
+    letters, digits, spaces, hyphens, apostrophes and full stops, and must not be the name of another merchant.
+    """
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """The accounts to open for the user. Each account is opened by a separate transaction, as soon as its bank is
@@ -732,9 +741,10 @@ class AddUserRequest(google.protobuf.message.Message):
         subject: builtins.str = ...,
         operator_password: builtins.str = ...,
         invite: builtins.bool = ...,
+        display_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "idempotency_key", b"idempotency_key", "invite", b"invite", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "display_name", b"display_name", "idempotency_key", b"idempotency_key", "invite", b"invite", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
 
 Global___AddUserRequest: typing_extensions.TypeAlias = AddUserRequest
 
@@ -792,6 +802,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
     KEEP_MANDATES_FIELD_NUMBER: builtins.int
     REMOVE_PASSKEYS_FIELD_NUMBER: builtins.int
     INVITE_FIELD_NUMBER: builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the user to change. Required."""
     role: interbank.v1.access_pb2.Role.ValueType
@@ -844,6 +855,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
     The user's credentials remain valid until the link is used. The user must be enabled. It cannot be combined
     with `password_hash`.
     """
+    display_name: builtins.str
+    """The user's new display name (see `AddUserRequest`). An empty string erases the name, and so does disabling the
+    user. If the field is not set, the name is unchanged.
+    """
     @property
     def limits(self) -> Global___UserLimits:
         """The payment limits to set. A limit that is not set here is unchanged. To remove a limit, use
@@ -882,9 +897,12 @@ class ChangeUserRequest(google.protobuf.message.Message):
         keep_mandates: builtins.bool = ...,
         remove_passkeys: builtins.bool = ...,
         invite: builtins.bool = ...,
+        display_name: builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_display_name", b"_display_name"]) -> typing.Literal["display_name"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_is_disabled", b"_is_disabled"]) -> typing.Literal["is_disabled"] | None: ...
     @typing.overload

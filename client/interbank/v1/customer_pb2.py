@@ -26,13 +26,15 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/customer.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\"\xa6\x01\n\x08\x43ustomer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06issuer\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12,\n\x06status\x18\x04 \x01(\x0e\x32\x1c.interbank.v1.CustomerStatus\x12.\n\nchanged_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x63laim\x18x \x01(\t\"\x93\x01\n\x15\x45nrolCustomersRequest\x12\x42\n\tcustomers\x18\x01 \x03(\x0b\x32).interbank.v1.EnrolCustomersRequest.EntryB\x04\xb0\xbb\x18\x01\x12\x0e\n\x06reason\x18\x02 \x01(\t\x1a&\n\x05\x45ntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\"I\n\x16\x45nrolCustomersResponse\x12/\n\tcustomers\x18\x01 \x03(\x0b\x32\x16.interbank.v1.CustomerB\x04\xb0\xbb\x18\x01\"\xaa\x01\n\x16RelinkCustomersRequest\x12\x43\n\tcustomers\x18\x01 \x03(\x0b\x32*.interbank.v1.RelinkCustomersRequest.EntryB\x04\xb0\xbb\x18\x01\x12\x0e\n\x06reason\x18\x02 \x01(\t\x1a;\n\x05\x45ntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0bold_subject\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\"J\n\x17RelinkCustomersResponse\x12/\n\tcustomers\x18\x01 \x03(\x0b\x32\x16.interbank.v1.CustomerB\x04\xb0\xbb\x18\x01\"5\n\x15RemoveCustomerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"H\n\x16RemoveCustomerResponse\x12.\n\x08\x63ustomer\x18\x01 \x01(\x0b\x32\x16.interbank.v1.CustomerB\x04\xb0\xbb\x18\x01\"=\n\x14ListCustomersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"a\n\x15ListCustomersResponse\x12/\n\tcustomers\x18\x01 \x03(\x0b\x32\x16.interbank.v1.CustomerB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t*\x8a\x01\n\x0e\x43ustomerStatus\x12\x1f\n\x1b\x43USTOMER_STATUS_UNSPECIFIED\x10\x00\x12\x1c\n\x18\x43USTOMER_STATUS_ENROLLED\x10\x01\x12\x1b\n\x17\x43USTOMER_STATUS_REMOVED\x10\x02\x12\x1c\n\x18\x43USTOMER_STATUS_DISABLED\x10\x03\x32\xb5\x03\n\x0f\x43ustomerService\x12g\n\x0e\x45nrolCustomers\x12#.interbank.v1.EnrolCustomersRequest\x1a$.interbank.v1.EnrolCustomersResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12j\n\x0fRelinkCustomers\x12$.interbank.v1.RelinkCustomersRequest\x1a%.interbank.v1.RelinkCustomersResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12g\n\x0eRemoveCustomer\x12#.interbank.v1.RemoveCustomerRequest\x1a$.interbank.v1.RemoveCustomerResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12\x64\n\rListCustomers\x12\".interbank.v1.ListCustomersRequest\x1a#.interbank.v1.ListCustomersResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/customer.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\"\xa6\x01\n\x08\x43ustomer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06issuer\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12,\n\x06status\x18\x04 \x01(\x0e\x32\x1c.interbank.v1.CustomerStatus\x12.\n\nchanged_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x63laim\x18x \x01(\t\"\xb0\x01\n\x15\x45nrolCustomersRequest\x12\x42\n\tcustomers\x18\x01 \x03(\x0b\x32).interbank.v1.EnrolCustomersRequest.EntryB\x04\xb0\xbb\x18\x01\x12\x0e\n\x06reason\x18\x02 \x01(\t\x1a\x43\n\x05\x45ntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x1b\n\x0c\x64isplay_name\x18\x8c\x01 \x01(\tB\x04\xb0\xbb\x18\x01\"I\n\x16\x45nrolCustomersResponse\x12/\n\tcustomers\x18\x01 \x03(\x0b\x32\x16.interbank.v1.CustomerB\x04\xb0\xbb\x18\x01\"\xaa\x01\n\x16RelinkCustomersRequest\x12\x43\n\tcustomers\x18\x01 \x03(\x0b\x32*.interbank.v1.RelinkCustomersRequest.EntryB\x04\xb0\xbb\x18\x01\x12\x0e\n\x06reason\x18\x02 \x01(\t\x1a;\n\x05\x45ntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0bold_subject\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\"J\n\x17RelinkCustomersResponse\x12/\n\tcustomers\x18\x01 \x03(\x0b\x32\x16.interbank.v1.CustomerB\x04\xb0\xbb\x18\x01\"5\n\x15RemoveCustomerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"H\n\x16RemoveCustomerResponse\x12.\n\x08\x63ustomer\x18\x01 \x01(\x0b\x32\x16.interbank.v1.CustomerB\x04\xb0\xbb\x18\x01\"=\n\x14ListCustomersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"a\n\x15ListCustomersResponse\x12/\n\tcustomers\x18\x01 \x03(\x0b\x32\x16.interbank.v1.CustomerB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t*\x8a\x01\n\x0e\x43ustomerStatus\x12\x1f\n\x1b\x43USTOMER_STATUS_UNSPECIFIED\x10\x00\x12\x1c\n\x18\x43USTOMER_STATUS_ENROLLED\x10\x01\x12\x1b\n\x17\x43USTOMER_STATUS_REMOVED\x10\x02\x12\x1c\n\x18\x43USTOMER_STATUS_DISABLED\x10\x03\x32\xb5\x03\n\x0f\x43ustomerService\x12g\n\x0e\x45nrolCustomers\x12#.interbank.v1.EnrolCustomersRequest\x1a$.interbank.v1.EnrolCustomersResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12j\n\x0fRelinkCustomers\x12$.interbank.v1.RelinkCustomersRequest\x1a%.interbank.v1.RelinkCustomersResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12g\n\x0eRemoveCustomer\x12#.interbank.v1.RemoveCustomerRequest\x1a$.interbank.v1.RemoveCustomerResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12\x64\n\rListCustomers\x12\".interbank.v1.ListCustomersRequest\x1a#.interbank.v1.ListCustomersResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.customer_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_ENROLCUSTOMERSREQUEST_ENTRY'].fields_by_name['display_name']._loaded_options = None
+  _globals['_ENROLCUSTOMERSREQUEST_ENTRY'].fields_by_name['display_name']._serialized_options = b'\260\273\030\001'
   _globals['_ENROLCUSTOMERSREQUEST'].fields_by_name['customers']._loaded_options = None
   _globals['_ENROLCUSTOMERSREQUEST'].fields_by_name['customers']._serialized_options = b'\260\273\030\001'
   _globals['_ENROLCUSTOMERSRESPONSE'].fields_by_name['customers']._loaded_options = None
@@ -53,30 +55,30 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CUSTOMERSERVICE'].methods_by_name['RemoveCustomer']._serialized_options = b'\220\002\002\252\273\030\003\n\001\003'
   _globals['_CUSTOMERSERVICE'].methods_by_name['ListCustomers']._loaded_options = None
   _globals['_CUSTOMERSERVICE'].methods_by_name['ListCustomers']._serialized_options = b'\220\002\001\252\273\030\003\n\001\003'
-  _globals['_CUSTOMERSTATUS']._serialized_start=1040
-  _globals['_CUSTOMERSTATUS']._serialized_end=1178
+  _globals['_CUSTOMERSTATUS']._serialized_start=1069
+  _globals['_CUSTOMERSTATUS']._serialized_end=1207
   _globals['_CUSTOMER']._serialized_start=106
   _globals['_CUSTOMER']._serialized_end=272
   _globals['_ENROLCUSTOMERSREQUEST']._serialized_start=275
-  _globals['_ENROLCUSTOMERSREQUEST']._serialized_end=422
+  _globals['_ENROLCUSTOMERSREQUEST']._serialized_end=451
   _globals['_ENROLCUSTOMERSREQUEST_ENTRY']._serialized_start=384
-  _globals['_ENROLCUSTOMERSREQUEST_ENTRY']._serialized_end=422
-  _globals['_ENROLCUSTOMERSRESPONSE']._serialized_start=424
-  _globals['_ENROLCUSTOMERSRESPONSE']._serialized_end=497
-  _globals['_RELINKCUSTOMERSREQUEST']._serialized_start=500
-  _globals['_RELINKCUSTOMERSREQUEST']._serialized_end=670
-  _globals['_RELINKCUSTOMERSREQUEST_ENTRY']._serialized_start=611
-  _globals['_RELINKCUSTOMERSREQUEST_ENTRY']._serialized_end=670
-  _globals['_RELINKCUSTOMERSRESPONSE']._serialized_start=672
-  _globals['_RELINKCUSTOMERSRESPONSE']._serialized_end=746
-  _globals['_REMOVECUSTOMERREQUEST']._serialized_start=748
-  _globals['_REMOVECUSTOMERREQUEST']._serialized_end=801
-  _globals['_REMOVECUSTOMERRESPONSE']._serialized_start=803
-  _globals['_REMOVECUSTOMERRESPONSE']._serialized_end=875
-  _globals['_LISTCUSTOMERSREQUEST']._serialized_start=877
-  _globals['_LISTCUSTOMERSREQUEST']._serialized_end=938
-  _globals['_LISTCUSTOMERSRESPONSE']._serialized_start=940
-  _globals['_LISTCUSTOMERSRESPONSE']._serialized_end=1037
-  _globals['_CUSTOMERSERVICE']._serialized_start=1181
-  _globals['_CUSTOMERSERVICE']._serialized_end=1618
+  _globals['_ENROLCUSTOMERSREQUEST_ENTRY']._serialized_end=451
+  _globals['_ENROLCUSTOMERSRESPONSE']._serialized_start=453
+  _globals['_ENROLCUSTOMERSRESPONSE']._serialized_end=526
+  _globals['_RELINKCUSTOMERSREQUEST']._serialized_start=529
+  _globals['_RELINKCUSTOMERSREQUEST']._serialized_end=699
+  _globals['_RELINKCUSTOMERSREQUEST_ENTRY']._serialized_start=640
+  _globals['_RELINKCUSTOMERSREQUEST_ENTRY']._serialized_end=699
+  _globals['_RELINKCUSTOMERSRESPONSE']._serialized_start=701
+  _globals['_RELINKCUSTOMERSRESPONSE']._serialized_end=775
+  _globals['_REMOVECUSTOMERREQUEST']._serialized_start=777
+  _globals['_REMOVECUSTOMERREQUEST']._serialized_end=830
+  _globals['_REMOVECUSTOMERRESPONSE']._serialized_start=832
+  _globals['_REMOVECUSTOMERRESPONSE']._serialized_end=904
+  _globals['_LISTCUSTOMERSREQUEST']._serialized_start=906
+  _globals['_LISTCUSTOMERSREQUEST']._serialized_end=967
+  _globals['_LISTCUSTOMERSRESPONSE']._serialized_start=969
+  _globals['_LISTCUSTOMERSRESPONSE']._serialized_end=1066
+  _globals['_CUSTOMERSERVICE']._serialized_start=1210
+  _globals['_CUSTOMERSERVICE']._serialized_end=1647
 # @@protoc_insertion_point(module_scope)

@@ -103,6 +103,7 @@ class EnrolCustomersRequest(google.protobuf.message.Message):
 
         NAME_FIELD_NUMBER: builtins.int
         SUBJECT_FIELD_NUMBER: builtins.int
+        DISPLAY_NAME_FIELD_NUMBER: builtins.int
         name: builtins.str
         """The customer's user name, which must be unique in the whole cluster. Required. The customer's account is
         `name@BANK`.
@@ -111,13 +112,18 @@ class EnrolCustomersRequest(google.protobuf.message.Message):
         """The value that identifies the customer at the bank's OpenID Connect provider: 1 to 255 printable ASCII
         characters. Required. It is the value of the provider's subject claim, which is `sub` by default.
         """
+        display_name: builtins.str
+        """The customer's display name (see `AddUserRequest`). If it is empty, or if an operator has disabled the
+        customer, the stored name is unchanged. Removing the customer erases the name.
+        """
         def __init__(
             self,
             *,
             name: builtins.str = ...,
             subject: builtins.str = ...,
+            display_name: builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["name", b"name", "subject", b"subject"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["display_name", b"display_name", "name", b"name", "subject", b"subject"]) -> None: ...
 
     CUSTOMERS_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int

@@ -20,6 +20,7 @@ from interbank.names import (
 from interbank.sanitize import validate_memo
 from interbank.v1 import access_pb2, passkey_pb2
 from interbank.v1 import admin_pb2 as pb
+from nodes.core import display_names
 from nodes.core.limits import UserLimits
 from nodes.core.merchants import parse_merchant
 from nodes.core.passkeys import Passkey
@@ -93,6 +94,11 @@ def parse_label(text: str, rule: str) -> str:
     """
     check_field("name", bool(text.strip()) and len(text) <= _LABEL_MAX, f"{rule}, in 1 to {_LABEL_MAX} characters")
     return _parse("name", text, validate_memo)
+
+
+def parse_display_name(text: str) -> str:
+    """Validate a display name, which may be empty, and return its normalized form."""
+    return text and _parse("display_name", text, display_names.parse_display_name)
 
 
 def parse_subject(text: str) -> str:
@@ -267,7 +273,7 @@ def merchant_to_proto(merchant: Merchant | None) -> pb.Merchant | None:
     return pb.Merchant(name=merchant.name, origins=merchant.origins) if merchant else None
 
 
-def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.User:
+def user_to_proto(user: User, pending: Collection[str], sessions: int, display_name: str) -> pb.User:
     """Encode a user. ``pending`` are the banks that have yet to open the user's account."""
     limits = user.limits or NO_LIMITS
     message = pb.User(
@@ -279,6 +285,7 @@ def user_to_proto(user: User, pending: Collection[str], sessions: int) -> pb.Use
         limits=pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor),
         is_declared=user.declared is not None and not user.is_removed,
         sessions=sessions,
+        display_name=display_name,
         changed_by=user.changed_by,
         merchant=merchant_to_proto(user.merchant),
     )

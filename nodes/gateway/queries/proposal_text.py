@@ -46,6 +46,8 @@ from nodes.wire.codec import hold_from_proto
 
 _Detail = tuple[str, str]
 
+DISPLAY_NAME_LABEL = "Display name"
+"""The label of the only detail whose text must not be logged."""
 _DUPLICATE_AGE_MAX_US = 24 * 3600 * 10**6
 _DUPLICATE_SEARCH_MAX = 100
 _ACCOUNT_CHANGES = {
@@ -256,6 +258,8 @@ def _describe_common_fields(
         if getattr(requested, field) is not None or getattr(request, f"remove_per_{period}_limit", False):
             before = f" (before: {format_limit(getattr(present, field))})" if user else ""
             yield f"Limit per {period}", format_limit(getattr(requested, field)) + before
+    if request.display_name or (isinstance(request, ChangeUserRequest) and request.HasField("display_name")):
+        yield DISPLAY_NAME_LABEL, codec.parse_display_name(request.display_name) or "Erased: payers see no name."
     if merchant := codec.merchant_from_proto(request):
         yield "Merchant name", merchant.name
         yield "Merchant sites", f"Payers can be sent back to {', '.join(merchant.origins) or 'no site'}"

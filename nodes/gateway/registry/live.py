@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from interbank.names import is_user_name
 from nodes.common.clock import clock
+from nodes.core.display_names import has_left, refuse_merchant_names
 from nodes.core.providers import STAFF, Provider
 from nodes.core.registry import (
     Bank,
@@ -25,7 +26,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
-from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_change import changed_display_names, store_registry_change
 from nodes.storage.registry_tables import RegistryReader
 
 NOT_APPLIED = "waiting for `cluster apply` to declare the users and banks"
@@ -120,20 +121,32 @@ class LiveRegistry:
         why: tuple[str, str],
         changed: Sequence[tuple[User | None, User]],
         password_hashes: Mapping[str, str],
+        *,
+        display_names: Mapping[str, str] = {},
     ) -> list[User]:
         """Store changes to users, and return the users' new records. Call this in an engine query.
 
         ``changed`` contains the old and the new record of each user. ``why`` contains the actor and the reason.
+        ``display_names`` contains new names for some of these users, where an empty name erases the old one. The
+        name of a user who has left is always erased. Raises `RegistryError` if a display name is not allowed.
         """
         now_us = clock.now_us()
         users = [stamp(old, new, why[0], now_us) for old, new in changed]
+        departed = {user.name: "" for user in users if has_left(user, self.retired)}
+        if refused := next(filter(display_names.get, departed), None):
+            raise RegistryError(f"{refused} is disabled or has left, and therefore cannot have a display name")
+        rows = await changed_display_names(state.store, {**display_names, **departed}, now_us)
+        if named := {row.user: row.text for row in rows if row.text}:
+            refuse_merchant_names(named, await state.store.registry.read_merchants())
+        notes = {row.user: "display name set" if row.text else "display name erased" for row in rows}
         # Logged first, so that no change is in force without a line in the audit log.
         for (old, _), user in zip(changed, users, strict=True):
-            self.audit.record_user(caller, user, describe_change(old, user), why[1])
+            description = ", ".join(filter(None, [describe_change(old, user), notes.get(user.name)]))
+            self.audit.record_user(caller, user, description, why[1])
         self.audit.flush()
         passwords = {name: StoredPassword(each) for name, each in password_hashes.items()}
         change = RegistryChange(0, *why, now_us)
-        await store_registry_change(state.store, state.chain, change, users, passwords)
+        await store_registry_change(state.store, state.chain, change, users, passwords, display_names=rows)
         for callback in self.on_changed:
             callback(users)
         return users

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 from interbank.names import USER_NAME_RULE, fold_bank, fold_user, is_user_name, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1 import account_pb2_grpc, payment_pb2
+from nodes.common.clock import clock
 from nodes.core.coordinator import BankUnknown, Decided
 from nodes.core.followups import void_of
 from nodes.core.kinds import RESERVATIONS
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Transaction
 from nodes.gateway.actions.submitter import Submitter, actor_of
 from nodes.gateway.codecs.operator import parse_change, parse_order
 from nodes.gateway.codecs.payments import payment_to_proto, rejection_error
@@ -20,6 +21,7 @@ from nodes.gateway.queries.lookup import find_original, parse_id
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
 from nodes.rpc.scans import start_scan
+from nodes.storage.registry_change import erase_display_names
 
 _PAGE_SIZE_MAX = 1000
 
@@ -37,8 +39,23 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         answer = await self._submitter.order(parse_change(request))
         if not isinstance(answer, Decided):
             raise rejection_error(replace(answer, field="account") if isinstance(answer, BankUnknown) else answer)
+        if answer.decision.is_committed and answer.decision.transaction.kind is Kind.CLOSE:
+            await self._erase_name_after(answer.decision.transaction)
         decided = payment_to_proto(answer.decision, BY_OPERATOR)
         return pb.ChangeAccountResponse(payment=decided, replayed=answer.replayed)
+
+    async def _erase_name_after(self, closure: Transaction) -> None:
+        """Erase the owner's display name, unless another of the owner's accounts may still be open."""
+        user = closure.payer
+        if not await self._engine.query(lambda state: state.store.registry.load_display_names([user])):
+            return
+        page = await self._examine_accounts(pb.ListAccountsRequest(user=user))
+        remaining = {f"{user}@{bank}" for bank in page.unavailable_banks}
+        remaining.update(
+            balance.account for balance in page.accounts if balance.status != payment_pb2.ACCOUNT_STATUS_CLOSED
+        )
+        if remaining <= {f"{user}@{closure.payer_bank}"}:
+            await self._engine.query(lambda state: erase_display_names(state.store, [user], clock.now_us()))
 
     async def VoidAuthorization(
         self, request: pb.VoidAuthorizationRequest, context: Context

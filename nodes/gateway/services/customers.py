@@ -18,12 +18,20 @@ from nodes.core import enrolment
 from nodes.core.registry import RegistryError, User, check_subjects, identity_at
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.codecs.admin import USERS_PAGE, check_field, parse_name, parse_reason, parse_subject
+from nodes.gateway.codecs.admin import (
+    USERS_PAGE,
+    check_field,
+    parse_display_name,
+    parse_name,
+    parse_reason,
+    parse_subject,
+)
 from nodes.gateway.codecs.payments import timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bank_registration import calling_bank
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, ResourceExhausted
+from nodes.storage.registry_change import changed_display_names
 
 _Changes = list[tuple[User | None, User]]
 """Each user before and after a call."""
@@ -51,7 +59,12 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
         """Enrol the customers in the request. If one of them is rejected, none is enrolled."""
         bank = self._calling_bank()
         subjects = self._admit_batch(bank, request.customers)
-        customers = await self._commit(request.reason, partial(self._enrolled, bank, subjects))
+        names = {
+            parse_name(entry.name): parse_display_name(entry.display_name)
+            for entry in request.customers
+            if entry.display_name
+        }
+        customers = await self._commit(request.reason, partial(self._enrolled, bank, subjects), names)
         return pb.EnrolCustomersResponse(customers=customers)
 
     async def RelinkCustomers(
@@ -99,7 +112,10 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
         return subjects
 
     async def _commit(
-        self, reason: str, decide: Callable[[GatewayState], Awaitable[_Changes]]
+        self,
+        reason: str,
+        decide: Callable[[GatewayState], Awaitable[_Changes]],
+        display_names: Mapping[str, str] = {},
     ) -> list[pb.Customer]:
         """Store the changes that ``decide`` returns, in the same query, and return all of its customers."""
         caller = current_caller()
@@ -108,8 +124,11 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
         async def commit(state: GatewayState) -> list[pb.Customer]:
             pairs = await decide(state)
             users = {new.name: new for _, new in pairs}
-            if changed := [(old, new) for old, new in pairs if new != old]:
-                stored = await self._registry.commit_users(state, caller, why, changed, {})
+            # A bank that repeats its whole list must not restore a name that an operator's decision has erased.
+            names = {name: text for name, text in display_names.items() if not users[name].is_disabled}
+            renamed = {row.user for row in await changed_display_names(state.store, names, 0)}
+            if changed := [(old, new) for old, new in pairs if new != old or new.name in renamed]:
+                stored = await self._registry.commit_users(state, caller, why, changed, {}, display_names=names)
                 users |= {user.name: user for user in stored}
                 await self._access.opener.count(state)
             return list(map(_to_proto, users.values()))

@@ -29,6 +29,7 @@ from nodes.gateway.registry.live import secret_note
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import NotFound
 from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.registry_change import erase_departed
 from nodes.storage.registry_tables import RegistryWrites
 
 Obstacle = pb.RetirementObstacle
@@ -164,6 +165,7 @@ class Retirement:
         if obstacles := list(self._check_coordinator(state)):
             return obstacles
         change = replace(retire_bank(settings, self._bank), actor=actor, reason=reason)
+        await erase_departed(state.store, change.retired, clock.now_us())
         await self._registry.commit_banks(state, caller, change, {self._bank: f"retired: {reason}"})
         if provider := self._registry.providers.get(self._bank):
             await state.store.commit(GatewayChanges(registry=RegistryWrites(notes={secret_note(provider): ""})))

@@ -544,3 +544,20 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
                 await read(fields)
         else:
             assert await read(fields) != await read(usual), path
+
+
+async def test_a_display_name_needs_approval_is_not_logged_and_survives_a_lock(desk):
+    async def name_of_bob():
+        return (await desk.gateway.users())["bob"].display_name
+
+    proposal = await desk.propose("ChangeUser", name="bob", display_name="Bob Quillfeather", **AS_DAVE)
+    assert "Bob Quillfeather" in [detail.text for detail in proposal.details]
+    assert await name_of_bob() == ""
+    await desk.accept(proposal)
+    await desk.propose("ChangeUser", name="bob", display_name="", **AS_DAVE)
+    await desk.call(desk.dave, "ChangeUser", name="bob", is_disabled=True, reason="why")
+    await desk.accept(await desk.propose("SecureUser", name="bob", reason="why"))
+    assert await name_of_bob() == "Bob Quillfeather"
+    assert "Quillfeather" not in str(desk.gateway.audit.mock_calls)
+    await desk.gateway.change("bob", is_disabled=True)
+    assert await name_of_bob() == ""

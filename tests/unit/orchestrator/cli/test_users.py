@@ -46,6 +46,7 @@ def test_a_user_is_disabled_enabled_and_given_a_password_that_the_list_does_not_
         assert invoke(users, f"{command} alice").exit_code == 0
         listed = json.loads(invoke(users, "ls -o json").output)["users"]
         limits = {"per_payment_minor": None, "per_day_minor": None, "passkeys": None, "merchant": None}
+        limits |= {"display_name": ""}
         assert listed == [{"name": "alice", "role": "customer", "status": status, "banks": ["HDFC"], **limits}]
     assert json.loads(users.read_text())["users"][0]["disabled_at"], "a gateway that was down learns of it"
     assert verify_password(PASSWORD, json.loads(users.read_text())["users"][0]["password_hash"])

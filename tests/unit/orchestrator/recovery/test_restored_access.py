@@ -377,3 +377,23 @@ def test_a_restore_applies_no_record_that_was_written_without_the_clusters_key(f
     write_hmac_key(folder, folder.commit_log_key)
     access = bring_back(folder, backup, "restore", "lost", AccessChoice.KEEP)
     assert (access.changed, "erin" in access.uncertain.users) == (0, False)
+
+
+@pytest.mark.parametrize(
+    ("command", "disk"), [("restore", "intact"), ("restore", "lost"), ("recover", "an old copy")]
+)
+def test_display_names_survive_and_erased_ones_stay_erased(folder, monkeypatch, command, disk):
+    async def change(**changes):
+        async with running(folder) as gateway:
+            for name, fields in changes.items():
+                await gateway.change(name, **fields)
+            return {name: user.display_name for name, user in (await gateway.users()).items() if user.display_name}
+
+    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
+    old = {"display_name": "Old Quillfeather"}
+    asyncio.run(change(alice={"display_name": "Alice Kept"}, bob=old, carol=old, dave=old))
+    backup = save(folder)[0]
+    asyncio.run(change(bob={"is_disabled": True}, carol={"display_name": ""}, dave={"display_name": "Dave New"}))
+    bring_back(folder, backup, command, disk)
+    assert b"Quillfeather" not in folder.database("gateway").read_bytes()
+    assert asyncio.run(change()) == {"alice": "Alice Kept", "dave": "Dave New"}

@@ -1,0 +1,62 @@
+"""Display names, which let a payer check who owns an account.
+
+A display name must be erasable, so it is not part of a `User` record, and no hash chain or text log may contain
+it. That includes error messages. See docs/reference/personal-data.md.
+"""
+
+import unicodedata
+from collections.abc import Collection, Iterable, Mapping
+
+from nodes.core.merchants import validate_merchant_name
+from nodes.core.models import Record
+from nodes.core.registry import RegistryError, User
+
+_PUNCTUATION = " .-'\u2019\u00b7\u30fb\u200c\u200d"
+
+
+class DisplayName(Record, frozen=True):
+    """A user's display name. An erased name has an empty ``text``, and overrides older copies in a restore."""
+
+    user: str
+    text: str
+    set_at_us: int
+    """When the name was set or erased. It increases with every change, even if the clock is set back."""
+
+
+def parse_display_name(text: str) -> str:
+    """Return a display name in Unicode's composed form (NFC), or raise `ValueError`.
+
+    Symbols and brackets are refused, because they could imitate the mark that identifies a merchant.
+    """
+    name = validate_merchant_name(unicodedata.normalize("NFC", text))
+    for character in name:
+        if character not in _PUNCTUATION and not unicodedata.category(character).startswith(
+            ("L", "Mn", "Mc", "Nd")
+        ):
+            raise ValueError(
+                "must start with the given name, and contain only letters, digits, spaces, hyphens, apostrophes"
+                f" and full stops: remove U+{ord(character):04X}"
+            )
+    return name
+
+
+def refuse_merchant_names(names: Mapping[str, str], users: Iterable[User]) -> None:
+    """Raise `RegistryError` if one of ``names``, which are keyed by user, is another user's merchant name."""
+    merchants = {_fold(user.merchant.name): user.name for user in users if user.merchant}
+    for user, text in names.items():
+        if text and merchants.get(_fold(text), user) != user:
+            raise RegistryError(
+                f"the display name given for {user} is the name of a merchant: add a middle name or an initial"
+            )
+
+
+def _fold(name: str) -> str:
+    return "".join(filter(str.isalnum, unicodedata.normalize("NFKD", name).casefold()))
+
+
+def has_left(user: User, retired_banks: Collection[str]) -> bool:
+    """Return whether a user's display name must be erased. A locked or secured user is expected to return."""
+    status_at_us = max(user.set_at_us.get(field, 0) for field in ("is_disabled", "locked_at_us"))
+    is_suspended = user.locked_at_us or user.set_at_us.get("secured_at_us", -1) >= status_at_us
+    is_retired = bool(user.accounts) and all(account.bank in retired_banks for account in user.accounts)
+    return user.is_removed or user.is_unenrolled or is_retired or (user.is_disabled and not is_suspended)

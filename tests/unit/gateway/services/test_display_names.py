@@ -1,0 +1,85 @@
+"""Display names are validated, and are erased from the database's files when their users leave."""
+
+from random import Random
+
+import pytest
+
+from interbank.v1.admin_pb2 import RetireBankRequest, SecureUserRequest
+from nodes.core.display_names import DisplayName, parse_display_name
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import with_serial
+from nodes.storage.registry_change import erase_display_names
+from nodes.storage.registry_tables import RegistryWrites
+from tests.unit.gateway.enrolling import USERS
+
+NAME = "Anna Quillfeather"
+
+
+async def names_in(gateway):
+    return {name: user.display_name for name, user in (await gateway.users()).items() if user.display_name}
+
+
+@pytest.mark.parametrize("name", ["Jörg O'Neil-Weiß Jr.", "प्रिया शर्मा", "王芳", "Nguyễn Thị Minh"])
+def test_names_in_any_script_are_accepted(name):
+    assert parse_display_name(name) == name
+
+
+@pytest.mark.parametrize(
+    "name", ["Anna\n", "Anna\u202eB", "An\u200dna", "Anna ✓", "Anna (Händler)", "Berg, Anna", "Anna" * 17, " "]
+)
+def test_a_deceptive_name_is_refused_without_being_quoted(name):
+    with pytest.raises(ValueError, match="must") as raised:
+        parse_display_name(name)
+    assert "Anna" not in str(raised.value)
+
+
+async def test_only_a_merchant_can_have_its_name_as_a_display_name(enrolling):
+    gateway = enrolling.administered
+    await gateway.add("cafe", merchant={"name": "Café Nord"})
+    await gateway.change("cafe", display_name="Cafe\u0301 Nord")
+    with pytest.raises(FailedPrecondition):
+        await gateway.add("mallory", display_name="CAFE-nord")
+    with pytest.raises(InvalidArgument):
+        await gateway.change("alice", display_name="Kiosk ✓")
+    assert await names_in(gateway) == {"cafe": "Café Nord"}
+
+
+@pytest.mark.parametrize("way", ["disabled", "removed from the file", "bank retired"])
+async def test_leaving_erases_the_name(enrolling, way):
+    gateway = enrolling.administered
+    await gateway.change("alice", display_name=NAME)
+    await gateway.add("bob", display_name="Bob Stays", accounts=[{"bank": "HDFC"}, {"bank": "ICICI"}])
+    if way == "disabled":
+        await gateway.change("alice", is_disabled=True)
+    elif way == "bank retired":
+        await gateway.call(
+            "RetireBank", RetireBankRequest(bank="ICICI", actor="root", reason="why", leave_balances=True)
+        )
+    else:
+        await gateway.apply(USERS[1:])
+    with pytest.raises(FailedPrecondition):
+        await gateway.change("alice", display_name=NAME)
+    assert await names_in(gateway) == {"bob": "Bob Stays"}
+
+
+async def test_an_enrolled_customer_keeps_the_name_until_the_bank_removes_the_customer(enrolling):
+    gateway, carol = enrolling.administered, {"name": "carol", "subject": "c", "display_name": NAME}
+    await enrolling.enrol("HDFC", carol="c")
+    await enrolling.as_bank("HDFC", "EnrolCustomers", customers=[carol], reason="why")
+    await enrolling.enrol("HDFC", carol="c")
+    await gateway.call("SecureUser", SecureUserRequest(name="carol", actor="root", reason="why"))
+    assert await names_in(gateway) == {"carol": NAME}
+    await enrolling.remove("HDFC", "carol")
+    assert await names_in(gateway) == {}
+
+
+async def test_erased_names_are_in_no_file_of_the_open_database_and_reach_no_lagging_log(store, tmp_path):
+    numbers = Random(1).sample(range(2000), 2000)
+    rows = [DisplayName(f"m{number}", NAME if number % 4 == 0 else "Bob Stays", 1) for number in numbers]
+    await store.commit(with_serial(GatewayChanges(registry=RegistryWrites(display_names=rows)), 1, 1))
+    await erase_display_names(store, [row.user for row in rows if row.text == NAME], 2)
+    content = b"".join(path.read_bytes() for path in tmp_path.glob("gateway.db*"))
+    assert (b"Bob Stays" in content, b"Quill" in content) == (True, False)
+    [[change]] = await store.tables.read_recent(0, await store.tables.position())
+    assert sorted(row.text for row in change.rows) == [""] * 500 + ["Bob Stays"] * 1500
