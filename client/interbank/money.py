@@ -134,7 +134,7 @@ def _split_number(text: str, currency: str) -> tuple[str, str]:
     """Return the digits before and after the decimal point."""
     parts = _PARTS.fullmatch(text) if len(text) <= _TEXT_MAX else None
     if parts is None:
-        raise _not_an_amount(text, text, currency)
+        raise _not_an_amount(text, text)
     number = parts["number"]
     own_units = f"{currency} {_SYMBOLS.get(currency, '')} {_LOCAL_SYMBOLS.get(currency, '')}".lower().split()
     for unit in filter(None, parts.group("before", "after")):
@@ -157,14 +157,15 @@ def _split_number(text: str, currency: str) -> tuple[str, str]:
             f"{quote(text)} is not an amount: the decimal mark is the point, and commas separate thousands;"
             f" write {whole}.{match[2]} if the comma is your decimal mark"
         )
-    raise _not_an_amount(text, number, currency)
+    raise _not_an_amount(text, number)
 
 
-def _not_an_amount(text: str, number: str, currency: str) -> ValueError:
+def _not_an_amount(text: str, number: str) -> ValueError:
     stray = re.search(r"(?<=[0-9])[^0-9.,]", number) or re.search(r"[^0-9.,]", number)
     problem = f": it contains {describe_character(stray[0])}" if stray else ""
-    example = format_amount(1000 * 10 ** EXPONENTS[currency], currency)
-    return ValueError(f"{quote(text)} is not an amount{problem}; write it like 1000 or {example}")
+    return ValueError(
+        f"{quote(text)} is not an amount{problem}; write it in digits, with a point before any decimals"
+    )
 
 
 def format_amount(minor: int, currency: str) -> str:

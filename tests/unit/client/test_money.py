@@ -112,7 +112,8 @@ def test_a_rejection_names_what_is_wrong(amount, currency, message):
 
 
 @pytest.mark.parametrize(
-    ("text", "currency"), [("3,50", "EUR"), ("3,50", "JPY"), ("3.505", "EUR"), ("3,500", "TND"), ("1.0000", "EUR")]
+    ("text", "currency"),
+    [("3,50", "EUR"), ("3,50", "JPY"), ("1,-", "EUR"), ("3.505", "EUR"), ("3,500", "TND"), ("1.0000", "EUR")],
 )
 def test_a_rejection_never_suggests_a_larger_amount(text, currency):
     with pytest.raises(ValueError, match=text) as raised:
