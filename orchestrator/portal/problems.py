@@ -54,7 +54,7 @@ _FIELD_GROUPS = {
         "A mandate needs a period and two limits. The limit per charge must not exceed the limit per period"
     ),
     "scopes": N_("Choose at least one permission"),
-    "daily_limit_minor": N_("A daily limit must be above zero, and applies only to a key that can move money"),
+    "daily_limit_minor": N_("A key that can pay needs a daily limit above zero. Other keys cannot have a limit"),
     "url": N_("The URL must be a public HTTPS address"),
 }
 _BY_FIELD = {field: message for fields, message in _FIELD_GROUPS.items() for field in fields.split()}
