@@ -20,6 +20,8 @@ from msgspec.structs import replace
 from nodes.core.mandates import started_at, without_start
 from nodes.core.models import BY_GATEWAY, Kind, Reason, RequestTerms, Transaction, new_gateway_id
 
+LINKS_PER_QUERY_MAX = 250
+"""The number of payment links that one call can check."""
 SECRET_BYTES = 16
 REQUEST_DEFAULT_S = 3600
 REQUEST_MAX_S = 30 * 86_400

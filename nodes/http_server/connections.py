@@ -50,6 +50,11 @@ class Connection(HttpToolsProtocol):
         self._unparsed = bytearray()
         self._has_overflowed = False
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether there is no request, or only one whose route has set ``request.state.is_long_poll``."""
+        return not self.current or "is_long_poll" in self.current.scope["state"]
+
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Record the client's certificate and identity, and wait for the first request."""
         super().connection_made(transport)
@@ -219,7 +224,7 @@ class Acceptor:
                 connection.transport.abort()
 
     def _evict(self, connections: list[Connection]) -> None:
-        oldest = next((each for each in connections if not each.current), connections[0])
+        oldest = next((each for each in connections if each.is_idle), connections[0])
         self._set_owner(oldest, None)
         self._tasks[oldest].cancel()
 

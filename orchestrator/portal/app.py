@@ -83,13 +83,14 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
     app = FastAPI(openapi_url=None, telemetry={"tracing": False})
     app.state.console, app.state.stop, app.state.templates = console, stop, load_templates(*packages)
     app.add_middleware(with_negotiated_locale)
+    # Routes are tried in order, and most requests of a new visitor are for static files.
+    app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))
+    app.mount("/static", StaticFiles(packages=[(package, "static") for package in packages]))
     for group in groups:
         for router in group.routers:
             app.include_router(router)
         for kind, handler in group.exception_handlers:
             app.add_exception_handler(kind, handler)
-    app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))
-    app.mount("/static", StaticFiles(packages=[(package, "static") for package in packages]))
     for kind in (*EXPECTED_ERRORS, Exception):
         app.add_exception_handler(kind, _respond_with_error)
     return app

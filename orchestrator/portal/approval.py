@@ -12,11 +12,15 @@ Link scanners, previews and prefetches also request the page. Unless the browser
 changes nothing.
 """
 
+import asyncio
 from contextlib import suppress
+from functools import lru_cache
 from http import HTTPStatus
+from io import BytesIO
 from typing import Annotated
 from urllib.parse import quote
 
+import segno
 from fastapi import APIRouter, Form, Path, Request, Response
 from fastapi.responses import PlainTextResponse
 
@@ -24,8 +28,9 @@ from interbank import ClientError, NotFound, NotStarted, PaymentView, Rejected, 
 from interbank.models import Balances, describe_role, new_payment_id, require_known_outcome
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
+from nodes.common.tasks import first_to_end
 from nodes.core.providers import STAFF
-from nodes.http_server.gateway import PasskeyPrompt
+from nodes.http_server.gateway import PasskeyPrompt, cancel_on_disconnect
 from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.errors import PASSKEY_FIELD
 from orchestrator.portal import attempts
@@ -50,6 +55,8 @@ _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
 _TIMEOUT_S = 5.0
 """How long to wait for the gateway before showing the payer a page that explains the delay."""
 _NO_FRESH_LOGIN = N_("your bank's login cannot confirm recurring payments: ask the bank, or use another account")
+_LONG_POLL_S = 25.0
+"""Shorter than the timeout in approval.js, and than the usual timeouts of reverse proxies."""
 _DEMO_USERS_MAX = 3
 _PURPOSE_HEADERS = "sec-purpose", "purpose", "x-purpose", "x-moz"
 """The standard header that marks a prefetch, and its predecessors in Chrome, Safari and Firefox."""
@@ -79,13 +86,36 @@ def _is_speculative(request: Request) -> bool:
 
 
 @router.get("/status")
-async def status(request: Request, console: CurrentConsole, link: _Link) -> Response:
+async def status(request: Request, console: CurrentConsole, link: _Link, *, wait: bool = False) -> Response:
     """Tell a page that is being displayed whether its payment request is still open.
 
-    The payer may have paid it on another device in the meantime.
+    The payer may have paid it on another device in the meantime. With ``wait``, this is a long poll: the response
+    is delayed until the request closes, and has the status 204 if that does not happen in time.
     """
+    if wait:
+        request.state.is_long_poll = True
+        closed = console.links.wait_until_closed(console.gateway, link)
+        try:
+            async with asyncio.timeout(_LONG_POLL_S):
+                await cancel_on_disconnect(request, first_to_end(closed, request.app.state.stop.wait()))
+        except (TimeoutError, Problem):
+            return Response(status_code=HTTPStatus.NO_CONTENT)
     checkout = await _read_checkout(request, console, link)
     return PlainTextResponse("open" if checkout.status == _OPEN else "closed")
+
+
+@router.get("/qr.svg")
+async def qr_code(request: Request, console: CurrentConsole, link: _Link) -> Response:
+    """Return the QR code of the link. Drawing it is expensive, and only wide screens show and request it."""
+    checkout = await _read_checkout(request, console, link)
+    return Response(_draw_qr_code(checkout.url), media_type="image/svg+xml")
+
+
+@lru_cache(maxsize=512)  # The pages before and after the login show the same code.
+def _draw_qr_code(url: str) -> bytes:
+    image = BytesIO()
+    segno.make_qr(url).save(image, kind="svg", omitsize=True, light="#fff", border=3)
+    return image.getvalue()
 
 
 @router.get("/activity")
@@ -205,12 +235,13 @@ async def _show_to_customer(
     failure: str | None = ""
     if attempt and view.checkout.status == _OPEN and not view.HasField("payment"):
         try:
-            failure = await _send(console, session, link, attempt)
+            failure = await _send(console, session, link, attempt, view)
         except PasskeyPrompt:  # The gateway does not know the attempt.
             if request.method == "POST":
                 raise
             failure = "unconfirmed"
-        view = await read()
+        if not view.HasField("payment"):
+            view = await read()
     checkout = view.checkout
     is_committed = view.payment.outcome == payment_pb2.OUTCOME_COMMITTED
     if not is_committed and (failure is None or view.HasField("payment")):
@@ -236,8 +267,13 @@ async def _show_to_customer(
     return response
 
 
-async def _send(console: Console, session: Session, link: str, attempt: attempts.Attempt) -> str | None:
-    """Return why the attempt has failed, "" if it has committed, or None if its outcome is unknown."""
+async def _send(
+    console: Console, session: Session, link: str, attempt: attempts.Attempt, view: pb.GetOwnCheckoutResponse
+) -> str | None:
+    """Return why the attempt has failed, "" if it has committed, or None if its outcome is unknown.
+
+    If the gateway's answer contains everything that the receipt shows, the payment is added to ``view``.
+    """
     order = pb.ApproveRequest(
         payment_id=attempt.payment_id,
         link=link,
@@ -258,6 +294,9 @@ async def _send(console: Console, session: Session, link: str, attempt: attempts
         if error.may_have_moved:
             return None
         raise
+    is_complete = not (answer.replayed or view.checkout.is_manual_capture)  # It omits refunds and captures.
+    if is_complete and answer.payment.outcome == payment_pb2.OUTCOME_COMMITTED:
+        view.payment.CopyFrom(answer.payment)
     return PaymentView.from_proto(answer.payment).reason
 
 

@@ -1,6 +1,6 @@
 """The state that every screen needs: the cluster's configuration and the connection to its gateway."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 from fastapi import Depends, Request
@@ -9,6 +9,7 @@ from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebServer
 from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.portal.link_watcher import LinkWatcher
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +25,7 @@ class Console:
     """Whether this console omits the screens for operators and auditors, and rejects their sessions."""
     idle_timeout_s: float
     """How long a session stays valid while its user is inactive, in seconds."""
+    links: LinkWatcher = field(default_factory=LinkWatcher, kw_only=True)
 
     @property
     def waiting_proposals(self) -> int | None:

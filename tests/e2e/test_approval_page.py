@@ -151,19 +151,22 @@ def test_a_logged_in_customer_who_follows_a_shops_link_stays_logged_in(cluster, 
     page.get_by_role("link", name="Buy").click()
     expect_heading(page, "Choose an account")
     expect(page.get_by_role("img", name="QR code of this page")).to_be_visible()
+    page.get_by_role("img", name="QR code of this page").evaluate("image => image.decode()")
     expect(page.get_by_role("figure", name="In the merchant’s own words")).to_contain_text(HOSTILE)
 
 
 @pytest.mark.parametrize("ending", ["was cancelled", "has expired"])
 def test_a_request_that_ends_while_its_page_is_open_is_not_paid(cluster, shop, open_page, ending):
     page = open_page(cluster, "alice", "/security", **PHONE)
-    page.route("**/status", lambda route: route.abort())
+    page.route("**/status?*", lambda route: route.abort())
     request = ask(shop, expires_in=timedelta(seconds=6 if ending == "has expired" else 600))
     page.goto(path_of(request))
     watching = open_page(cluster, "", path_of(request))
     if ending == "was cancelled":
         shop.cancel_payment_request(request.request_id)
     expect_heading(watching, f"This request {ending}")
+    loaded = page.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
+    assert not any("qr.svg" in url for url in loaded), "a phone does not show the QR code"
     button(page, "Pay ₹250.00").click()
     expect_heading(page, f"This request {ending}")
     assert not list(shop.history(request_id=request.request_id))

@@ -40,6 +40,14 @@ def test_a_load_is_measured_and_passes_its_audit(cluster, tmp_path):
     assert not processes_of(tmp_path)
 
 
+@pytest.mark.parametrize("options", ["--load crowd-one-address", "--load crowd --passkeys"])
+def test_each_customer_of_a_crowd_completes_one_checkout(cluster, tmp_path, options):
+    done = cluster.run("bench", *options.split(), "--customers", "3", "--scratch", str(tmp_path), "-o", "json")
+    [load] = json.loads(done.stdout)["loads"]
+    assert (load["payments"], load["not_committed"], load["audit"]["findings"]) == (3, {}, [])
+    assert {"console", "api"} < {process["name"] for process in load["processes"]}
+
+
 def test_the_running_cluster_can_be_benchmarked(cluster):
     args = ("bench", "--here", "--load", "one", "--for", "100ms")
     shown = cluster.run(*args, password="alice123").stdout.splitlines()

@@ -168,7 +168,7 @@ STAFF, PUBLIC = AUDITOR | OPERATOR, None
 ACCESS = {
     "(GET|HEAD|POST) /activate(/password|/passkey)?": PUBLIC,
     "(GET|HEAD|POST) /login|POST /login/passkey|GET /login/{provider}(/callback)?": PUBLIC,
-    "(GET|HEAD) /pay/{link}(/status)?|POST /pay/{link}/login": PUBLIC,
+    "(GET|HEAD) /pay/{link}(/status|/qr.svg)?|POST /pay/{link}/login": PUBLIC,
     "(GET|POST) /pay/{link}(/activity|/logout)?": CUSTOMER | STAFF,
     "POST /security/mandates/.*": CUSTOMER,
     "(GET|POST) /(|activity|logout|security.*)": CUSTOMER | STAFF,
@@ -569,7 +569,7 @@ def test_a_payer_logs_in_and_pays_once_from_the_chosen_account_however_many_tabs
     assert [(paid.payer_account, paid.amount_minor) for paid in payments_for(cluster, request)] == [
         ("alice@ICICI", 250)
     ]
-    assert payer.get(f"{link}/status").text == "closed"
+    assert payer.get(f"{link}/status?wait=true").text == "closed"
     thief = payer.copy()
     receipts[0].form("/logout").submit()
     assert (dict(payer.cookies), state(thief.get(link))) == ({}, "closed")

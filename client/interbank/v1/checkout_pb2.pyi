@@ -933,6 +933,48 @@ class GetCheckoutResponse(google.protobuf.message.Message):
 Global___GetCheckoutResponse: typing_extensions.TypeAlias = GetCheckoutResponse
 
 @typing.final
+class CheckLinksRequest(google.protobuf.message.Message):
+    """The request message of `CheckLinks`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LINKS_FIELD_NUMBER: builtins.int
+    @property
+    def links(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Up to 250 payment links, each a payment request's complete `url` or the last segment of its path."""
+
+    def __init__(
+        self,
+        *,
+        links: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["links", b"links"]) -> None: ...
+
+Global___CheckLinksRequest: typing_extensions.TypeAlias = CheckLinksRequest
+
+@typing.final
+class CheckLinksResponse(google.protobuf.message.Message):
+    """The response message of `CheckLinks`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    IS_OPEN_FIELD_NUMBER: builtins.int
+    @property
+    def is_open(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]:
+        """One value for each link, in the order of the request. It is true if `GetCheckout` would return an open payment
+        request, and false if the payment request is closed or the link is invalid.
+        """
+
+    def __init__(
+        self,
+        *,
+        is_open: collections.abc.Iterable[builtins.bool] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_open", b"is_open"]) -> None: ...
+
+Global___CheckLinksResponse: typing_extensions.TypeAlias = CheckLinksResponse
+
+@typing.final
 class GetOwnCheckoutRequest(google.protobuf.message.Message):
     """The request message of `GetOwnCheckout`."""
 

@@ -61,6 +61,11 @@ class CheckoutServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_checkout__pb2.GetCheckoutRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_checkout__pb2.GetCheckoutResponse.FromString,
                 _registered_method=True)
+        self.CheckLinks = channel.unary_unary(
+                '/interbank.v1.CheckoutService/CheckLinks',
+                request_serializer=interbank_dot_v1_dot_checkout__pb2.CheckLinksRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_checkout__pb2.CheckLinksResponse.FromString,
+                _registered_method=True)
         self.GetOwnCheckout = channel.unary_unary(
                 '/interbank.v1.CheckoutService/GetOwnCheckout',
                 request_serializer=interbank_dot_v1_dot_checkout__pb2.GetOwnCheckoutRequest.SerializeToString,
@@ -157,6 +162,14 @@ class CheckoutServiceServicer(object):
 
         The call fails with `NOT_FOUND` if the link is invalid, or if the request is open but its creator is no longer
         an enabled merchant.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckLinks(self, request, context):
+        """Reports which of several payment links belong to open payment requests. The caller does not need to log in.
+        The web console uses this call to keep all of its open approval pages current.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -267,6 +280,11 @@ def add_CheckoutServiceServicer_to_server(servicer, server):
                     servicer.GetCheckout,
                     request_deserializer=interbank_dot_v1_dot_checkout__pb2.GetCheckoutRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_checkout__pb2.GetCheckoutResponse.SerializeToString,
+            ),
+            'CheckLinks': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckLinks,
+                    request_deserializer=interbank_dot_v1_dot_checkout__pb2.CheckLinksRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_checkout__pb2.CheckLinksResponse.SerializeToString,
             ),
             'GetOwnCheckout': grpc.unary_unary_rpc_method_handler(
                     servicer.GetOwnCheckout,
@@ -436,6 +454,33 @@ class CheckoutService(object):
             '/interbank.v1.CheckoutService/GetCheckout',
             interbank_dot_v1_dot_checkout__pb2.GetCheckoutRequest.SerializeToString,
             interbank_dot_v1_dot_checkout__pb2.GetCheckoutResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckLinks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.CheckoutService/CheckLinks',
+            interbank_dot_v1_dot_checkout__pb2.CheckLinksRequest.SerializeToString,
+            interbank_dot_v1_dot_checkout__pb2.CheckLinksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -117,6 +117,22 @@ _CheckoutServiceGetCheckoutType = typing_extensions.TypeVar(
     ],
 )
 
+_CheckoutServiceCheckLinksType = typing_extensions.TypeVar(
+    '_CheckoutServiceCheckLinksType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.checkout_pb2.CheckLinksRequest,
+        interbank.v1.checkout_pb2.CheckLinksResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.checkout_pb2.CheckLinksRequest,
+        interbank.v1.checkout_pb2.CheckLinksResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.checkout_pb2.CheckLinksRequest,
+        interbank.v1.checkout_pb2.CheckLinksResponse,
+    ],
+)
+
 _CheckoutServiceGetOwnCheckoutType = typing_extensions.TypeVar(
     '_CheckoutServiceGetOwnCheckoutType',
     grpc.UnaryUnaryMultiCallable[
@@ -213,7 +229,7 @@ _CheckoutServiceRevokeMandateType = typing_extensions.TypeVar(
     ],
 )
 
-class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestType, _CheckoutServiceGetPaymentRequestType, _CheckoutServiceListPaymentRequestsType, _CheckoutServiceCancelPaymentRequestType, _CheckoutServiceGetCheckoutType, _CheckoutServiceGetOwnCheckoutType, _CheckoutServiceApproveType, _CheckoutServiceChargeType, _CheckoutServiceGetMandateType, _CheckoutServiceListMandatesType, _CheckoutServiceRevokeMandateType]):
+class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestType, _CheckoutServiceGetPaymentRequestType, _CheckoutServiceListPaymentRequestsType, _CheckoutServiceCancelPaymentRequestType, _CheckoutServiceGetCheckoutType, _CheckoutServiceCheckLinksType, _CheckoutServiceGetOwnCheckoutType, _CheckoutServiceApproveType, _CheckoutServiceChargeType, _CheckoutServiceGetMandateType, _CheckoutServiceListMandatesType, _CheckoutServiceRevokeMandateType]):
     """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
     mandates. The gateway serves it.
     """
@@ -239,6 +255,10 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.checkout_pb2.GetCheckoutRequest,
             interbank.v1.checkout_pb2.GetCheckoutResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.checkout_pb2.CheckLinksRequest,
+            interbank.v1.checkout_pb2.CheckLinksResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
@@ -287,6 +307,10 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.checkout_pb2.GetCheckoutRequest,
             interbank.v1.checkout_pb2.GetCheckoutResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.checkout_pb2.CheckLinksRequest,
+            interbank.v1.checkout_pb2.CheckLinksResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
@@ -361,6 +385,11 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
 
     The call fails with `NOT_FOUND` if the link is invalid, or if the request is open but its creator is no longer
     an enabled merchant.
+    """
+
+    CheckLinks: _CheckoutServiceCheckLinksType
+    """Reports which of several payment links belong to open payment requests. The caller does not need to log in.
+    The web console uses this call to keep all of its open approval pages current.
     """
 
     GetOwnCheckout: _CheckoutServiceGetOwnCheckoutType
@@ -443,6 +472,10 @@ CheckoutServiceAsyncStub: typing_extensions.TypeAlias = CheckoutServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.checkout_pb2.GetCheckoutRequest,
         interbank.v1.checkout_pb2.GetCheckoutResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.checkout_pb2.CheckLinksRequest,
+        interbank.v1.checkout_pb2.CheckLinksResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
@@ -547,6 +580,16 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
 
         The call fails with `NOT_FOUND` if the link is invalid, or if the request is open but its creator is no longer
         an enabled merchant.
+        """
+
+    @abc.abstractmethod
+    def CheckLinks(
+        self,
+        request: interbank.v1.checkout_pb2.CheckLinksRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.checkout_pb2.CheckLinksResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.CheckLinksResponse]]:
+        """Reports which of several payment links belong to open payment requests. The caller does not need to log in.
+        The web console uses this call to keep all of its open approval pages current.
         """
 
     @abc.abstractmethod

@@ -171,7 +171,7 @@ class Shoppers:
                 asked_s = time.monotonic()
                 try:
                     with _step("keep a waiting page current"):
-                        await browser.visit(f"{url}/status")
+                        await browser.visit(f"{url}/status?wait=true")
                 except CommandError as error:
                     samples.record(f"failed: {error}", asked_s)
                 await asyncio.sleep(asked_s + _STATUS_S - time.monotonic())

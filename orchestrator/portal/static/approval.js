@@ -2,10 +2,11 @@
 const ARM_MS = 700;
 const RETRY_MS = 2000;
 const STATUS_MS = 4000;
+const TIMEOUT_MS = 30000;
 const RETURN_MS = 5000;
 const main = () => document.querySelector("main");
 const button = () => document.querySelector(".approval .primary");
-let arming, returning, isSent = false;
+let arming, returning, longPoll, isSent = false;
 
 // Another site can uncover this page between the two clicks of a double click, or while a key is held down.
 // So the button works only once the page has been in front for a moment.
@@ -20,6 +21,7 @@ function arm() {
 }
 
 function start() {
+  longPoll?.abort();
   disarm();
   button()?.removeAttribute("disabled");
   if (document.hasFocus()) arm();
@@ -59,23 +61,28 @@ async function approveWithPasskey(form, label) {
     // The approval may have arrived, and the attempt's cookie lets the next page find out.
   }
   if (form.isConnected) main().dataset.state = "waiting";
+  longPoll?.abort();
 }
 
 // Fetched rather than reloaded, so that the page outlasts an outage of its own server.
 async function refresh() {
   const { state, url } = main().dataset;
-  const options = { signal: AbortSignal.timeout(30000) };
   if (state === "waiting" || state === "unavailable") {
-    await show(await fetch(url, options), [state, "unavailable"]);
+    await show(await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) }), [state, "unavailable"]);
   } else if ((state === "login" || state === "form") && !document.hidden) {
-    const status = await (await fetch(`${url}/status`, options)).text();
+    const request = (longPoll = new AbortController());
+    setTimeout(() => request.abort(), TIMEOUT_MS);
+    const status = await (await fetch(`${url}/status?wait=true`, { signal: request.signal })).text();
     if (status === "closed" && !isSent) location.replace(url);
   }
 }
 
-function poll() {
-  const delay = ["login", "form"].includes(main().dataset.state) ? STATUS_MS : RETRY_MS;
-  setTimeout(() => refresh().catch(() => {}).then(poll), delay);
+function poll(lastAt = performance.now()) {
+  const delay = ["login", "form"].includes(main().dataset.state) ? lastAt + STATUS_MS - performance.now() : RETRY_MS;
+  setTimeout(() => {
+    const startedAt = performance.now();
+    refresh().catch(() => {}).then(() => poll(startedAt));
+  }, delay);
 }
 
 addEventListener("blur", disarm);
@@ -83,6 +90,8 @@ addEventListener("focus", arm);
 addEventListener("pointerdown", arm); // some embedded browsers never report the focus
 addEventListener("pageshow", (event) => event.persisted && location.reload());
 document.addEventListener("visibilitychange", () => (document.hidden ? disarm() : document.hasFocus() && arm()));
+// A browser opens only six connections to a server, so hidden tabs must not occupy them.
+document.addEventListener("visibilitychange", () => document.hidden && longPoll?.abort());
 document.addEventListener("keydown", (event) => {
   if (event.repeat && ["Enter", " "].includes(event.key) && event.target.closest(".approval")) event.preventDefault();
   if (event.key === "Tab" || event.key === "Escape") stay();

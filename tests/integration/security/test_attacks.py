@@ -277,7 +277,7 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
     *(
         row
         for rpc in CHECKOUT
-        if rpc != "CheckoutService/GetCheckout"  # Its link is all that it needs.
+        if rpc not in ("CheckoutService/GetCheckout", "CheckoutService/CheckLinks")  # They need only a link.
         for row in (
             (f"{rpc} without a session", call(rpc, CLIENT, "shell"), CODE.UNAUTHENTICATED),
             (f"an operator calls {rpc}", call_as(rpc, "dave"), CODE.PERMISSION_DENIED),

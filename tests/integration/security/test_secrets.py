@@ -129,6 +129,7 @@ def use_checkout(scenario: Scenario, channel: grpc.Channel) -> None:
     link = call("shop", "CreatePaymentRequest", **order, **asked, **ORDER, metadata=METADATA).payment_request.url
     scenario.secrets["the secret of a link"] = link[-20:].encode()
     call("alice", "GetCheckout", link=link)
+    call("alice", "CheckLinks", links=[link])
     call("alice", "GetOwnCheckout", link=link)
     approval = {"payment_id": str(uuid4()), "payer_account": "alice@ICICI", "grants_mandate": True}
     mandate = {"mandate_id": call("alice", "Approve", link=link, **approval).payment.mandate_id}

@@ -45,7 +45,7 @@ def names(text):
 WITHOUT_SESSION = names("""
     Health/Check Health/List Health/Watch ServerReflection/ServerReflectionInfo NodeService/GetStatus
     ClockService/GetTime CertificateService/GetCertificate CertificateService/UpdateRevocations
-    AdminService/MatchUsers CheckoutService/GetCheckout PaymentService/Login
+    AdminService/MatchUsers CheckoutService/CheckLinks CheckoutService/GetCheckout PaymentService/Login
     OidcService/ListProviders OidcService/BeginLogin OidcService/CompleteLogin
     PasskeyService/BeginPasskeyLogin PasskeyService/CompletePasskeyLogin
     ActivationService/CheckActivation ActivationService/Activate

@@ -43,6 +43,19 @@ async def test_the_open_link_of_a_disabled_or_former_merchant_is_neither_shown_n
     await services.gateway.change("bob", **change)
     assert await refusal(services.call("alice", "GetCheckout", link=link)) == "NOT_FOUND link"
     assert await refusal(services.call("alice", "Approve", **approval(link))) == "NOT_FOUND link"
+    assert (await services.call("alice", "CheckLinks", links=[link])).is_open == [False]
+
+
+async def test_a_link_counts_as_open_only_with_its_secret_and_until_it_is_paid_or_expires(services, monkeypatch):
+    link, paid = await services.ask(amount_minor=5), await services.ask(amount_minor=5)
+    await services.call("alice", "Approve", **approval(paid))
+    guessed = link[:-10] + ("B" if link[-10] == "A" else "A") + link[-9:]
+    checked = await services.call("alice", "CheckLinks", links=[link, paid, guessed, "nonsense", link])
+    assert checked.is_open == [True, False, False, False, True]
+    assert not (await services.call("alice", "CheckLinks")).is_open
+    expires_at = (await services.call("alice", "GetCheckout", link=link)).checkout.expires_at
+    monkeypatch.setattr(clock, "now_us", expires_at.ToMicroseconds)
+    assert (await services.call("alice", "CheckLinks", links=[link])).is_open == [False]
 
 
 async def test_a_former_merchant_gains_nothing_from_the_key_of_another_transaction(services):
