@@ -52,6 +52,10 @@ def test_all_loads_run_in_a_fixed_order_with_the_chosen_sizes(run_bench):
         "many-accounts, 30 a message, 2,000 accounts",
         "history, 30 a message, 8 before",
         "history, 30 a message, 9 before",
+        "checkout, 16 at once",
+        "waiting-pages, 16 at once",
+        "crowd, 300 at once",
+        "crowd-one-address, 300 at once",
     ]
     assert [load["banks"] for load in loads if load["load"] == "many-banks"] == [5]
 
