@@ -14,6 +14,7 @@ from msgspec.structs import fields, replace
 
 from nodes.audit.checks import audit
 from nodes.common.file_watch import FileWatch
+from nodes.core.display_names import DisplayName
 from nodes.core.enrolment import enrol
 from nodes.core.followups import Followups
 from nodes.core.hash_chain import (
@@ -31,7 +32,7 @@ from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome, Reason
 from nodes.core.outbox import Outbox
 from nodes.core.records import GATEWAY, Recovery, RegisteredFile, StoredPassword
-from nodes.core.registry import Bank, DeclaredUser, ProviderIdentity, RegistryChange, new_user
+from nodes.core.registry import Bank, DeclaredUser, Merchant, ProviderIdentity, RegistryChange, new_user
 from nodes.core.roles import Role
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
@@ -39,9 +40,10 @@ from nodes.storage import database_at, turnover
 from nodes.storage.copy import copy_bank, copy_gateway
 from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain, TamperDetected
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
+from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Counters
 from nodes.storage.postgres import lease
-from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_change import erase_display_names, store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.turnover import DAY_US
 from tests.support import checkout
@@ -1139,6 +1141,24 @@ async def test_a_copy_of_the_registry_has_all_records_no_notes_and_only_pending_
     assert (await registry.load_users(["alice"]), (await registry.newest_banks()).entry) == ({"alice": newest}, 2)
     assert (await registry.find_ibans(["DE1"]), await registry.find_ibans(["DE2"])) == ([], ["alice"])
     assert (await registry.count_pending(), await registry.note("a")) == ({"HDFC": 1, "SBI": 1}, "")
+
+
+async def test_display_names_and_their_erasures_reach_a_lagging_log_and_a_copy(gateway, new_database, start):
+    shop = replace(user("shop"), merchant=Merchant("Shop"))
+    await change_registry(gateway.store, [user("alice"), shop], {})
+    assert await gateway.store.registry.read_merchants() == [shop]
+    rows = [DisplayName("alice", "Alice O'Weiß", 5), DisplayName("bob", "Bob Berg", 5)]
+    await gateway.store.commit(with_serial(GatewayChanges(registry=RegistryWrites(display_names=rows)), 1, 1))
+    await erase_display_names(gateway.store, ["bob", "carol"], now_us=1)
+    rows[1] = DisplayName("bob", "", 6)
+    [[change]] = await gateway.store.tables.read_recent(0, await gateway.store.tables.position())
+    assert set(change.rows) == set(rows)
+    await gateway.stop()
+    copy = await start(GATEWAY, new_database("copy"))
+    with gateway.database.read_gateway() as original:
+        await copy_gateway(original, copy.store)
+    assert await copy.store.registry.read_display_rows(0, 9) == rows
+    assert await copy.store.registry.load_display_names(["alice", "bob"]) == {"alice": "Alice O'Weiß"}
 
 
 async def test_a_bank_keeps_the_last_proof_that_it_stored(start):

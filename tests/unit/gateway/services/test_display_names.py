@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from interbank.v1.admin_pb2 import RetireBankRequest, SecureUserRequest
+from interbank.v1.admin_pb2 import SecureUserRequest
 from nodes.core.display_names import DisplayName, parse_display_name
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 from nodes.storage.gateway_changes import GatewayChanges
@@ -45,17 +45,13 @@ async def test_only_a_merchant_can_have_its_name_as_a_display_name(enrolling):
     assert await names_in(gateway) == {"cafe": "Café Nord"}
 
 
-@pytest.mark.parametrize("way", ["disabled", "removed from the file", "bank retired"])
+@pytest.mark.parametrize("way", ["disabled", "removed from the file"])
 async def test_leaving_erases_the_name(enrolling, way):
     gateway = enrolling.administered
     await gateway.change("alice", display_name=NAME)
-    await gateway.add("bob", display_name="Bob Stays", accounts=[{"bank": "HDFC"}, {"bank": "ICICI"}])
+    await gateway.add("bob", display_name="Bob Stays")
     if way == "disabled":
         await gateway.change("alice", is_disabled=True)
-    elif way == "bank retired":
-        await gateway.call(
-            "RetireBank", RetireBankRequest(bank="ICICI", actor="root", reason="why", leave_balances=True)
-        )
     else:
         await gateway.apply(USERS[1:])
     with pytest.raises(FailedPrecondition):

@@ -425,6 +425,7 @@ MISMATCHED = {
 }
 """Values with which a request no longer identifies anything, so that it cannot be proposed."""
 _USER_VARIANTS = {
+    "display_name": "Anna Berg",
     "role": Role.AUDITOR,
     "accounts.bank": "HDFC",
     "accounts.opening_minor": 7,

@@ -126,3 +126,10 @@ async def test_a_restore_keeps_a_bank_retired_unless_that_would_strand_a_debt(ga
     await keep_retired(gateway.store, ["HDFC"], "priya")
     settings = await gateway.store.registry.newest_banks()
     assert (settings.banks, settings.retired) == ((BANKS["ICICI"],), ("HDFC",))
+
+
+async def test_retiring_a_bank_erases_the_display_names_of_users_who_have_no_other_bank(gateway):
+    await gateway.change("alice", display_name="Alice Leaves")
+    await gateway.change("dave", display_name="Dave Stays")
+    assert await retire(gateway, "ICICI") == []
+    assert [user.display_name for user in (await gateway.users()).values()] == ["", "Dave Stays"]

@@ -51,3 +51,9 @@ def test_another_encoding_must_be_stated(enrol):
 )
 def test_a_subject_that_is_missing_split_or_rounded_is_refused(enrol, row, problem):
     assert problem in enrol(b"name,subject\n" + row)
+
+
+def test_a_display_name_is_optional_and_is_validated_before_anybody_is_enrolled(enrol):
+    content = b"name;subject;Display name\ncarol;17;Carol Berg\ndan;18;\n"
+    assert [customer.get("display_name") for customer in enrol(content)] == ["Carol Berg", None]
+    assert "line 4" in enrol(content + b"erin;19;Berg, Erin\n")
