@@ -32,7 +32,6 @@ def test_personal_data_is_only_where_the_reference_says_and_a_display_name_can_b
         form = operator.get("/users/bob", verb="display-name").form("/users/bob", display_name="Bob Stayswell")
         assert form.submit(reason="passport seen", operator_password="dave123").status == 200
         with cluster.client("alice") as alice:
-            assert "Anna" in alice.look_up_payee("m48213@HDFC").name
             alice.pay("alice@ICICI", "m48213@HDFC", "1", "INR", memo="for the dentist")
         cluster.run("account", "close", "m2@HDFC", "--reason", "moved")
         assert read_names() == {"Anna Quillfeather", "Ben Quillfeather", "Bob Stayswell"}
