@@ -119,7 +119,7 @@ class _ScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumType
     SCOPE_WEBHOOKS: _Scope.ValueType  # 5
     """Allows managing webhook endpoints, and reading the events that those endpoints would receive."""
     SCOPE_PAY: _Scope.ValueType  # 6
-    """Allows sending payments and creating authorizations, up to the key's daily limit."""
+    """Allows looking up payees, and sending payments and creating authorizations, up to the key's daily limit."""
 
 class Scope(_Scope, metaclass=_ScopeEnumTypeWrapper):
     """A permission that can be granted to an API key. Scopes restrict only API keys: a customer's session has every
@@ -138,7 +138,7 @@ SCOPE_CHARGE: Scope.ValueType  # 4
 SCOPE_WEBHOOKS: Scope.ValueType  # 5
 """Allows managing webhook endpoints, and reading the events that those endpoints would receive."""
 SCOPE_PAY: Scope.ValueType  # 6
-"""Allows sending payments and creating authorizations, up to the key's daily limit."""
+"""Allows looking up payees, and sending payments and creating authorizations, up to the key's daily limit."""
 Global___Scope: typing_extensions.TypeAlias = Scope
 
 @typing.final

@@ -561,6 +561,32 @@ SESSION_SCOPE_APPROVAL: SessionScope.ValueType  # 2
 """
 Global___SessionScope: typing_extensions.TypeAlias = SessionScope
 
+class _PayeeKind:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _PayeeKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PayeeKind.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    PAYEE_KIND_UNSPECIFIED: _PayeeKind.ValueType  # 0
+    PAYEE_KIND_PERSON: _PayeeKind.ValueType  # 1
+    """The owner is a customer who is not a merchant."""
+    PAYEE_KIND_MERCHANT: _PayeeKind.ValueType  # 2
+    """The owner is a merchant that the operator has registered."""
+    PAYEE_KIND_UNLISTED: _PayeeKind.ValueType  # 3
+    """The registry does not list the account. It is probably mistyped, but it may exist in a bank's own ledger."""
+
+class PayeeKind(_PayeeKind, metaclass=_PayeeKindEnumTypeWrapper):
+    """The kind of owner that an account has."""
+
+PAYEE_KIND_UNSPECIFIED: PayeeKind.ValueType  # 0
+PAYEE_KIND_PERSON: PayeeKind.ValueType  # 1
+"""The owner is a customer who is not a merchant."""
+PAYEE_KIND_MERCHANT: PayeeKind.ValueType  # 2
+"""The owner is a merchant that the operator has registered."""
+PAYEE_KIND_UNLISTED: PayeeKind.ValueType  # 3
+"""The registry does not list the account. It is probably mistyped, but it may exist in a bank's own ledger."""
+Global___PayeeKind: typing_extensions.TypeAlias = PayeeKind
+
 @typing.final
 class LoginRequest(google.protobuf.message.Message):
     """The request message of `Login`."""
@@ -2087,3 +2113,49 @@ class Balance(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["account", b"account", "available_minor", b"available_minor", "currency", b"currency", "held_minor", b"held_minor", "posted_minor", b"posted_minor", "reserved_minor", b"reserved_minor", "status", b"status"]) -> None: ...
 
 Global___Balance: typing_extensions.TypeAlias = Balance
+
+@typing.final
+class LookUpPayeeRequest(google.protobuf.message.Message):
+    """The request message of `LookUpPayee`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    account: builtins.str
+    """The account to look up, written as `user@BANK`."""
+    def __init__(
+        self,
+        *,
+        account: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account"]) -> None: ...
+
+Global___LookUpPayeeRequest: typing_extensions.TypeAlias = LookUpPayeeRequest
+
+@typing.final
+class LookUpPayeeResponse(google.protobuf.message.Message):
+    """The response message of `LookUpPayee`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
+    account: builtins.str
+    """The account in its canonical spelling."""
+    kind: Global___PayeeKind.ValueType
+    """The kind of owner. Show it separately from the name, so that a person cannot pose as a merchant."""
+    name: builtins.str
+    """A merchant's registered name, or a person's shortened display name, such as `Anna S.`. It is empty if the
+    person has no display name or the account is unlisted.
+    """
+    def __init__(
+        self,
+        *,
+        account: builtins.str = ...,
+        kind: Global___PayeeKind.ValueType = ...,
+        name: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "kind", b"kind", "name", b"name"]) -> None: ...
+
+Global___LookUpPayeeResponse: typing_extensions.TypeAlias = LookUpPayeeResponse

@@ -96,6 +96,11 @@ class PaymentServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_payment__pb2.GetBalanceRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_payment__pb2.GetBalanceResponse.FromString,
                 _registered_method=True)
+        self.LookUpPayee = channel.unary_unary(
+                '/interbank.v1.PaymentService/LookUpPayee',
+                request_serializer=interbank_dot_v1_dot_payment__pb2.LookUpPayeeRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payment__pb2.LookUpPayeeResponse.FromString,
+                _registered_method=True)
 
 
 class PaymentServiceServicer(object):
@@ -267,6 +272,21 @@ class PaymentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LookUpPayee(self, request, context):
+        """Returns the name of an account's owner, so that a payer can check the account before paying. The gateway
+        answers from its registry without asking a bank, so the response does not promise that a payment will succeed.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the account is malformed.
+        - `NOT_FOUND`: the bank does not exist.
+        - `RESOURCE_EXHAUSTED` with the reason `TOO_MANY_LOOKUPS`: the user has looked up too many different accounts.
+        Retry after the delay in `RetryInfo`. This limit never prevents the lookup of a merchant.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PaymentServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -329,6 +349,11 @@ def add_PaymentServiceServicer_to_server(servicer, server):
                     servicer.GetBalance,
                     request_deserializer=interbank_dot_v1_dot_payment__pb2.GetBalanceRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_payment__pb2.GetBalanceResponse.SerializeToString,
+            ),
+            'LookUpPayee': grpc.unary_unary_rpc_method_handler(
+                    servicer.LookUpPayee,
+                    request_deserializer=interbank_dot_v1_dot_payment__pb2.LookUpPayeeRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payment__pb2.LookUpPayeeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -657,6 +682,33 @@ class PaymentService(object):
             '/interbank.v1.PaymentService/GetBalance',
             interbank_dot_v1_dot_payment__pb2.GetBalanceRequest.SerializeToString,
             interbank_dot_v1_dot_payment__pb2.GetBalanceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LookUpPayee(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PaymentService/LookUpPayee',
+            interbank_dot_v1_dot_payment__pb2.LookUpPayeeRequest.SerializeToString,
+            interbank_dot_v1_dot_payment__pb2.LookUpPayeeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -272,7 +272,23 @@ _PaymentServiceGetBalanceType = typing_extensions.TypeVar(
     ],
 )
 
-class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServiceLogoutType, _PaymentServiceListSessionsType, _PaymentServicePayType, _PaymentServicePayManyType, _PaymentServiceRefundType, _PaymentServiceAuthorizeType, _PaymentServiceCaptureType, _PaymentServiceVoidType, _PaymentServiceGetPaymentType, _PaymentServiceListPaymentsType, _PaymentServiceGetBalanceType]):
+_PaymentServiceLookUpPayeeType = typing_extensions.TypeVar(
+    '_PaymentServiceLookUpPayeeType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LookUpPayeeRequest,
+        interbank.v1.payment_pb2.LookUpPayeeResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LookUpPayeeRequest,
+        interbank.v1.payment_pb2.LookUpPayeeResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LookUpPayeeRequest,
+        interbank.v1.payment_pb2.LookUpPayeeResponse,
+    ],
+)
+
+class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServiceLogoutType, _PaymentServiceListSessionsType, _PaymentServicePayType, _PaymentServicePayManyType, _PaymentServiceRefundType, _PaymentServiceAuthorizeType, _PaymentServiceCaptureType, _PaymentServiceVoidType, _PaymentServiceGetPaymentType, _PaymentServiceListPaymentsType, _PaymentServiceGetBalanceType, _PaymentServiceLookUpPayeeType]):
     """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
     balances. The gateway serves it.
     """
@@ -327,6 +343,10 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
             interbank.v1.payment_pb2.GetBalanceRequest,
             interbank.v1.payment_pb2.GetBalanceResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.LookUpPayeeRequest,
+            interbank.v1.payment_pb2.LookUpPayeeResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -378,6 +398,10 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.payment_pb2.GetBalanceRequest,
             interbank.v1.payment_pb2.GetBalanceResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payment_pb2.LookUpPayeeRequest,
+            interbank.v1.payment_pb2.LookUpPayeeResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -509,6 +533,18 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     - `PERMISSION_DENIED`: a customer specified another user.
     """
 
+    LookUpPayee: _PaymentServiceLookUpPayeeType
+    """Returns the name of an account's owner, so that a payer can check the account before paying. The gateway
+    answers from its registry without asking a bank, so the response does not promise that a payment will succeed.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the account is malformed.
+    - `NOT_FOUND`: the bank does not exist.
+    - `RESOURCE_EXHAUSTED` with the reason `TOO_MANY_LOOKUPS`: the user has looked up too many different accounts.
+      Retry after the delay in `RetryInfo`. This limit never prevents the lookup of a merchant.
+    """
+
 PaymentServiceAsyncStub: typing_extensions.TypeAlias = PaymentServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.payment_pb2.LoginRequest,
@@ -557,6 +593,10 @@ PaymentServiceAsyncStub: typing_extensions.TypeAlias = PaymentServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.payment_pb2.GetBalanceRequest,
         interbank.v1.payment_pb2.GetBalanceResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payment_pb2.LookUpPayeeRequest,
+        interbank.v1.payment_pb2.LookUpPayeeResponse,
     ],
 ]
 
@@ -751,6 +791,23 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the specified bank is unavailable. If the request specifies no bank, the call succeeds and
           lists such banks in `unavailable_banks`.
         - `PERMISSION_DENIED`: a customer specified another user.
+        """
+
+    @abc.abstractmethod
+    def LookUpPayee(
+        self,
+        request: interbank.v1.payment_pb2.LookUpPayeeRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.payment_pb2.LookUpPayeeResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.LookUpPayeeResponse]]:
+        """Returns the name of an account's owner, so that a payer can check the account before paying. The gateway
+        answers from its registry without asking a bank, so the response does not promise that a payment will succeed.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the account is malformed.
+        - `NOT_FOUND`: the bank does not exist.
+        - `RESOURCE_EXHAUSTED` with the reason `TOO_MANY_LOOKUPS`: the user has looked up too many different accounts.
+          Retry after the delay in `RetryInfo`. This limit never prevents the lookup of a merchant.
         """
 
 def add_PaymentServiceServicer_to_server(servicer: PaymentServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
