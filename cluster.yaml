@@ -116,6 +116,13 @@ console:
   # hour.
   # idle_timeout: 15m
 
+# Your name and links, which customers see on every page of the console.
+# operator:
+#   name: Campus Pay
+#   help_url: mailto:help@example.org
+#   imprint_url: https://example.org/imprint
+#   privacy_url: https://example.org/privacy
+
 # The names of the programs that connect to the gateway with their own certificate, such as [till, webshop].
 # `cluster up` or `cluster certs renew` issues a certificate for each name. Copy the certificate and its key, such as
 # certs/client/till.crt and till.key, to the host of the program. Removing a name from this list does not lock the

@@ -210,6 +210,19 @@ Address = Annotated[str, AfterValidator(_parse_address)]
 Currency = Annotated[str, AfterValidator(normalize_currency)]
 ClusterName = Annotated[str, _require(is_cluster_name, f"is not a valid name for a cluster: {CLUSTER_NAME_RULE}")]
 BankName = Annotated[str, AfterValidator(normalize_bank)]
+PageLink = Annotated[
+    str,
+    _require(
+        lambda url: bool(re.fullmatch(r"https?://[^\s/]\S*|mailto:\S+@\S+", url)),
+        "is not a valid link: write a URL such as https://example.org/help or mailto:help@example.org",
+    ),
+]
+OperatorName = Annotated[
+    str,
+    _require(
+        lambda name: name.isprintable() and 0 < len(name.strip()) <= 60, "must be one line of 1 to 60 characters"
+    ),
+]
 ClientName = Annotated[
     str,
     AfterValidator(fold_user),
@@ -727,6 +740,23 @@ class ConsoleConfig(_WebConfig):
         return own.get(name) or self.audience
 
 
+class OperatorConfig(_Section):
+    """How the organization that operates the cluster presents itself on the pages of the web console."""
+
+    name: OperatorName | None = None
+    """The name that customers see on every page, such as `Campus Pay`. Write at most 60 characters. The default is
+    the name of the cluster.
+    """
+    help_url: PageLink | None = None
+    """The URL at which customers get help, for example with a forgotten password. It must begin with `https://`,
+    `http://` or `mailto:`. By default, pages have no help link.
+    """
+    imprint_url: PageLink | None = None
+    """The URL of the operator's imprint (legal notice). By default, pages have no imprint link."""
+    privacy_url: PageLink | None = None
+    """The URL of the operator's privacy notice. By default, pages have no privacy link."""
+
+
 class PostgresConfig(_Section):
     """The PostgreSQL server that `cluster up` runs for the nodes that have `database: supervised`.
 
@@ -890,6 +920,10 @@ class ClusterConfig(_Section):
     console: ConsoleConfig | None = None
     """The settings of the web console, which also serves the page on which payers approve payment requests. Write
     `console: {}` to run the console with its default settings. If you omit this section, the console does not run.
+    """
+    operator: OperatorConfig = OperatorConfig()
+    """The operator's name, and the links to help, an imprint and a privacy notice, which appear on every page of
+    the web console. A change takes effect when the cluster restarts.
     """
     staff_oidc: OidcConfig | None = None
     """The OpenID Connect provider at which operators and auditors log in, once you have linked them to it with
@@ -1107,6 +1141,11 @@ class ClusterConfig(_Section):
         return {
             name: self.folder.example_ledger(name) for name, bank in self.banks.items() if bank.has_example_ledger
         }
+
+    @property
+    def operator_name(self) -> str:
+        """The name under which the web console presents the service."""
+        return self.operator.name or self.name
 
     @property
     def needs_postgres(self) -> bool:

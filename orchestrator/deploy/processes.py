@@ -242,6 +242,7 @@ def _console_yaml(config: ClusterConfig) -> bytes:
         for name, bank in config.banks.items()
     }
     settings = config.model_dump(include={"name", "currency", "time_zone"})
+    settings |= config.model_dump(include={"operator"}, exclude_defaults=True)
     settings |= {"gateway": describe(GATEWAY), "banks": banks}
     if config.api:
         settings[API] = _web_section(config.api)

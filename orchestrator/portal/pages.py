@@ -18,14 +18,13 @@ from markupsafe import Markup
 
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
 from interbank.models import describe_role
-from interbank.money import format_money
 from interbank.names import transaction_id_from_key
 from interbank.v1 import checkout_pb2
 from nodes.core import kinds
 from orchestrator.ops.explain import describe_request_state
 from orchestrator.output.html import template_environment
-from orchestrator.output.mandates import PERIODS, describe_period
-from orchestrator.portal import i18n
+from orchestrator.output.mandates import PERIODS
+from orchestrator.portal import formats, i18n
 from orchestrator.portal.amounts import amount_field
 from orchestrator.portal.problems import describe_decline, explain, localize, to_sentence
 from orchestrator.portal.targets import allowed_target
@@ -47,7 +46,7 @@ def _format_time(
     """Format a time, which may be RFC 3339 text, in the cluster's time zone."""
     at = datetime.fromisoformat(at) if isinstance(at, str) else at
     at = at.ToDatetime(UTC) if isinstance(at, Timestamp) else at
-    return at.astimezone(ZoneInfo(context["config"].time_zone)).strftime(form)
+    return formats.format_time(at.astimezone(ZoneInfo(context["config"].time_zone)), form)
 
 
 def _to_qr_code(url: str) -> str:
@@ -79,6 +78,11 @@ def _period_name(terms: checkout_pb2.MandateTerms) -> str:
     return checkout_pb2.Period.Name(terms.period).removeprefix("PERIOD_").lower()
 
 
+def _per_request(function: Callable[..., str]) -> Callable[..., str]:
+    """Prevent Jinja from applying a filter to a constant only once, in the language of the first visitor."""
+    return jinja2.pass_context(lambda _context, *arguments: function(*arguments))
+
+
 def load_templates(*packages: str) -> jinja2.Environment:
     """Return the Jinja environment for `render`, with each package's ``templates`` and the console's filters."""
     templates = template_environment(*packages)
@@ -86,10 +90,15 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.policies["ext.i18n.trimmed"] = True
     templates.install_gettext_callables(i18n._, i18n.ngettext, newstyle=True, pgettext=i18n.pgettext)  # type: ignore[attr-defined]
     templates.globals["language"] = lambda: i18n.language_tag(i18n.current_locale.get())
-    templates.filters.update(money=format_money, time=_format_time, reason=describe_decline, sentence=to_sentence)
+    templates.filters.update(time=_format_time, reason=describe_decline, sentence=to_sentence)
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name, qr_code=_to_qr_code)
     templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)
-    templates.filters.update(period=_period_name, describe_period=describe_period)
+    templates.filters.update(period=_period_name, describe_period=_per_request(formats.describe_period))
+    templates.filters.update(money=_per_request(formats.format_money))
+    templates.filters.update(
+        term=_per_request(formats.describe_term), kind_term=_per_request(formats.describe_kind)
+    )
+    templates.tests["term"] = formats.TERMS.__contains__
     templates.filters.update(short_reference=_short_reference)
     templates.filters.update(explain=explain, amount_field=amount_field)
     templates.globals["periods"] = PERIODS

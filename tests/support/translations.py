@@ -79,7 +79,7 @@ def unmarked_text(template: str) -> list[str]:
     prose: it begins with a capitalized word, or contains three words.
     """
     tree = jinja2.Environment(extensions=["jinja2.ext.i18n"]).parse(ENGLISH_ONLY.sub("", template))
-    html = lxml.html.document_fromstring("<p>" + "".join(_printed(tree)))
+    html = lxml.html.document_fromstring("".join(_printed(tree)) + "<p>")
     found = [text for text in html.xpath(_TEXT) if _WORD.search(text) and not text.startswith("https://")]
     return [" ".join(text.split()) for text in (*found, *filter(_PROSE.search, _constants(tree)))]
 
@@ -101,6 +101,8 @@ def _constants(node: nodes.Node) -> Iterator[str]:
     match node:
         case nodes.Const(value=str(text)):
             yield text
+        case nodes.Filter(name="replace"):
+            yield from _constants(node.node)
         case _:
             is_marked = isinstance(node, nodes.Call) and getattr(node.node, "name", "") in _GETTEXT
             for child in node.iter_child_nodes(exclude=["args"] if is_marked else []):

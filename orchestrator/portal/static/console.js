@@ -1,6 +1,7 @@
 // Warns when the page is out of date, removes old messages, and copies text. htmx does the rest.
 const SILENCE_MS = 10000;
-const LOST = "The connection to the console is lost, so this page may be out of date. Reconnecting…";
+const texts = document.body.dataset; // from page_parts.html.j2
+const LOST = texts.textLost;
 const banner = document.getElementById("connection");
 const toast = document.getElementById("toast");
 let silence, toastTimer;
@@ -18,7 +19,7 @@ if (document.querySelector(".live")) expectMessage();
 document.addEventListener("visibilitychange", () => silence && expectMessage());
 document.addEventListener("htmx:sse:after:message", ({ detail: { message } }) => {
   if (message.event === "logged-out") location.reload(); // which leads to the login, and back
-  report(message.event === "stale" ? `This page may be out of date: ${message.data}. Retrying…` : "");
+  report(message.event === "stale" ? texts.textStale.replace("{reason}", () => message.data) : "");
   expectMessage();
 });
 document.addEventListener("htmx:sse:error", ({ detail }) => (detail.status === 401 ? location.reload() : report(LOST)));
@@ -28,7 +29,8 @@ document.addEventListener("click", (event) => {
 });
 document.addEventListener("htmx:error", ({ detail }) => {
   if (detail.ctx?.request.method === "GET") return report(LOST);
-  toast.innerHTML = '<div class="toast is-error"><p>No response. It is safe to send the same form again.</p></div>';
+  toast.innerHTML = '<div class="toast is-error"><p></p></div>';
+  toast.querySelector("p").textContent = texts.textSendAgain;
 });
 document.addEventListener("htmx:after:request", () => banner.textContent === LOST && report(""));
 new MutationObserver(() => {
@@ -43,10 +45,10 @@ document.addEventListener("click", async ({ target }) => {
   target.dataset.copy ||= target.textContent;
   try {
     await navigator.clipboard.writeText(text.textContent);
-    target.textContent = "Copied";
+    target.textContent = texts.textCopied;
   } catch {
     // Without a secure context or a permission there is no such API, but the selection can still be copied.
-    target.textContent = document.execCommand("copy") ? "Copied" : "Selected";
+    target.textContent = document.execCommand("copy") ? texts.textCopied : texts.textSelected;
   }
   setTimeout(() => (target.textContent = target.dataset.copy), 2000);
 });

@@ -5,6 +5,7 @@
 (() => {
   const HEADERS = { get: "X-Passkey-Credential", create: "X-Passkey-Created" };
   const ROUNDS_MAX = 3; // A further passkey needs a confirmation, its creation, and the request that adds it.
+  const texts = document.body.dataset; // from page_parts.html.j2
 
   class PasskeyProblem extends Error {}
 
@@ -15,11 +16,7 @@
 
   async function perform(ceremony, options) {
     if (!window.PublicKeyCredential) {
-      throw new PasskeyProblem(
-        isSecureContext
-          ? "This browser does not support passkeys. Open this page in a current browser, outside any other app."
-          : "Passkeys need a secure connection. Open this page over HTTPS, or at localhost.",
-      );
+      throw new PasskeyProblem(isSecureContext ? texts.textUnsupported : texts.textInsecure);
     }
     options.challenge = decode(options.challenge);
     if (options.user) options.user.id = decode(options.user.id);
@@ -35,15 +32,11 @@
   }
 
   function explain(ceremony, error) {
-    if (/certificate/i.test(error.message)) {
-      return "Your browser does not trust this site’s certificate, and so refuses passkeys. Tell the site’s operator.";
-    }
-    if (error.name === "SecurityError") return "Passkeys do not work at this address. Open the site by its host name.";
-    if (error.name === "InvalidStateError") return "This device already has a passkey of yours. Choose another device.";
+    if (/certificate/i.test(error.message)) return texts.textUntrusted;
+    if (error.name === "SecurityError") return texts.textWrongHost;
+    if (error.name === "InvalidStateError") return texts.textDuplicate;
     // Browsers deliberately do not say whether the prompt was cancelled, timed out, or found no passkey.
-    return ceremony === "create"
-      ? "No passkey was added: the prompt was cancelled, or this device cannot create one. Try again, or use another device."
-      : "Nothing was confirmed: the prompt was cancelled, or this device has no passkey for this site. Try again, or choose your phone or security key in the prompt.";
+    return ceremony === "create" ? texts.textNotAdded : texts.textNotConfirmed;
   }
 
   function show(form, text) {
@@ -87,7 +80,7 @@
       const response = await fetchWithPasskey(form, form.action, { method: "POST" });
       if (response) location.replace((await response.json()).next);
     } catch {
-      show(form, "The server did not respond. Try again in a moment.");
+      show(form, texts.textNoResponse);
     }
   });
 })();

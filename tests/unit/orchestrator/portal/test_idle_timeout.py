@@ -15,12 +15,14 @@ from interbank.names import PeerKind
 from interbank.v1 import access_pb2, oidc_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock as process_clock
+from orchestrator.config.cluster_yaml import OperatorConfig
 from orchestrator.portal import sessions
 from orchestrator.portal.app import CUSTOMER_SCREENS, Screens, create_app
 from orchestrator.portal.pages import live
 from orchestrator.portal.state import Console
 from tests.support.credentials import Authority
 
+CONFIG = SimpleNamespace(operator=OperatorConfig(), operator_name="test")
 TIMEOUT_S = 900
 CONSOLE, APPROVAL = "/activity", f"/pay/{'a' * 43}/activity"
 ALICE = {"user": "alice", "role": access_pb2.ROLE_CUSTOMER}
@@ -64,7 +66,7 @@ def start_replica(tmp_path, clock):
 
     def start(cookies=None, timeout_s=TIMEOUT_S):
         sessions._sessions.clear()
-        console = Console(SimpleNamespace(name="test"), server, Gateway(), [], False, timeout_s)
+        console = Console(CONFIG, server, Gateway(), [], False, timeout_s)
         app = create_app(console, asyncio.Event(), [Screens(CUSTOMER_SCREENS.package, [router]), CUSTOMER_SCREENS])
         return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost", cookies=cookies)
 
