@@ -3,7 +3,7 @@
 Every call to the gateway carries the user's own session, so the gateway decides what the user may see and do.
 
 Each form that moves money contains the payment ID of its transaction. The ID is replaced only after a final
-outcome, so submitting a form again never pays twice.
+outcome, so submitting a form again never pays twice. `transfer` has the steps that precede a payment's form.
 """
 
 import shlex
@@ -43,9 +43,10 @@ from interbank.models import (
 from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
-from nodes.http_server.problems import to_problem
 from nodes.http_server.statements import download, read_parts
+from orchestrator.portal.amounts import read_amount
 from orchestrator.portal.pages import live, page, receipt, redirect, render
+from orchestrator.portal.problems import localize
 from orchestrator.portal.sessions import CurrentSession, Session
 from orchestrator.portal.state import Console, CurrentConsole
 
@@ -104,7 +105,7 @@ async def account(
     if session.role == "auditor" and not search.user:
         return redirect("/accounts")
     activity = await _read_activity(console, session, search)
-    return page(request, "account.html.j2", payment_id=new_payment_id(), **activity)
+    return page(request, "account.html.j2", **activity)
 
 
 @router.get("/live")
@@ -177,42 +178,53 @@ async def transact(
 ) -> Response:
     """Submit a payment, refund, capture or void once.
 
-    On success, a receipt replaces the form. Otherwise only the form's message and payment ID are replaced.
+    On success, a receipt replaces the form. So does the decline of a payment, whose ID is part of its page's URL
+    and cannot be renewed. Otherwise only the form's message and payment ID are replaced.
     """
     try:
-        result, line = await _send(console, session, order)
+        sent, result, line = await _send(console, session, order)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
-        problem = to_problem(error)
+        problem = localize(error)
         context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
         return page(request, "account_answer.html.j2", problem.status, **context)
-    if result.outcome == "declined":
+    if result.outcome == "declined" and order.action != "pay":
         return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
     quote = "'" if '"' in order.memo else '"'
     line += f" memo {quote}{order.memo}{quote}" if order.memo else ""
     command = f"./cluster shell -u {session.user} -e {shlex.quote(f'{line} id {result.payment_id}')}"
-    return receipt(request, "account_receipt.html.j2", order=order, result=result, command=command)
+    response = receipt(
+        request, "account_receipt.html.j2", action=order.action, order=sent, result=result, command=command
+    )
+    response.status_code = 402 if result.outcome == "declined" else 200
+    return response
 
 
-async def _send(console: Console, session: Session, order: _Order) -> tuple[PaymentResult | PaymentView, str]:
-    """Return the outcome, and the start of the equivalent shell command. Raises `ClientError`."""
+async def _send(
+    console: Console, session: Session, order: _Order
+) -> tuple[PaymentOrder | PaymentView, PaymentResult | PaymentView, str]:
+    """Return the transaction, its outcome, and the start of the equivalent shell command. Raises `ClientError`."""
     options: dict[str, Any] = {"metadata": session.metadata, "timeout": deadlines.attempt_s}
     key, currency = order.payment_id, console.config.currency
     with console.gateway.connect() as gateway:
         if order.action == "pay":
             accounts = f"{session.user}@{order.bank}", order.payee.strip()
-            payment = PaymentOrder.create(*accounts, order.amount, currency, idempotency_key=key, memo=order.memo)
+            minor = read_amount(order.amount, currency)
+            payment = PaymentOrder.create(
+                *accounts, currency=currency, amount_minor=minor, idempotency_key=key, memo=order.memo
+            )
             result = PaymentResult.from_proto(await gateway.payments.Pay(payment.to_proto(), **options), payment)
-            return result, f"pay {payment.payee_account} {result.amount} from {order.bank}"
+            return payment, result, f"pay {payment.payee_account} {result.amount} from {order.bank}"
         method: Any = order.action.title()
-        amount = (order.amount, None, currency) if order.amount and order.action != "void" else (None, None, "")
+        has_amount = order.amount and order.action != "void"
+        amount = (None, read_amount(order.amount, currency), currency) if has_amount else (None, None, "")
         followup = followup_request(method, (order.original_id, ""), key, order.memo, amount)
         view = TransactionResult.from_proto(
             (await getattr(gateway.payments, method)(followup.message, **options)).payment
         )
-    part = f" {view.amount}" if amount[0] else ""
-    return view, f"{order.action} {order.original_id}{part}"
+    part = f" {view.amount}" if has_amount else ""
+    return view, view, f"{order.action} {order.original_id}{part}"
 
 
 @router.get("/payments/{transaction_id}/actions")
@@ -269,5 +281,7 @@ async def statement(
         async for part in parts:
             shown[part.summary] = shown.get(part.summary, ()) + part.movements
     except (InvalidArgument, ResourceExhausted, Unavailable) as error:
-        return page(request, "account_statement.html.j2", to_problem(error).status, error=error.message, **context)
+        return page(
+            request, "account_statement.html.j2", localize(error).status, error=localize(error).detail, **context
+        )
     return page(request, "account_statement.html.j2", statements=shown.items(), **context)

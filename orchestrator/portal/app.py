@@ -25,6 +25,7 @@ from orchestrator.portal import (
     receive,
     security,
     sessions,
+    transfer,
     webhooks,
 )
 from orchestrator.portal.cookies import APPROVAL_PATH
@@ -53,6 +54,7 @@ CUSTOMER_SCREENS = Screens(
             activation,
             security,
             account,
+            transfer,
             webhooks,
             api_keys,
             checkout,

@@ -20,6 +20,7 @@ PAGES = (
     "/account/receive/poster",
     "/account/requests",
     "/account/statement",
+    "/account/transfers/{}",
     "/account/webhooks",
     "/accounts",
     "/accounts/{}",
@@ -35,6 +36,7 @@ PAGES = (
     "/security",
     "/settlement",
     "/settlement/{}",
+    "/to/{}",
     "/users",
     "/users/{}",
 )
