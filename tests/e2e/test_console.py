@@ -84,6 +84,7 @@ def fill_payment(page, amount, memo):
     page.get_by_label("To", exact=True).fill("bob@HDFC")
     page.get_by_label("Amount").fill(amount)
     page.get_by_label("Memo").fill(memo)
+    button(page, "Continue").click()
 
 
 # -- sessions -------------------------------------------------------------------
@@ -125,37 +126,40 @@ def test_a_double_click_pays_once_and_a_hostile_memo_stays_text(cluster, open_pa
     assert page.locator("main img, main b").count() == payee.locator("main img, main b").count() == 0
 
 
-def test_errors_keep_what_was_typed_and_only_a_decline_changes_the_id(cluster, open_page, api):
+def test_a_mistake_and_a_decline_keep_what_was_typed(cluster, open_page, api):
     page = open_page(cluster, "alice")
-    key = page.locator("[name=payment_id]")
-    first = key.input_value()
     fill_payment(page, "ten", "typo")
-    button(page, "Pay").click()
     expect(page.locator(".answer")).to_contain_text("'ten' is not an amount")
-    assert key.input_value() == first
     page.get_by_label("Amount").fill("999999")
+    button(page, "Continue").click()
     button(page, "Pay").click()
-    expect(page.locator(".answer")).to_contain_text("Declined: insufficient funds")
+    expect(page.locator("#receipt")).to_contain_text("Declined: insufficient funds")
     assert_accessible(page)
-    page.get_by_label("Amount").fill("10")
+    page.get_by_role("link", name="Change the payment").click()
+    page.get_by_label("Amount").fill("10.01")
     page.keyboard.press("Enter")
+    button(page, "Pay").click()
     expect(page.locator(".receipt")).to_be_focused()
     assert outcomes(api, "typo") == ["committed", "declined"]
 
 
-def test_a_form_whose_answer_was_lost_pays_once_when_it_is_sent_again(cluster, open_page, api):
+def test_a_lost_answer_a_reload_and_the_back_button_pay_once_but_a_second_purchase_works(cluster, open_page, api):
     page = open_page(cluster, "alice")
     page.route("**/transactions", lambda route: (route.fetch(), route.abort()), times=1)
-    fill_payment(page, "3", "lost")
+    fill_payment(page, "3.07", "lost")
     button(page, "Pay").click()
     expect(page.locator("#toast")).to_contain_text("No response")
-    page.get_by_label("Amount").fill("4")
-    button(page, "Pay").click()
-    expect(page.locator(".answer")).to_contain_text("already sent with different values")
-    page.get_by_label("Amount").fill("3")
-    button(page, "Pay").click()
-    expect(page.locator(".receipt")).to_contain_text("Paid ₹3.00")
+    for repeat in (button(page, "Pay").click, page.reload, lambda: (page.go_back(), page.go_forward())):
+        repeat()
+        expect(page.locator(".receipt")).to_contain_text("Paid ₹3.07")
+    page.go_back()
+    fill_payment(page, "3.07", "lost")
+    expect(page.locator(".duplicate")).to_be_visible()
+    assert_finished(page)
     assert outcomes(api, "lost") == ["committed"]
+    button(page, "Pay again").click()
+    expect(page.locator(".receipt")).to_contain_text("Paid ₹3.07")
+    assert outcomes(api, "lost") == ["committed"] * 2
 
 
 def test_a_phone_shows_all_of_a_customers_pages_without_scrolling_sideways(cluster, open_page, api):

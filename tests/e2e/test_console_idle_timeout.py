@@ -33,8 +33,8 @@ def count_payments(cluster, user):
 
 def test_a_page_that_updates_itself_times_out_and_its_late_form_pays_nothing(cluster, open_page):
     before, page = count_payments(cluster, "alice"), open_page(cluster, "alice", "/account?kind=payment")
-    form = read_form(page, "form[action='/account/transactions']")
-    form |= {"action": "pay", "bank": "ICICI", "payee": "bob@HDFC", "amount": "1"}
+    form = read_form(page, "form[action='/account/transfers']")
+    form |= {"action": "pay", "payment_id": "late", "bank": "ICICI", "payee": "bob@HDFC", "amount": "1"}
     expect(page.get_by_text(EXPLANATION)).to_be_visible()
     assert page.request.post("/account/transactions", form=form).status == 401
     assert count_payments(cluster, "alice") == before

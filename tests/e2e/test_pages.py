@@ -152,6 +152,15 @@ def grant(cluster, user, count=1):
         return [payer.approve(link, f"{user}@ICICI", **options).mandate_id for link in links]
 
 
+def review(visitor, payee, amount, **typed):
+    """Enter a transfer, and return its confirmation page."""
+    return visitor.get("/account").form(payee=payee, amount=amount, **typed).submit().follow()
+
+
+def reload(page, headers=None):
+    return page.visitor.get(str(page.response.url), headers)
+
+
 def state(page):
     return page.attribute("main", "data-state")
 
@@ -174,7 +183,7 @@ ACCESS = {
     "(GET|POST) /(|activity|logout|security.*)": CUSTOMER | STAFF,
     "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
-    "(GET|POST) /account/.*": CUSTOMER,
+    "(GET|POST) /account/.*|GET /to/{account}": CUSTOMER,
     "GET /(overview|payments|accounts|users|settlement|in-doubt|proposals|audit-log)(/.*)?": STAFF,
     "(GET|POST) /(chaos|accounts|users|settlement|in-doubt|proposals)(/.*)?": OPERATOR,
 }
@@ -443,7 +452,7 @@ def test_a_passkey_replaces_the_password_and_confirms_exactly_one_payment_or_app
     assert form.submit(password="wrong").status == 403
     device = add_passkey(form)
     assert not log_in(cluster, newcomer)
-    form = owner.get("/account").form(action="pay", payee="bob@HDFC", amount="1")
+    form = review(owner, "bob@HDFC", "1").form(action="pay")
     confirmation = confirm(form, device)
     assert form.submit(confirmation, amount="90").status == 403
     assert form.submit(confirm(form, device)).status == 200
@@ -481,19 +490,11 @@ def test_an_operators_passkey_confirms_a_link_and_no_longer_logs_in_once_it_is_r
 # -- forms that move money ------------------------------------------------------
 
 
-@pytest.fixture(params=["pay", "refund", "capture", "charge", "withdraw"])
+@pytest.fixture(params=["refund", "capture", "charge", "withdraw"])
 def order(request, cluster, visit):
     """Return a browser, the path of a form for ₹1.25, what to type, the RPC, and the change to alice@ICICI."""
     typed = {"action": request.param, "amount": "1.25", "memo": HOSTILE}
     match request.param:
-        case "pay":
-            return (
-                visit("alice"),
-                "/account",
-                typed | {"bank": "ICICI", "payee": " bob@HDFC "},
-                "payments.Pay",
-                -125,
-            )
         case "refund":
             paid = cluster.alice.pay("alice@ICICI", "bob@HDFC", "5", "INR").transaction_id
             return visit("bob"), f"/account/payments/{paid}/actions", typed, "payments.Refund", 125
@@ -531,11 +532,69 @@ def test_a_form_keeps_its_id_until_it_is_declined_and_so_moves_money_once(cluste
     assert next(cluster.alice.history()).memo == HOSTILE
 
 
-def test_the_command_on_a_receipt_repeats_the_payment_without_paying_again(cluster, visit):
-    form = visit("alice").get("/account").form(action="pay", bank="HDFC", payee="bob@HDFC", amount="1", memo="'$a")
-    before, [command] = balance(cluster, "alice@HDFC"), form.submit().texts(".command")
-    cluster.run(*shlex.split(command)[1:], password="alice123")
-    assert balance(cluster, "alice@HDFC") == before - 100
+def test_a_confirmation_pays_once_and_then_shows_its_receipt_even_without_the_payees_name(cluster, newcomer):
+    account, page = f"{newcomer}@ICICI", review(log_in(cluster, newcomer), " Bob@hdfc ", "1,25", memo=HOSTILE)
+    form = page.form(action="pay")
+    with cluster.gateway.intercepting("payments.Pay", error=NotStarted("overloaded")):
+        assert form.submit().attribute(".notice", "data-outcome") == "not-started"
+    assert (reload(page).form(action="pay").fields, balance(cluster, account)) == (form.fields, 10_000)
+    with cluster.gateway.losing_responses("payments.Pay"):
+        assert form.submit().attribute(".notice", "data-outcome") == "unknown"
+    assert form.submit(amount="2").status == 422
+    with cluster.gateway.intercepting("payments.LookUpPayee", error=NotStarted("overloaded")):
+        receipts = form.submit(), reload(page)
+    details = receipts[0].follow("a[href^='/payments/']")
+    for receipt in receipts:
+        assert receipt.texts("#receipt") == ["Paid ₹1.25 to bob@HDFC"]
+        assert receipt.texts(".short-reference") == details.texts(".short-reference") != []
+        assert not receipt.select("[value=pay], .command")
+    assert (details.texts("#memo"), details.select(".commit, .command")) == ([HOSTILE], [])
+    assert balance(cluster, account) == 9875
+
+    assert not review(page.visitor, "bob@HDFC", "1.26").select(".duplicate")
+    assert not review(page.visitor, "shop@HDFC", "1.25").select(".duplicate")
+    second = review(page.visitor, "bob@HDFC", "1.25")
+    assert second.follow(".duplicate a").texts(".short-reference") == details.texts(".short-reference")
+    assert (second.form(action="pay").submit().status, balance(cluster, account)) == (200, 9750)
+
+
+def test_a_declined_transfer_stays_declined_and_can_be_entered_again(cluster, newcomer):
+    page = review(log_in(cluster, newcomer), "bob@HDFC", "1234.50", memo=HOSTILE)
+    assert (declined := page.form(action="pay").submit()).status == 402
+    assert reload(page).texts("#receipt.red") == declined.texts("#receipt")
+    again = declined.follow("a").form().submit().follow()
+    first, second = page.form().fields, again.form().fields
+    assert first.pop("payment_id") != second.pop("payment_id")
+    assert (first, again.select(".duplicate")) == (second, [])
+
+
+def test_a_confirmation_tells_a_merchant_from_a_person_and_warns_of_a_missing_name(cluster, visit, newcomer):
+    named = add_user(cluster, "ROLE_CUSTOMER", display_name="Anna Schmidt", accounts=[{"bank": "ICICI"}])
+    wait_until(lambda: not find_user(cluster, named).accounts[0].is_pending, "the account")
+    pages = [review(visit("alice"), payee, "1") for payee in ("shop@HDFC", f"{named}@ICICI", f"{newcomer}@ICICI")]
+    assert [len(page.select(".payee.merchant")) for page in pages] == [1, 0, 0]
+    assert [len(page.select(".payee .notice")) for page in pages] == [0, 0, 1]
+    assert pages[1].texts("h1") == ["Anna S."]
+    assert visit("alice").get("/account").form(payee="nobody@HDFC", amount="1").submit().status == 400
+
+
+@pytest.mark.parametrize("method", ["LookUpPayee", "GetPayment", "ListPayments"])
+def test_a_transfer_cannot_be_confirmed_while_one_of_its_checks_fails(cluster, visit, method):
+    page = review(visit("alice"), "bob@HDFC", "1")
+    with cluster.gateway.intercepting(f"payments.{method}", error=NotStarted("overloaded")):
+        assert reload(page).status == 503
+
+
+def test_a_permanent_link_shows_nothing_before_the_login_and_then_leads_to_a_payment(cluster, newcomer):
+    visitor = Visitor(cluster.console_url)  # This console serves only customers.
+    known, unknown = (
+        visitor.get(f"/to/{user}@HDFC", {"Accept": "text/html"}).follow() for user in ("shop", "nobody")
+    )
+    assert known.text == unknown.text.replace("nobody", "shop")
+    page = known.form(user=newcomer, password=f"{newcomer}123").submit().follow()
+    assert page.select(".payee.merchant")
+    page.form(amount="3,50").submit().follow().form(action="pay").submit()
+    assert balance(cluster, f"{newcomer}@ICICI") == 9650
 
 
 @pytest.mark.parametrize(("method", "action", "amount"), [("pay", "refund", ""), ("authorize", "void", "1")])

@@ -102,7 +102,9 @@ def pay(page, amount, memo):
     page.get_by_label("To", exact=True).fill("bob@HDFC")
     page.get_by_label("Amount").fill(amount)
     page.get_by_label("Memo").fill(memo)
-    button(page, "Pay").click()
+    button(page, "Continue").click()
+    page.wait_for_url("**/account/transfers/**")
+    page.locator("[value=pay]").click()
 
 
 def received(cluster, user, memo):
@@ -170,10 +172,11 @@ def test_a_mandate_needs_the_passkey_and_no_second_login(cluster, log_in):
 
 def test_a_stolen_session_or_a_bad_signature_pays_nothing_and_the_form_still_works(cluster, log_in):
     page, link = log_in(cluster, "alice"), ask(cluster, "stolen")
-    form = {name: page.locator(f"[name={name}]").first.input_value() for name in ("csrf_token", "payment_id")}
+    form = {"csrf_token": page.locator("[name=csrf_token]").first.input_value(), "payment_id": "stolen"}
     form |= {"action": "pay", "bank": "ICICI", "payee": "bob@HDFC", "amount": "900", "memo": "attempts"}
     assert page.request.post("/account/transactions", form=form).status == 428
     for bits in ({"isBogusSignature": True}, {"isBadUV": True}):
+        page.goto("/account")
         page.device.misbehave(**bits)
         with page.expect_response(lambda response: response.status == 403):
             pay(page, "7", "attempts")
@@ -181,10 +184,10 @@ def test_a_stolen_session_or_a_bad_signature_pays_nothing_and_the_form_still_wor
     look_at(page, "account-refused")
     page.device.misbehave()
     with page.expect_request(lambda request: "x-passkey-credential" in request.headers) as confirmed:
-        button(page, "Pay").click()
+        page.locator("[value=pay]").click()
     expect(page.locator("#receipt")).to_contain_text("Paid ₹7.00")
     headers = {"x-passkey-credential": confirmed.value.headers["x-passkey-credential"]}
-    other = form | {"payment_id": "0" * 8 + form["payment_id"][8:]}
+    other = form | {"payment_id": "another"}
     assert page.request.post("/account/transactions", form=other, headers=headers).status == 403
     assert received(cluster, "bob", "attempts") == [700]
 
@@ -204,7 +207,7 @@ def test_a_gateway_that_is_killed_after_the_confirmation_pays_once(cluster, log_
         expect(page.get_by_text("The outcome is unknown")).to_be_visible()
     if is_decided:  # so no passkey is needed to learn the outcome
         page.device.replace()
-    button(page, "Pay").click()
+    page.locator("[value=pay]").click()
     expect(page.locator("#receipt")).to_contain_text("Paid ₹3.00")
     assert received(cluster, "bob", point) == [300]
 
