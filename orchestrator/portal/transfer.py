@@ -19,6 +19,7 @@ from interbank import ClientError, InvalidArgument, NotFound
 from interbank.models import (
     Balances,
     Page,
+    Payee,
     PaymentOrder,
     PaymentView,
     filter_to_proto,
@@ -126,11 +127,11 @@ async def confirm_transfer(
     return page(request, "transfer.html.j2", payee=payee, order=order, duplicate=duplicate)
 
 
-async def _look_up(console: Console, session: Session, account: str) -> pb.LookUpPayeeResponse:
-    """Return the payee's kind and name. Raises `ClientError`, which is a `FormError` for an unknown account."""
+async def _look_up(console: Console, session: Session, account: str) -> Payee:
+    """Return the payee's kind and name. Raises `ClientError`, which is a `FormError` for an unknown bank."""
     try:
         query = pb.LookUpPayeeRequest(account=account)
-        return await session.call(console, lambda gateway: gateway.payments.LookUpPayee, query)
+        return Payee.from_proto(await session.call(console, lambda gateway: gateway.payments.LookUpPayee, query))
     except NotFound:
         raise FormError(_("There is no account %(account)s. Check the spelling.", account=account)) from None
 

@@ -560,7 +560,8 @@ def test_a_confirmation_pays_once_and_then_shows_its_receipt_even_without_the_pa
 
 def test_a_declined_transfer_stays_declined_and_can_be_entered_again(cluster, newcomer):
     page = review(log_in(cluster, newcomer), "bob@HDFC", "1234.50", memo=HOSTILE)
-    assert (declined := page.form(action="pay").submit()).status == 402
+    declined = page.form(action="pay").submit()
+    assert declined.status == 402
     assert reload(page).texts("#receipt.red") == declined.texts("#receipt")
     again = declined.follow("a").form().submit().follow()
     first, second = page.form().fields, again.form().fields
@@ -575,7 +576,8 @@ def test_a_confirmation_tells_a_merchant_from_a_person_and_warns_of_a_missing_na
     assert [len(page.select(".payee.merchant")) for page in pages] == [1, 0, 0]
     assert [len(page.select(".payee .notice")) for page in pages] == [0, 0, 1]
     assert pages[1].texts("h1") == ["Anna S."]
-    assert visit("alice").get("/account").form(payee="nobody@HDFC", amount="1").submit().status == 400
+    assert review(visit("alice"), "nobody@HDFC", "1").select(".payee .notice.red")
+    assert visit("alice").get("/account").form(payee="bob@NOWHERE", amount="1").submit().status == 400
 
 
 @pytest.mark.parametrize("method", ["LookUpPayee", "GetPayment", "ListPayments"])
