@@ -41,7 +41,7 @@ class Deadlines:
     Until the stream is open, each payment is sent in a separate call.
     """
     health_check_s: float = 1.0
-    """How long a node may take to report its status, or a session's, before it is considered unresponsive."""
+    """How long a node may take to report its status before it is considered unresponsive."""
 
     # The gateway and a bank wait for each other.
     handshake_s: float = 5.0

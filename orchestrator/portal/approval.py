@@ -33,6 +33,7 @@ from nodes.core.providers import STAFF
 from nodes.http_server.gateway import PasskeyPrompt, cancel_on_disconnect
 from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.errors import PASSKEY_FIELD
+from nodes.rpc.fair_queue import FairQueue
 from orchestrator.portal import attempts
 from orchestrator.portal.cookies import APPROVAL_PATH, has_timed_out
 from orchestrator.portal.demo_users import working_demo_users
@@ -47,6 +48,7 @@ from orchestrator.portal.sessions import (
     list_providers,
     report_activity,
     start_session,
+    wait_in,
 )
 from orchestrator.portal.state import Console, CurrentConsole
 
@@ -60,6 +62,9 @@ _LONG_POLL_S = 25.0
 _DEMO_USERS_MAX = 3
 _PURPOSE_HEADERS = "sec-purpose", "purpose", "x-purpose", "x-moz"
 """The standard header that marks a prefetch, and its predecessors in Chrome, Safari and Firefox."""
+
+_payers = FairQueue(64, per_source=8)
+"""A crowd of payers waits here. At the gateway, the wait would count against each call's deadline."""
 
 router = APIRouter(prefix=APPROVAL_PATH + "{link}")
 
@@ -225,6 +230,13 @@ async def show_login(
 
 
 async def _show_to_customer(
+    request: Request, console: Console, session: Session, link: str, attempt: attempts.Attempt | None
+) -> Response:
+    async with wait_in(_payers, session.user):
+        return await _advance_checkout(request, console, session, link, attempt)
+
+
+async def _advance_checkout(
     request: Request, console: Console, session: Session, link: str, attempt: attempts.Attempt | None
 ) -> Response:
     async def read() -> pb.GetOwnCheckoutResponse:

@@ -641,6 +641,7 @@ class LoginResponse(google.protobuf.message.Message):
     ROLE_FIELD_NUMBER: builtins.int
     APPROVAL_TOKEN_FIELD_NUMBER: builtins.int
     MUST_ADD_PASSKEY_FIELD_NUMBER: builtins.int
+    HAS_PASSKEY_FIELD_NUMBER: builtins.int
     token: builtins.str
     """The session token. Send it with later calls in the metadata entry `authorization: Bearer TOKEN`."""
     user: builtins.str
@@ -656,6 +657,8 @@ class LoginResponse(google.protobuf.message.Message):
     """True if the cluster requires this user to have a passkey and the user has not added one yet. The user must add
     a passkey before doing anything else.
     """
+    has_passkey: builtins.bool
+    """True if the user has a passkey, and must therefore confirm payments with it."""
     @property
     def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The time at which the session expires."""
@@ -669,9 +672,10 @@ class LoginResponse(google.protobuf.message.Message):
         role: interbank.v1.access_pb2.Role.ValueType = ...,
         approval_token: builtins.str = ...,
         must_add_passkey: builtins.bool = ...,
+        has_passkey: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["approval_token", b"approval_token", "expires_at", b"expires_at", "must_add_passkey", b"must_add_passkey", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["approval_token", b"approval_token", "expires_at", b"expires_at", "has_passkey", b"has_passkey", "must_add_passkey", b"must_add_passkey", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
 
 Global___LoginResponse: typing_extensions.TypeAlias = LoginResponse
 
