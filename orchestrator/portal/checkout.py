@@ -11,34 +11,30 @@ from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, Field, StringConstraints
 
 from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, TransactionResult, Unauthenticated
-from interbank.errors import invalid_field
 from interbank.models import Balances, lookup_request, new_payment_id, parse_name
-from interbank.money import parse_amount
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S
-from nodes.http_server.problems import to_problem
 from orchestrator.output.mandates import PERIODS
+from orchestrator.portal.amounts import read_amount
 from orchestrator.portal.pages import load_page, page, receipt, redirect
+from orchestrator.portal.problems import localize
 from orchestrator.portal.sessions import CurrentSession, Session
 from orchestrator.portal.state import Console, CurrentConsole
 
 router = APIRouter(prefix="/account")
 
 
-def _minor(field: str, text: str, currency: str) -> int:
+def _minor(text: str, currency: str) -> int:
     """Return the amount in a field, or 0 if it is empty. Raises `InvalidArgument`."""
-    try:
-        return parse_amount(text, currency) if text.strip() else 0
-    except ValueError as error:
-        raise invalid_field(field, str(error)) from error
+    return read_amount(text, currency) if text.strip() else 0
 
 
 def answer_with_error(request: Request, error: ClientError, payment_id: str) -> Response:
     """Show an error by replacing only the form's message. The form keeps its idempotency key."""
     if isinstance(error, Unauthenticated | PermissionDenied):
         raise error
-    problem = to_problem(error)
+    problem = localize(error)
     context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": payment_id}
     return page(request, "account_answer.html.j2", problem.status, **context)
 
@@ -94,7 +90,7 @@ async def charge(
 ) -> Response:
     """Submit a charge under a mandate once, and show its receipt or the reason why it failed."""
     try:
-        amount_minor = _minor("amount", form.amount, console.config.currency)
+        amount_minor = _minor(form.amount, console.config.currency)
         order = pb.ChargeRequest(
             payment_id=form.payment_id, mandate_id=mandate_id, amount_minor=amount_minor, memo=form.memo
         )
@@ -193,7 +189,7 @@ class NewRequest(BaseModel):
         message = pb.CreatePaymentRequestRequest(
             request_id=self.payment_id,
             payee_account=f"{session.user}@{self.bank}",
-            amount_minor=_minor("amount", self.amount, currency),
+            amount_minor=_minor(self.amount, currency),
             currency=currency,
             description=self.description,
             end_to_end_id=self.order_number.strip(),
@@ -203,8 +199,8 @@ class NewRequest(BaseModel):
         message.expires_in.FromSeconds(self.expires_in_s)
         if self.period or self.per_charge or self.per_period:
             message.mandate.period = pb.Period.Value(f"PERIOD_{self.period.upper() or 'UNSPECIFIED'}")
-            message.mandate.per_charge_minor = _minor("most_per_charge", self.per_charge, currency)
-            message.mandate.per_period_minor = _minor("most_per_period", self.per_period, currency)
+            message.mandate.per_charge_minor = _minor(self.per_charge, currency)
+            message.mandate.per_period_minor = _minor(self.per_period, currency)
         created = await session.call(console, lambda gateway: gateway.checkout.CreatePaymentRequest, message)
         return created.payment_request
 
