@@ -1,0 +1,137 @@
+"""A member pays a stall, and both use a phone that is set to German.
+
+To save a screenshot of every step, set the environment variable SCREENSHOTS to a directory.
+"""
+
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+import segno
+from playwright.sync_api import expect
+
+from tests.support.browser import assert_accessible, button
+from tests.support.replicated import ReplicatedCluster
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+PHONE = {"viewport": {"width": 390, "height": 700}, "locale": "de-DE"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("stall")
+    with ReplicatedCluster(folder, is_web=True, has_sbi=False, lease_duration="3s") as cluster:
+        config = folder / "cluster.yaml"
+        text = re.sub(r"(?m)^ *(demo|currency): .*\n", "", config.read_text())
+        config.write_text(f"{text}\ncurrency: EUR\nliveness: {{hung_after: 5m}}\n")
+        cluster.run("up")
+        yield cluster
+
+
+@pytest.fixture
+def stall(cluster, open_page):
+    return open_page(cluster, "shop", "/account/receive", **PHONE)
+
+
+def check_step(page, name):
+    """Require that a page is German and fits the phone's width."""
+    if folder := os.environ.get("SCREENSHOTS"):
+        page.screenshot(path=Path(folder, f"{name}.png"))
+    expect(page.locator("html")).to_have_attribute("lang", "de")
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
+
+
+def assert_shows_code(page, link):
+    modules = page.locator(".qr-code path").last.get_attribute("d")
+    assert f'd="{modules}"' in segno.make_qr(link).svg_inline(omitsize=True, light="#fff", border=3)
+
+
+def assert_received(stall, member, amount):
+    """Require that the stall sees the member's payment, and can start the next sale, without scrolling."""
+    newest = stall.locator(".received li").first
+    expect(newest.locator(".short-reference")).to_have_text(member.locator(".short-reference").inner_text())
+    expect(newest).to_contain_text(amount)
+    for element in (newest, button(stall, "Code zeigen")):
+        expect(element).to_be_in_viewport(ratio=1)
+    expect(stall.locator("[name=amount]")).to_be_empty()
+
+
+def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(cluster, open_page, stall):
+    check_step(stall, "01-stall-waiting")
+    stall.get_by_role("link", name="Code drucken").click()
+    assert_shows_code(stall, link := stall.locator(".poster code").inner_text())
+    check_step(stall, "02-stall-poster")
+    stall.get_by_role("link", name="Zahlungseingänge").click()
+
+    member = open_page(cluster, "", link, **PHONE)
+    member.locator("[name=user]").fill("alice")
+    member.locator("[name=password]").fill("alice123")
+    check_step(member, "03-member-login")
+    member.keyboard.press("Enter")
+    member.locator("[name=amount]").fill("3,50")
+    check_step(member, "04-member-amount")
+    member.keyboard.press("Enter")
+    expect(confirm := member.get_by_role("button", name="3,50")).to_be_in_viewport()
+    check_step(member, "05-member-confirmation")
+    confirm.click()
+    assert_received(stall, member, "3,50 €")
+    check_step(member, "06-member-receipt")
+    check_step(stall, "07-stall-paid")
+    assert_accessible(stall)
+
+
+def test_a_one_time_code_gives_way_to_its_payment_and_to_the_next_sale(cluster, open_page, stall):
+    member = open_page(cluster, "bob", **PHONE)
+    for _ in range(2):
+        stall.locator("[name=amount]").fill("4,20")
+        button(stall, "Code zeigen").click()
+        expect(stall.locator(".qr-code")).to_be_in_viewport(ratio=1)
+        check_step(stall, "08-stall-code")
+        with cluster.client("shop") as shop:
+            link = shop.payment_request(stall.url.rpartition("=")[2]).url
+        assert_shows_code(stall, link)
+        member.goto(link)
+        check_step(member, "09-member-approval")
+        member.locator("form.approval .primary").click()
+        assert_received(stall, member, "4,20 €")
+        expect(stall.locator(".qr-code")).to_have_count(0)
+        check_step(member, "10-member-approved")
+        check_step(stall, "11-stall-paid")
+
+
+def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall):
+    stall.goto("/account/requests")
+    stall.locator("[name=amount]").fill("7")
+    button(stall, "Link erstellen").click()
+    expect(newest := stall.locator("#requests li").first).to_contain_text("7,00 € offen")
+    with cluster.client("alice") as alice:
+        alice.approve(stall.locator(".secret").inner_text(), "alice@HDFC")
+    expect(newest).to_contain_text(stall.locator(".receipt .short-reference").inner_text())
+    check_step(stall, "12-stall-requests")
+
+
+def test_the_screen_warns_while_the_gateway_hangs_and_continues_after_the_failover(cluster, stall):
+    def pay(memo):
+        with cluster.client("alice") as alice:
+            wait_until(
+                lambda: alice.pay("alice@HDFC", "shop@HDFC", "1", "EUR", memo=memo).outcome == "committed", memo
+            )
+        expect(stall.locator(".received li").first).to_contain_text(memo)
+
+    pay("Kaffee")
+    leader = cluster.leader("gateway")
+    replicas = {name: node.pid for name, node in cluster.nodes().items() if node.node == "gateway"}
+    try:
+        for pid in replicas.values():
+            os.kill(pid, signal.SIGSTOP)
+        expect(stall.locator("#connection")).not_to_be_empty()
+        check_step(stall, "13-stall-stale")
+    finally:
+        for name, pid in replicas.items():
+            os.kill(pid, signal.SIGKILL if name == leader else signal.SIGCONT)
+    pay("Kuchen")
+    expect(stall.locator("#connection")).to_be_empty()
