@@ -22,7 +22,7 @@ class Authenticator:
     def __init__(self, origin: str, key: ec.EllipticCurvePrivateKey | None = None) -> None:
         self.origin, self.user_handle = origin, ""
         self.key, self.credential_id = key or ec.generate_private_key(ec.SECP256R1()), os.urandom(16)
-        self.public_key = cbor.encode(ES256.from_cryptography_key(self.key.public_key()))
+        self.public_key = cbor.encode(ES256.from_cryptography_key(self.key.public_key()))  # type: ignore[no-untyped-call]
         """The COSE key that `create` reports. A test may replace it with any bytes."""
 
     def create(self, options: str, flags: int = VERIFIED, **client_data: object) -> str:
