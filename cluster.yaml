@@ -116,12 +116,8 @@ console:
   # hour.
   # idle_timeout: 15m
 
-# Your name and links, which customers see on every page of the console.
-# operator:
-#   name: Campus Pay
-#   help_url: mailto:help@example.org
-#   imprint_url: https://example.org/imprint
-#   privacy_url: https://example.org/privacy
+# To show your name, and links to help, an imprint and a privacy notice, on every page of the console, add an
+# `operator` section. See docs/how-to/languages.md.
 
 # The names of the programs that connect to the gateway with their own certificate, such as [till, webshop].
 # `cluster up` or `cluster certs renew` issues a certificate for each name. Copy the certificate and its key, such as
