@@ -532,7 +532,10 @@ def test_a_form_keeps_its_id_until_it_is_declined_and_so_moves_money_once(cluste
     assert next(cluster.alice.history()).memo == HOSTILE
 
 
-def test_a_confirmation_pays_once_and_then_shows_its_receipt_even_without_the_payees_name(cluster, newcomer):
+def test_a_confirmation_pays_once_and_then_shows_its_receipt_even_without_the_payees_name(
+    cluster, newcomer, monkeypatch
+):
+    monkeypatch.setitem(vars(cluster.config), "demo", False)
     account, page = f"{newcomer}@ICICI", review(log_in(cluster, newcomer), " Bob@hdfc ", "1,25", memo=HOSTILE)
     form = page.form(action="pay")
     with cluster.gateway.intercepting("payments.Pay", error=NotStarted("overloaded")):
