@@ -75,7 +75,7 @@ def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(c
     member.locator("[name=amount]").fill("3,50")
     check_step(member, "04-member-amount")
     member.keyboard.press("Enter")
-    expect(confirm := member.get_by_role("button", name="3,50")).to_be_in_viewport()
+    expect(confirm := button(member, "Bezahlen")).to_be_in_viewport()
     check_step(member, "05-member-confirmation")
     confirm.click()
     assert_received(stall, member, "3,50 €")
