@@ -88,6 +88,8 @@ TAGS = {
 }
 
 ENUMS = {
+    "PayeeKind": "The kind of owner that an account has: a `person`, a registered `merchant`, or `unlisted` if the"
+    " gateway's registry does not list the account.",
     "AccountStatus": """\
 The status of an account.
 

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from collections.abc import Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -12,7 +13,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE, CommandError
 
 if TYPE_CHECKING:
-    from interbank.v1.settlement_pb2 import Window
+    from interbank.v1.settlement_pb2 import Window, WindowBalance
     from orchestrator.ops.admin_client import AdminClient
 
 _NUMBER = click.IntRange(1, sys.maxsize)
@@ -107,15 +108,17 @@ def ls(*, count: int, output: str, folder: ClusterFolder) -> None:
 def show(*, number: int | None, output: str, folder: ClusterFolder) -> None:
     """Show the report of a settlement window.
 
-    The report contains each bank's totals, and the amounts that the banks must pay each other. WINDOW is the
-    number of the window, as shown by `cluster settlement ls`. The default is the open window.
+    The report contains each bank's transfers, deposits, withdrawals and closing balance, and the amounts that the
+    banks must pay each other. WINDOW is the number of the window, as shown by `cluster settlement ls`.
+    The default is the open window.
 
     \b
     Examples:
       cluster settlement show 7 -o json
     """
     with _connect(folder) as gateway:
-        _print(gateway.get_window(number or 0), output)
+        report = gateway.get_window_with_balances(number or 0)
+    _print(report.window, output, report.balances)
 
 
 @settlement.command()
@@ -157,9 +160,14 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
                 repeat = f"`cluster settlement close {number}`, which cannot close the next window"
                 click.echo(f"The outcome is unknown. Repeat the command as {repeat}.", err=True)
             raise
+        try:
+            balances = list(gateway.get_window_with_balances(number).balances)
+        except ClientError as error:  # Failing would invite a repeat, which would close the next window.
+            balances = []
+            click.echo(f"The balances are missing ({error}). Run `cluster settlement show {number}`.", err=True)
     if response.replayed:
         click.echo(f"Window {response.window.number} was already closed; nothing has changed.", err=True)
-    _print(response.window, output, replayed=response.replayed)
+    _print(response.window, output, balances, replayed=response.replayed)
 
 
 @settlement.command()
@@ -210,9 +218,10 @@ def _connect(folder: ClusterFolder) -> "AdminClient":
     return connect_gateway(load_config(folder.config))
 
 
-def _print(window: "Window", output: str, **fields: object) -> None:
-    from orchestrator.ops.settlement import describe_report, report_to_json
+def _print(window: "Window", output: str, balances: "Sequence[WindowBalance]" = (), **fields: object) -> None:
+    from orchestrator.ops.settlement import describe_balances, describe_report, report_to_json
 
-    click.echo(
-        json.dumps(report_to_json(window) | fields) if output == "json" else "\n".join(describe_report(window))
-    )
+    if output == "json":
+        click.echo(json.dumps(report_to_json(window, balances) | fields))
+    else:
+        click.echo("\n".join(describe_report(window) + describe_balances(balances)))

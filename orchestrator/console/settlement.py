@@ -79,9 +79,12 @@ async def window(
 ) -> Response:
     """Show a window's report."""
     found = await session.call(
-        console, lambda gateway: gateway.settlement.GetWindow, pb.GetWindowRequest(number=number)
+        console,
+        lambda gateway: gateway.settlement.GetWindow,
+        pb.GetWindowRequest(number=number, include_balances=True),
+        deadlines.slow_call_s,
     )
-    return page(request, "settlement_window.html.j2", window=report_to_json(found.window))
+    return page(request, "settlement_window.html.j2", window=report_to_json(found.window, found.balances))
 
 
 @router.post("/{number}/close")

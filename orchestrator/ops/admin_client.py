@@ -225,6 +225,11 @@ class AdminClient(Connection):
             yield from windows
             request.before = windows[-1].number
 
+    def get_window_with_balances(self, number: int) -> settlement_pb2.GetWindowResponse:
+        """Like `get_window`, but also return each bank's deposits, withdrawals and closing balance."""
+        request = settlement_pb2.GetWindowRequest(number=number, include_balances=True)
+        return self._call(lambda: self._settlement.GetWindow, request, timeout=deadlines.slow_call_s)
+
     def get_window(self, number: int = 0) -> settlement_pb2.Window:
         """Return a settlement window with its report. The default is the window that is currently open."""
         return self._call(

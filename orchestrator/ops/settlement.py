@@ -121,6 +121,16 @@ def describe_report(window: pb.Window) -> list[str]:
     return lines + (debts or ["No bank owes anything to another bank for this window."])
 
 
+def describe_balances(balances: Sequence[pb.WindowBalance]) -> list[str]:
+    """Return a table of the banks' deposits, withdrawals and closing balances."""
+    rows = [["BANK", "DEPOSITS", "WITHDRAWALS", "CLOSING BALANCE", "CURRENCY"]]
+    for row in balances:
+        amounts = row.deposits_minor, row.withdrawals_minor, row.closing_minor
+        cells = [format_amount(int(minor), row.currency) if minor else "unknown" for minor in amounts]
+        rows.append([row.bank, *cells, row.currency])
+    return render_table(rows) if balances else []
+
+
 def describe_debt(debt: pb.Debt, verb: str = "pays") -> str:
     """Return the transfer outside the cluster that settles a debt, such as ``ICICI pays HDFC ₹10.00``."""
     return f"{debt.debtor} {verb} {debt.creditor} {format_money(int(debt.amount_minor), debt.currency)}"
@@ -141,18 +151,19 @@ def summary_to_json(window: pb.Window) -> dict[str, object]:
     )
 
 
-def report_to_json(window: pb.Window) -> dict[str, object]:
+def report_to_json(window: pb.Window, balances: Sequence[pb.WindowBalance] = ()) -> dict[str, object]:
     """Return a window with its banks and debts. Amounts are integers in minor units."""
     return summary_to_json(window) | {
         "banks": [*map(_row_to_json, window.banks)],
         "debts": [*map(_row_to_json, window.debts)],
         "settled_debts": [*map(_row_to_json, window.settled_debts)],
+        "balances": [*map(_row_to_json, balances)],
     }
 
 
-def _row_to_json(row: pb.WindowPosition | pb.Debt) -> dict[str, object]:
+def _row_to_json(row: pb.WindowPosition | pb.WindowBalance | pb.Debt) -> dict[str, object]:
     values = {name: getattr(row, name) for name in row.DESCRIPTOR.fields_by_name if name != "error"}
-    return {name: int(value) if name.endswith("_minor") else value for name, value in values.items()}
+    return values | {name: int(text) if text else None for name, text in values.items() if name.endswith("_minor")}
 
 
 def _state(window: pb.Window) -> str:

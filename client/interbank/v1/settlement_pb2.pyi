@@ -297,14 +297,18 @@ class GetWindowRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     NUMBER_FIELD_NUMBER: builtins.int
+    INCLUDE_BALANCES_FIELD_NUMBER: builtins.int
     number: builtins.int
     """The number of the window to return, or 0 for the window that is currently open."""
+    include_balances: builtins.bool
+    """If true, the response also contains `balances`. The gateway then asks the banks, which can take a few seconds."""
     def __init__(
         self,
         *,
         number: builtins.int = ...,
+        include_balances: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["number", b"number"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["include_balances", b"include_balances", "number", b"number"]) -> None: ...
 
 Global___GetWindowRequest: typing_extensions.TypeAlias = GetWindowRequest
 
@@ -315,19 +319,61 @@ class GetWindowResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     WINDOW_FIELD_NUMBER: builtins.int
+    BALANCES_FIELD_NUMBER: builtins.int
     @property
     def window(self) -> Global___Window:
         """The window, including its `banks` and `debts`."""
+
+    @property
+    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___WindowBalance]:
+        """The deposits, withdrawals and closing balance of each bank, ordered by bank name, if they were requested."""
 
     def __init__(
         self,
         *,
         window: Global___Window | None = ...,
+        balances: collections.abc.Iterable[Global___WindowBalance] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balances", b"balances", "window", b"window"]) -> None: ...
 
 Global___GetWindowResponse: typing_extensions.TypeAlias = GetWindowResponse
+
+@typing.final
+class WindowBalance(google.protobuf.message.Message):
+    """The money that entered and left one bank's accounts from outside the cluster during a settlement window."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BANK_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    DEPOSITS_MINOR_FIELD_NUMBER: builtins.int
+    WITHDRAWALS_MINOR_FIELD_NUMBER: builtins.int
+    CLOSING_MINOR_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    """The name of the bank."""
+    currency: builtins.str
+    """The currency of the totals, as an ISO 4217 code such as `INR`."""
+    deposits_minor: builtins.str
+    """The total of the deposits and of new accounts' opening balances, in minor units, as a decimal string."""
+    withdrawals_minor: builtins.str
+    """The total of the withdrawals, in minor units, as a decimal string."""
+    closing_minor: builtins.str
+    """The sum of the customers' posted balances at the end of the window, in minor units, as a decimal string. It is
+    empty if the bank is unavailable, is retired or keeps its own ledger, or if the window `is_recovered`.
+    """
+    def __init__(
+        self,
+        *,
+        bank: builtins.str = ...,
+        currency: builtins.str = ...,
+        deposits_minor: builtins.str = ...,
+        withdrawals_minor: builtins.str = ...,
+        closing_minor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "closing_minor", b"closing_minor", "currency", b"currency", "deposits_minor", b"deposits_minor", "withdrawals_minor", b"withdrawals_minor"]) -> None: ...
+
+Global___WindowBalance: typing_extensions.TypeAlias = WindowBalance
 
 @typing.final
 class CloseWindowRequest(google.protobuf.message.Message):

@@ -20,6 +20,7 @@ from nodes.gateway.codecs.operator import validate_number_and_actor, validate_se
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.queries.lookup import find_window
+from nodes.gateway.queries.window_balances import read_balances
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, RpcError, Unavailable
 
@@ -47,10 +48,13 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
     async def GetWindow(self, request: pb.GetWindowRequest, context: Context) -> pb.GetWindowResponse:
         """Return a settlement window with each bank's position and the debts between the banks."""
 
-        async def read(state: GatewayState) -> pb.Window:
-            return _report(await find_window(state, request.number), state.windows)
+        async def read(state: GatewayState) -> tuple[Window, pb.Window]:
+            window = await find_window(state, request.number)
+            return window, _report(window, state.windows)
 
-        return pb.GetWindowResponse(window=await self._engine.query(read))
+        window, report = await self._engine.query(read)
+        balances = await read_balances(self._engine, window) if request.include_balances else []
+        return pb.GetWindowResponse(window=report, balances=balances)
 
     async def CloseWindow(self, request: pb.CloseWindowRequest, context: Context) -> pb.CloseWindowResponse:
         """Close a settlement window if it is still open."""

@@ -82,6 +82,23 @@ def audited(nodes, number):
     return [(line["action"], line["actor"]) for line in lines if line.get("window") == number]
 
 
+def test_closing_balances_match_the_ledgers_and_survive_later_payments_and_settlements(nodes, admin):
+    def closing(number):
+        return {row.bank: int(row.closing_minor) for row in admin.get_window_with_balances(number).balances}
+
+    def in_ledgers():
+        totals = {bank.bank: bank.totals[0] for bank in admin.take_snapshot().banks}
+        return {bank: total.paid_in_minor - sum(total.due_to_minor.values()) for bank, total in totals.items()}
+
+    owe(nodes)
+    number, expected = close(admin).number, in_ledgers()
+    owe(nodes)
+    assert closing(number) == expected
+    settle(admin, number)
+    assert closing(number) == expected
+    assert closing(0) == in_ledgers() != expected
+
+
 def keep_streaming(nodes, route, load):
     user, payer, payee = route
     with nodes.client(user) as client:

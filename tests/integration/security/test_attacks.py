@@ -265,7 +265,12 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
     ),
     *(
         row
-        for rpc in ("FileService/ResolveAccounts", "FileService/RegisterFile", "FileService/FindOutcomes")
+        for rpc in (
+            "FileService/ResolveAccounts",
+            "FileService/RegisterFile",
+            "FileService/FindOutcomes",
+            "PaymentService/LookUpPayee",
+        )
         for row in (
             (f"a bank calls {rpc}", call(rpc, BANK, "HDFC"), CODE.PERMISSION_DENIED),
             (f"{rpc} without a session", call(rpc, CLIENT, "shell"), CODE.UNAUTHENTICATED),

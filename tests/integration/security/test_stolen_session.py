@@ -56,7 +56,7 @@ READS = names("""
     CheckoutService/GetMandate CheckoutService/ListMandates ApiKeyService/ListApiKeys ApiKeyService/CheckScope
     FeedService/ListEvents FeedService/WatchEvents FeedService/GetStatements FileService/ResolveAccounts
     FileService/FindOutcomes OperatorService/TracePayment PasskeyService/ListPasskeys
-    ApiKeyService/GetCurrentApiKey FeedService/GetDailySales
+    ApiKeyService/GetCurrentApiKey FeedService/GetDailySales PaymentService/LookUpPayee
 """)
 LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
 PROTECTIVE = names("OperatorService/RetryInDoubt OperatorService/AuthorizeChaos ProposalService/RejectProposal")

@@ -33,6 +33,7 @@ CALLS = ORDERS | {
     "ListSessions": lambda client: client.sessions(),
     "GetPayment": lambda client: client.payment("key"),
     "ListPayments": lambda client: client.history(),
+    "LookUpPayee": lambda client: client.look_up_payee("bob@HDFC"),
     "GetBalance": lambda client: client.balances(),
     "CreateApiKey": lambda client: client.create_api_key("name", "read", password="password"),
     "ListApiKeys": lambda client: client.api_keys(),

@@ -9,6 +9,7 @@ from interbank import (
     Balances,
     NotFound,
     Page,
+    Payee,
     PaymentResult,
     PaymentView,
     PermissionDenied,
@@ -62,6 +63,10 @@ class FakeGateway:
         session = self.login(self._user, password)
         self.passwords[self._user] = new_password
         return session
+
+    def look_up_payee(self, account):
+        self._require_session()
+        return Payee(account, "person", "Bob K.")
 
     def mandates(self):
         return []

@@ -1,0 +1,68 @@
+"""What a payer learns about the owner of an account, and how quickly."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from interbank.v1 import payment_pb2 as pb
+from nodes.gateway.queries.payees import PayeeDirectory, shorten_name
+from nodes.rpc.errors import InvalidArgument, NotFound, ResourceExhausted
+
+
+class Campus:
+    """A registry in which everybody has an account at UNI, and ``stall`` is a merchant."""
+
+    def __init__(self):
+        self.now_s = 0
+        self._directory = PayeeDirectory(lambda: self.now_s)
+
+    async def load_users(self, names):
+        accounts, merchants = [SimpleNamespace(bank="UNI")], {"stall": SimpleNamespace(name="Café Campus")}
+        return {
+            name: SimpleNamespace(name=name, accounts=accounts, merchant=merchants.get(name)) for name in names
+        }
+
+    async def load_display_names(self, names):
+        return {name: "Anna Schmidt" for name in names if name != "nameless"}
+
+    async def look_up(self, user, bank="UNI", payer="mallory"):
+        found = await self._directory.look_up(self, payer, user, bank)
+        return found.kind, found.name
+
+
+@pytest.mark.parametrize(
+    ("name", "shown"), [("Anna Maria Schmidt", "Anna S."), ("Jan 'Hooft", "Jan H."), ("王小明", "王."), ("", "")]
+)
+def test_a_full_name_is_never_shown(name, shown):
+    assert shorten_name(name) == shown
+
+
+async def test_a_name_is_not_shown_for_the_same_user_name_at_another_bank():
+    assert await Campus().look_up("stall", "ARTS") == (pb.PAYEE_KIND_UNLISTED, "")
+
+
+@pytest.mark.parametrize(
+    ("payer", "bank", "allowed", "wait_s"),
+    [("eve", "UNI", 30, 600), ("eve", "ARTS", 15, 600), ("stall", "UNI", 100, 10)],
+)
+async def test_the_limit_stops_only_that_user_and_only_from_learning_new_names(payer, bank, allowed, wait_s):
+    campus = Campus()
+    for number in range(allowed):
+        await campus.look_up(f"m{number}", bank, payer)
+    for _ in range(2):
+        with pytest.raises(ResourceExhausted) as refused:
+            await campus.look_up("anna", payer=payer)
+        assert (refused.value.reason, refused.value.retry_after_s) == ("TOO_MANY_LOOKUPS", wait_s)
+    await campus.look_up("m0", bank, payer)
+    await campus.look_up("anna", payer="ben")
+    assert await campus.look_up("stall", payer=payer) == (pb.PAYEE_KIND_MERCHANT, "Café Campus")
+    assert await campus.look_up("nameless", payer=payer) == (pb.PAYEE_KIND_PERSON, "")
+    campus.now_s += wait_s
+    assert await campus.look_up("anna", payer=payer) == (pb.PAYEE_KIND_PERSON, "Anna S.")
+
+
+async def test_the_gateway_accepts_any_spelling_of_an_account_at_a_known_bank(services):
+    assert (await services.call("alice", "LookUpPayee", account="Bob@hdfc")).account == "bob@HDFC"
+    for account, error in ("bob", InvalidArgument), ("bob@NOWHERE", NotFound):
+        with pytest.raises(error):
+            await services.call("alice", "LookUpPayee", account=account)
