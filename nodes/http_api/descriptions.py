@@ -88,8 +88,12 @@ TAGS = {
 }
 
 ENUMS = {
-    "PayeeKind": "The kind of owner that an account has: a `person`, a registered `merchant`, or `unlisted` if the"
-    " gateway's registry does not list the account.",
+    "PayeeKind": """\
+The kind of owner that an account has.
+
+- `person`: The owner is a customer who is not a merchant.
+- `merchant`: The owner is a merchant that the operator has registered.
+- `unlisted`: The gateway's registry does not list the account.""",
     "AccountStatus": """\
 The status of an account.
 

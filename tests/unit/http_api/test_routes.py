@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from interbank import FailedPrecondition, PermissionDenied, Unavailable
-from interbank.v1 import access_pb2, api_key_pb2, feed_pb2, file_pb2, webhook_pb2
+from interbank.v1 import access_pb2, api_key_pb2, feed_pb2, file_pb2, payment_pb2, webhook_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api.main import create_app
 from nodes.http_api.webhook_sender import Webhooks
@@ -157,3 +157,10 @@ async def test_limits_and_lifetimes_reach_the_gateway(api, stubs):
         method.side_effect = Unavailable("down")
         assert (await api.post(f"/v1/{path}", json=body)).json()["retry"] == "same_key"
         assert converted.items() <= MessageToDict(*method.call_args.args, preserving_proto_field_name=True).items()
+
+
+async def test_a_payee_without_a_name_has_a_kind_and_a_null_name(api, stubs):
+    stubs.payments.LookUpPayee.side_effect = lambda request, **_: payment_pb2.LookUpPayeeResponse(
+        account=request.account, kind=payment_pb2.PAYEE_KIND_PERSON
+    )
+    assert (await api.get("/v1/payees/bob@HDFC")).json() == {"account": "bob@HDFC", "kind": "person", "name": None}

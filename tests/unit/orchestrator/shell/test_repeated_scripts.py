@@ -35,7 +35,7 @@ class Machine:
     def run(self, *lines, script=None, is_json=False, answer=None, keep_going=False, **options):
         """Return the exit code. With an ``answer`` to its questions, the shell is interactive."""
         session = ShellSession(self.gateway, self.outbox, "INR", passwords=Passwords("alice123"))
-        prompt = None if answer is None else lambda _: answer
+        prompt = None if answer is None else lambda question: "y" if "[y/N]" in question else answer
         shell = Interpreter(session, is_json=is_json, is_interactive=bool(prompt), prompt=prompt, **options)
         try:
             shell.run_line("login alice")
