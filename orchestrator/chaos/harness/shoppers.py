@@ -31,6 +31,8 @@ from orchestrator.output.errors import CommandError
 SHOP = "shop"
 _SHOP_CONNECTIONS = 16
 _TIMEOUT_S = 60.0
+_LIMITS = httpx.Limits(keepalive_expiry=4.5)
+"""The servers close a connection after five idle seconds. Unlike a browser, httpx fails if it loses that race."""
 _STATUS_S = 4.0
 """The shortest time between two requests of an open page for its status: ``STATUS_MS`` in approval.js."""
 
@@ -52,7 +54,7 @@ class _Browser(httpx.AsyncClient):
     """A browser with its own connections, cookies and cache."""
 
     def __init__(self, origin: str, address: str, tls: ssl.SSLContext, passkey: Authenticator | None) -> None:
-        transport = httpx.AsyncHTTPTransport(tls, local_address=address)
+        transport = httpx.AsyncHTTPTransport(tls, limits=_LIMITS, local_address=address)
         super().__init__(base_url=origin, transport=transport, timeout=_TIMEOUT_S, follow_redirects=True)
         self.headers.update({"Accept": "text/html", "Origin": origin})
         self._passkey, self._csrf_token, self._cached = passkey, "", set[str]()
@@ -86,7 +88,7 @@ def _step(name: str) -> Iterator[None]:
     except httpx.HTTPStatusError as error:
         raise CommandError(f"cannot {name}: status {error.response.status_code}") from error
     except httpx.HTTPError as error:
-        raise CommandError(f"cannot {name}: {type(error).__name__}") from error
+        raise CommandError(f"cannot {name}: {error!r}") from error
 
 
 class Shoppers:
@@ -104,7 +106,7 @@ class Shoppers:
         self._shop = httpx.AsyncClient(
             base_url=f"https://{nodes['api'].address}/v1",
             headers={"Authorization": f"Bearer {key.secret}"},
-            transport=httpx.AsyncHTTPTransport(self._tls),
+            transport=httpx.AsyncHTTPTransport(self._tls, limits=_LIMITS),
             timeout=_TIMEOUT_S,
         )
         self._shop_turns = asyncio.Semaphore(_SHOP_CONNECTIONS)
