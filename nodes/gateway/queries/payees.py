@@ -55,9 +55,9 @@ class PayeeDirectory:
             return pb.LookUpPayeeResponse(account=account, kind=pb.PAYEE_KIND_UNLISTED)
         if owner.merchant:
             return pb.LookUpPayeeResponse(account=account, kind=pb.PAYEE_KIND_MERCHANT, name=owner.merchant.name)
-        name = (await reader.load_display_names([user])).get(user, "")
-        if name and user != payer:
+        if user != payer:  # Even without a name. Otherwise a refusal would reveal that the account does not exist.
             self._charge(users[payer], account, 1)
+        name = (await reader.load_display_names([user])).get(user, "")
         return pb.LookUpPayeeResponse(account=account, kind=pb.PAYEE_KIND_PERSON, name=shorten_name(name))
 
     def _charge(self, payer: User, account: str, cost: int) -> None:
