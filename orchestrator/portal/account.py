@@ -49,6 +49,7 @@ from orchestrator.portal.pages import live, page, receipt, redirect, render
 from orchestrator.portal.problems import localize
 from orchestrator.portal.sessions import CurrentSession, Session
 from orchestrator.portal.state import Console, CurrentConsole
+from orchestrator.portal.transfer import UnseenDuplicate, lead_to_confirmation, repeat_checks
 
 Day = Annotated[
     Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,
@@ -160,7 +161,7 @@ async def daily_sales(request: Request, console: CurrentConsole, session: Curren
 class _Order(BaseModel):
     """The fields of a form that moves money.
 
-    A payment uses ``bank`` and ``payee``. A refund, capture or void uses ``original_id``.
+    A payment uses ``bank``, ``payee`` and ``duplicate_id``. A refund, capture or void uses ``original_id``.
     """
 
     action: Literal["pay", "refund", "capture", "void"]
@@ -169,6 +170,7 @@ class _Order(BaseModel):
     memo: str = ""
     bank: str = ""
     payee: str = ""
+    duplicate_id: str = ""
     original_id: str = ""
 
 
@@ -183,6 +185,8 @@ async def transact(
     """
     try:
         sent, result, line = await _send(console, session, order)
+    except UnseenDuplicate as unseen:
+        return lead_to_confirmation(request, unseen.order)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
@@ -214,7 +218,10 @@ async def _send(
             payment = PaymentOrder.create(
                 *accounts, currency=currency, amount_minor=minor, idempotency_key=key, memo=order.memo
             )
-            result = PaymentResult.from_proto(await gateway.payments.Pay(payment.to_proto(), **options), payment)
+            async with session.transfer_lock:
+                await repeat_checks(console, session, payment, order.duplicate_id)
+                answer = await gateway.payments.Pay(payment.to_proto(), **options)
+            result = PaymentResult.from_proto(answer, payment)
             return payment, result, f"pay {payment.payee_account} {result.amount} from {order.bank}"
         method: Any = order.action.title()
         has_amount = order.amount and order.action != "void"

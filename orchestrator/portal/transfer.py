@@ -39,6 +39,7 @@ from orchestrator.portal.state import Console, CurrentConsole
 
 _DUPLICATE_WINDOW_S = 600
 """For this long after a payment, the confirmation warns before the same amount goes to the same payee."""
+_DUPLICATE_CANDIDATES_MAX = 500
 
 
 async def _require_customer(session: CurrentSession) -> None:
@@ -98,7 +99,14 @@ async def check_transfer(
         await _look_up(console, session, order.payee_account)
     except InvalidArgument as error:
         return page(request, "account_answer.html.j2", 400, problem=localize(error), payment_id="")
-    query = urlencode(draft.model_dump(exclude={"amount"}, exclude_defaults=True))
+    return lead_to_confirmation(request, order)
+
+
+def lead_to_confirmation(request: Request, order: PaymentOrder) -> Response:
+    """Make the browser load the page on which the payer confirms ``order``."""
+    bank = order.payer_account.partition("@")[2]
+    draft = _Draft(payee=order.payee_account, bank=bank, amount_minor=order.amount_minor, memo=order.memo)
+    query = urlencode(draft.model_dump(exclude_defaults=True))
     path = f"/account/transfers/{order.payment_id}?{query}"
     return load_page(path) if "hx-request" in request.headers else redirect(path)
 
@@ -127,6 +135,28 @@ async def confirm_transfer(
     return page(request, "transfer.html.j2", payee=payee, order=order, duplicate=duplicate)
 
 
+class UnseenDuplicate(Exception):
+    """The transfer ``order`` repeats a payment of which its confirmation did not warn."""
+
+    def __init__(self, order: PaymentOrder) -> None:
+        super().__init__()
+        self.order = order
+
+
+async def repeat_checks(console: Console, session: Session, order: PaymentOrder, duplicate_id: str) -> None:
+    """Repeat the confirmation's checks just before a transfer is sent. Raises `ClientError` or `UnseenDuplicate`.
+
+    ``duplicate_id`` is the ID of the payment of which the confirmation warned, if any.
+    """
+    if await _find_payment(console, session, order.payment_id):
+        return  # A retry must always learn its outcome.
+    # A decline reveals whether the account exists, so a forged form must not evade the limit on lookups.
+    await _look_up(console, session, order.payee_account)
+    duplicate = await _find_duplicate(console, session, order)
+    if duplicate and duplicate.payment_id != duplicate_id:
+        raise UnseenDuplicate(order)
+
+
 async def _look_up(console: Console, session: Session, account: str) -> Payee:
     """Return the payee's kind and name. Raises `ClientError`, which is a `FormError` for an unknown bank."""
     try:
@@ -136,7 +166,7 @@ async def _look_up(console: Console, session: Session, account: str) -> Payee:
         raise FormError(_("There is no account %(account)s. Check the spelling.", account=account)) from None
 
 
-async def _find_payment(console: Console, session: Session, payment_id: UUID) -> PaymentView | None:
+async def _find_payment(console: Console, session: Session, payment_id: UUID | str) -> PaymentView | None:
     query = lookup_request(transaction_id_from_key(str(payment_id), session.user))
     try:
         found = await session.call(console, lambda gateway: gateway.payments.GetPayment, query)
@@ -148,10 +178,14 @@ async def _find_payment(console: Console, session: Session, payment_id: UUID) ->
 async def _find_duplicate(console: Console, session: Session, order: PaymentOrder) -> PaymentView | None:
     """Return a recent payment of the same amount to the same payee, whose receipt the payer may have missed."""
     since = datetime.fromtimestamp(clock.now_s() - _DUPLICATE_WINDOW_S, UTC)
-    query = pb.ListPaymentsRequest(filter=filter_to_proto({"decided_from": since}))
+    # Without the other conditions, anybody could push the payment off the page with declined payments.
+    where = filter_to_proto(
+        {"decided_from": since, "counterparty": order.payee_account, "kind": "payment", "outcome": "committed"}
+    )
+    query = pb.ListPaymentsRequest(filter=where, page_size=_DUPLICATE_CANDIDATES_MAX)
     recent = await session.call(console, lambda gateway: gateway.payments.ListPayments, query)
     for payment in Page.from_proto(recent).payments:
-        is_own = payment.kind == "payment" and payment.direction != "incoming"
+        is_own = payment.direction != "incoming"
         if is_own and (payment.payee_account, payment.moved_minor) == (order.payee_account, order.amount_minor):
             return payment
     return None

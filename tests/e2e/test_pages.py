@@ -6,6 +6,7 @@ The tests are in one file so that they share one cluster. A test that changes a 
 import csv
 import re
 import shlex
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -559,6 +560,27 @@ def test_a_confirmation_pays_once_and_then_shows_its_receipt_even_without_the_pa
     second = review(page.visitor, "bob@HDFC", "1.25")
     assert second.follow(".duplicate a").texts(".short-reference") == details.texts(".short-reference")
     assert (second.form(action="pay").submit().status, balance(cluster, account)) == (200, 9750)
+
+
+def test_a_transfer_that_is_entered_again_during_the_first_is_paid_only_after_a_warning(cluster, newcomer):
+    payer, account = log_in(cluster, newcomer), f"{newcomer}@ICICI"
+    forms = [review(payer, "alice@ICICI", "2").form(action="pay") for _ in range(3)]
+    with ThreadPoolExecutor() as pool:
+        answers = list(pool.map(lambda form: form.submit(), forms))
+    assert balance(cluster, account) == 9800
+    for _ in range(20):  # The payee tries to push the payment off the first page of the history.
+        cluster.alice.pay("alice@ICICI", account, "0.01", "INR")
+    warnings = [answer.follow() for answer in answers if answer.location]
+    assert all(page.select(".duplicate") for page in warnings)
+    assert [page.form(action="pay").submit().status for page in warnings] == [200, 303]
+    assert balance(cluster, account) == 9620
+
+
+def test_declined_transfers_reveal_no_more_accounts_than_lookups_do(cluster, newcomer):
+    form = review(log_in(cluster, newcomer), "shop@HDFC", "999").form(action="pay")
+    payees = [*(f"m{number}@HDFC" for number in range(17)), "bob@HDFC"]
+    statuses = [form.submit(payee=payee, payment_id=str(uuid4())).status for payee in payees]
+    assert (statuses[0], statuses[-2:]) == (402, [429, 429])
 
 
 def test_a_declined_transfer_stays_declined_and_can_be_entered_again(cluster, newcomer):
