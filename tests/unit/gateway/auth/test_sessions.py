@@ -246,6 +246,15 @@ async def test_excess_logins_are_told_busy_and_the_rest_verified_on_all_cores(
     assert hashing.running_max == THREADS
 
 
+async def test_an_address_that_fills_the_queue_does_not_keep_another_out(access, hashing, monkeypatch) -> None:
+    monkeypatch.setattr(fair_queue, "WAITING_MAX", 4)
+    hashing.go.set()
+    flood = (access.passwords.log_in("eve", "wrong", CONSOLE, host="10.0.0.1") for _ in range(20))
+    login = access.passwords.log_in("alice", "right", CONSOLE, host="10.0.0.2")
+    *errors, result = await asyncio.gather(*flood, login, return_exceptions=True)
+    assert (type(errors[-1]), result.user) == (Busy, "alice")
+
+
 async def test_a_crowd_at_one_address_logs_in_although_every_fifth_password_is_mistyped(gateway, hashing) -> None:
     hashing.go.set()
     await gateway.apply([replace(ALICE, name=f"member{number}") for number in range(300)])

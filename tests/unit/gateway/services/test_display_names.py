@@ -70,6 +70,12 @@ async def test_an_enrolled_customer_keeps_the_name_until_the_bank_removes_the_cu
     assert await names_in(gateway) == {}
 
 
+async def test_an_erasure_is_newer_than_its_name_even_if_the_clock_was_set_back(store):
+    await store.commit(GatewayChanges(registry=RegistryWrites(display_names=[DisplayName("anna", NAME, 100)])))
+    await erase_display_names(store, ["anna"], 50)
+    assert (await store.registry.load_display_rows(["anna"]))["anna"].set_at_us > 100
+
+
 async def test_erased_names_are_in_no_file_of_the_open_database_and_reach_no_lagging_log(store, tmp_path):
     numbers = Random(1).sample(range(2000), 2000)
     rows = [DisplayName(f"m{number}", NAME if number % 4 == 0 else "Bob Stays", 1) for number in numbers]

@@ -49,12 +49,12 @@ async def test_the_limit_stops_only_that_user_and_only_from_learning_new_names(p
     campus = Campus()
     for number in range(allowed):
         await campus.look_up(f"m{number}", bank, payer)
+    await campus.look_up("anna", payer="ben")
     for account in ("anna", "UNI"), ("anna", "UNI"), ("nameless", "UNI"), ("unlisted", "ARTS"):
         with pytest.raises(ResourceExhausted) as refused:
             await campus.look_up(*account, payer)
         assert (refused.value.reason, refused.value.retry_after_s) == ("TOO_MANY_LOOKUPS", wait_s)
     await campus.look_up("m0", bank, payer)
-    await campus.look_up("anna", payer="ben")
     assert await campus.look_up("stall", payer=payer) == (pb.PAYEE_KIND_MERCHANT, "Café Campus")
     assert await campus.look_up("nameless", payer="ben") == (pb.PAYEE_KIND_PERSON, "")
     campus.now_s += wait_s

@@ -20,7 +20,7 @@ from nodes.storage import database_at
 from nodes.telemetry.archives import list_archives
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.hmac_keys import write_hmac_key
-from orchestrator.recovery.access import AccessChoice, ChoiceNeeded
+from orchestrator.recovery.access import AccessChoice, ChoiceNeeded, review_uncertain_access
 from orchestrator.recovery.restore import restore_backup
 from tests.support.checkout import charge, grant, reason_of
 from tests.support.databases import alter
@@ -397,3 +397,17 @@ def test_display_names_survive_and_erased_ones_stay_erased(folder, monkeypatch, 
     bring_back(folder, backup, command, disk)
     assert b"Quillfeather" not in folder.database("gateway").read_bytes()
     assert asyncio.run(change()) == {"alice": "Alice Kept", "dave": "Dave New"}
+
+
+def test_a_history_that_has_a_departure_without_its_erasure_revives_no_display_name(folder, backup):
+    async def review():
+        async with running(folder) as gateway:
+            for name in ("alice", "bob"):
+                await gateway.change(name, display_name="Old Quillfeather")
+            with patch("nodes.gateway.registry.live.changed_display_names", return_value=[]):
+                await gateway.change("bob", is_disabled=True)
+        async with await database_at(folder.database("gateway")).open_gateway() as store:
+            await review_uncertain_access(store, "the log is incomplete", AccessChoice.KEEP, "priya")
+            return await store.registry.load_display_names(["alice", "bob"])
+
+    assert list(asyncio.run(review())) == ["alice"]
