@@ -1,9 +1,12 @@
 """The fair queue is bounded, serves sources in turn, and loses no turn. A caller's source is its first letter."""
 
 import asyncio
+import re
+from importlib.resources import files
 
 import pytest
 
+from interbank.deadlines import Deadlines
 from nodes.rpc import fair_queue
 from nodes.rpc.fair_queue import Busy, FairQueue
 from tests.support.timing import run_ready_tasks
@@ -51,3 +54,9 @@ async def test_a_source_at_its_limit_is_overtaken_and_told_busy_after_the_longes
             await asyncio.gather(*await enqueue(queue, "a1 b1", served))
     await asyncio.gather(*await enqueue(queue, "a2", served))
     assert served == ["b1", "a2"]
+
+
+def test_the_queue_reports_that_it_is_busy_before_a_client_or_envoy_gives_up():
+    template = (files("orchestrator.deploy") / "templates" / "envoy.yaml.j2").read_text()
+    [envoy_s] = map(int, re.findall(r"max_stream_duration: (\d+)s", template))
+    assert fair_queue.WAIT_MAX_S < Deadlines().login_s <= envoy_s
