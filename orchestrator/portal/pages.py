@@ -96,7 +96,9 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.filters.update(period=_period_name, describe_period=_per_request(formats.describe_period))
     templates.filters.update(money=_per_request(formats.format_money))
     templates.filters.update(
-        term=_per_request(formats.describe_term), kind_term=_per_request(formats.describe_kind)
+        term=_per_request(formats.describe_term),
+        kind_term=_per_request(formats.describe_kind),
+        day=_per_request(formats.format_day),
     )
     templates.tests["term"] = formats.TERMS.__contains__
     templates.filters.update(short_reference=_short_reference)

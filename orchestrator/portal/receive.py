@@ -92,11 +92,13 @@ async def receive(
     request: Request, console: CurrentConsole, session: CurrentSession, request_id: str = ""
 ) -> Response:
     """Show the newest incoming payments, below the one-time code of the payment request ``request_id``, if any."""
+    banks = await _read_banks(console, session)
     return page(
         request,
         "account_receive.html.j2",
         payment_id=new_payment_id(),
-        banks=await _read_banks(console, session),
+        banks=banks,
+        url=_permanent_link(request, console, session, banks[0]) if banks else "",
         session_end=Timestamp(seconds=int(session.expires_at)),
         idle_timeout_s=console.idle_timeout_s,
         **await _read_received(console, session, request_id),
@@ -133,9 +135,7 @@ async def poster(request: Request, console: CurrentConsole, session: CurrentSess
     banks = await _read_banks(console, session)
     if (bank := bank or next(iter(banks), "")) not in banks:
         raise NotFound("you have no such account")
-    # The cluster.yaml of an exported console has no addresses. Its server applies public_url to each request.
-    origin = console.config.console.checkout_url if console.config.console else str(request.base_url)
-    url = f"{origin.removesuffix('/')}/to/{quote(session.user)}@{bank}"
+    url = _permanent_link(request, console, session, bank)
     return page(request, "account_poster.html.j2", banks=banks, bank=bank, url=url)
 
 
@@ -150,6 +150,12 @@ async def request_live(
         return render(request, "account_requested_state.html.j2", created=created)
 
     return await watch.stream(request, fragment)
+
+
+def _permanent_link(request: Request, console: Console, session: Session, bank: str) -> str:
+    # The cluster.yaml of an exported console has no addresses. Its server applies public_url to each request.
+    origin = console.config.console.checkout_url if console.config.console else str(request.base_url)
+    return f"{origin.removesuffix('/')}/to/{quote(session.user)}@{bank}"
 
 
 async def _read_banks(console: Console, session: Session) -> list[str]:

@@ -84,6 +84,39 @@ def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(c
     assert_accessible(stall)
 
 
+def test_a_members_code_opens_from_another_site_without_a_second_login_or_an_amount(cluster, open_page):
+    link = f"{cluster.console_url}/to/bob@HDFC"
+    assert_shows_code(open_page(cluster, "bob", "/account/receive", **PHONE), link)
+    cashier = open_page(cluster, "alice", **PHONE)
+
+    def follow(url):
+        cashier.goto(f"data:text/html,<a href='{url}'>link</a>")
+        cashier.get_by_role("link").click()
+
+    follow(f"{link}?amount_minor=900")
+    expect(cashier.locator("[name=amount]")).to_be_empty()
+    cashier.locator("[name=amount]").fill("9")
+    cashier.keyboard.press("Enter")
+    expect(button(cashier, "Bezahlen")).to_be_visible()
+    follow(cashier.url)
+    expect(cashier.locator("[name=user]")).to_be_visible()
+    cashier.context.clear_cookies(name=re.compile("session-"))
+    follow(link)
+    expect(cashier.locator("[name=user]")).to_be_visible()
+
+
+def test_a_mistyped_payee_can_be_corrected_from_the_confirmation(cluster, open_page):
+    member = open_page(cluster, "alice", **PHONE)
+    member.locator("[name=payee]").fill("sohp@HDFC")
+    member.locator("[name=amount]").fill("2,10")
+    member.keyboard.press("Enter")
+    member.get_by_role("link", name="Zahlung ändern").click()
+    member.get_by_role("textbox", name="An", exact=True).fill("shop@HDFC")
+    member.keyboard.press("Enter")
+    expect(member.locator(".payee.merchant")).to_contain_text("shop@HDFC")
+    expect(member.locator(".total")).to_have_text("2,10 €")
+
+
 def test_a_one_time_code_gives_way_to_its_payment_and_to_the_next_sale(cluster, open_page, stall):
     member = open_page(cluster, "bob", **PHONE)
     for _ in range(2):

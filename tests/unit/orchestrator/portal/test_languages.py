@@ -78,7 +78,7 @@ def browser(tmp_path, config):
         ("", "en"),
         ("DE-at", "de"),
         ("en-GB,de", "en"),
-        ("fr, en;q=0.5, de; q=0.8", "de"),
+        ("zz, en;q=0.5, de; q=0.8", "de"),
         ("de;q=0", "en"),
         ("de-CH,de;q=0", "en"),
         ("*,../de,de;q=nan,-,;", "en"),
@@ -90,7 +90,7 @@ def test_the_most_preferred_available_language_is_chosen(header, language):
 
 async def test_concurrent_visitors_each_get_their_own_language(browser):
     pages = await asyncio.gather(
-        *(browser.get("/login", headers={"accept-language": tag}) for tag in ("de", "fr"))
+        *(browser.get("/login", headers={"accept-language": tag}) for tag in ("de", "zz"))
     )
     assert [lxml.html.fromstring(shown.text).findtext(".//h1") for shown in pages] == ["Anmelden", "Log in"]
     assert {shown.headers["vary"] for shown in pages} == {"Accept-Language"}
@@ -128,6 +128,7 @@ async def test_later_events_of_a_stream_keep_its_language(browser):
         ("at|time", "2026-03-02 00:04:05", "02.03.2026, 00:04:05"),
         ("at|time('%-d %B %Y')", "2 March 2026", "2. März 2026"),
         ("at|time('%H:%M %Z')", "00:04 CET", "00:04 CET"),
+        ("'2026-03-02'|day", "2026-03-02", "02.03.2026"),
         ("'month'|describe_period", "calendar month", "Kalendermonat"),
         ("'open'|term", "open", "offen"),
         ("'open'|kind_term", "open", "Kontoeröffnung"),
