@@ -24,7 +24,7 @@ def lose_machine(cluster):
 def test_payments_and_revocations_survive_old_keys_rotated_keys_and_lost_keys(cluster, tmp_path_factory):
     def pay():
         cluster.shell("alice", "pay bob@HDFC 10 from ICICI")
-        return cluster.shell("alice", "balance")
+        return cluster.shell_json("alice", "balance")
 
     elsewhere, ca = tmp_path_factory.mktemp("elsewhere"), cluster.folder / "certs" / "ca"
     key_file, thief = str(elsewhere / "keys.tar.gz"), elsewhere / "thief"
@@ -42,7 +42,7 @@ def test_payments_and_revocations_survive_old_keys_rotated_keys_and_lost_keys(cl
     lose_machine(cluster)
     cluster.run(*RECOVER, "--keys", key_file)
     cluster.run("up")
-    assert cluster.shell("alice", "balance") == balances
+    assert cluster.shell_json("alice", "balance") == balances
     assert (ca / "ca.crt").read_bytes() == authority
     assert call(thief, "user", "ls").returncode != 0
 
@@ -57,7 +57,7 @@ def test_payments_and_revocations_survive_old_keys_rotated_keys_and_lost_keys(cl
     cluster.run(*RECOVER, expect=1)
     assert cluster.report(*RECOVER, "--unauthenticated")["is_full_audit"]
     cluster.run("up")
-    assert cluster.shell("alice", "balance") == balances
+    assert cluster.shell_json("alice", "balance") == balances
     assert (ca / "cluster-id").read_bytes() == cluster_id
     assert (ca / "ca.crt").read_bytes() != authority
 
