@@ -17,6 +17,7 @@ is logged in the same way as an addition.
 
 import csv
 import io
+import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -125,14 +126,11 @@ class UserImport:
                 continue
             values = {column: cell for column, _, cell in filled}
             others = {title: cell for column, title, cell in filled if column not in ("", *_MEMBER_COLUMNS)}
-            amount = values.get("openingbalance") or "0"
-            if self._separator != ",":  # Excel uses another separator where the comma is the decimal mark.
-                amount = amount.replace(",", ".")
             try:
                 name = normalize_user(values["name"])
                 if first_lines.setdefault(name, line) != line:
                     raise ValueError(f"{name} is also on line {first_lines[name]}: list each user only once")
-                opening_minor = parse_amount(amount, self._config.currency)
+                opening_minor = self._parse_amount(values.get("openingbalance") or "0")
                 self._members[name] = _Member(
                     line,
                     fold_bank(values["bank"]),
@@ -143,6 +141,13 @@ class UserImport:
                 self._check(name, self._members[name])
             except ValueError as error:
                 yield line, str(error)
+
+    def _parse_amount(self, text: str) -> int:
+        if self._separator != ",":  # Excel uses another separator where the comma is the decimal mark.
+            if re.search(r"\.[0-9]{3}", text):
+                raise ValueError(f"{quote(text)} is an ambiguous amount: write it without a thousands separator")
+            text = text.replace(",", ".")
+        return parse_amount(text, self._config.currency)
 
     def _check(self, name: str, member: _Member) -> None:
         if member.bank not in self._config.banks:

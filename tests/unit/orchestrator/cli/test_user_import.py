@@ -94,6 +94,15 @@ async def operator(tmp_path, monkeypatch):
     await gateway.store.close()
 
 
+async def test_a_point_that_may_separate_thousands_is_refused_in_a_currency_with_three_decimals(operator):
+    config = operator.folder / "cluster.yaml"
+    config.write_text(config.read_text() + "currency: KWD\n")
+    result = await operator.run("name;bank;opening_balance\nfrank;HDFC;1,500\ngrace;HDFC;1.500\n")
+    [error] = str(result.exception).splitlines()[1:]
+    assert "line 3" in error
+    assert not operator.links.exists()
+
+
 async def test_a_file_with_errors_adds_nobody_and_each_error_has_its_line_number(operator):
     bad = [
         "FRANK,HDFC,",
