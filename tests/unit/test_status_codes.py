@@ -26,10 +26,11 @@ from tests.support.statuses import codes_from
 
 
 def test_the_reference_lists_exactly_the_codes_that_exist():
-    page = (Path(__file__).parents[2] / "docs/reference/status-codes.md").read_text()
-    assert re.findall(r"(?m)^\| `(.+?)` \|", page) == [
-        *filter(None, (*WarningCode, *ReasonCode, *EventCode, *BackupWarning))
-    ]
+    root, row = Path(__file__).parents[2], re.compile(r"(?m)^\| `(.+?)` \|")
+    codes, reasons = (root / "docs/reference/status-codes.md").read_text().split("## Error reasons")
+    assert row.findall(codes) == [*filter(None, (*WarningCode, *ReasonCode, *EventCode, *BackupWarning))]
+    source = "".join(path.read_text() for path in (root / "nodes").rglob("*.py"))
+    assert set(row.findall(reasons)) == set(re.findall(r'reason="([A-Z_]+)"', source))
 
 
 def test_a_client_of_release_1_2_still_receives_the_text_of_a_warning():

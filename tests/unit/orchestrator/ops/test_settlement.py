@@ -82,6 +82,7 @@ def test_the_positions_name_an_absent_bank_and_still_compare_the_others(tmp_path
 def test_closing_waits_for_a_gateway_that_has_just_started_without_a_bank(tmp_path, monkeypatch):
     gateway = Mock()
     gateway.close_window.side_effect = [Unavailable("starting"), settlement_pb2.CloseWindowResponse()]
+    gateway.get_window_with_balances.return_value = settlement_pb2.GetWindowResponse()
     monkeypatch.setattr("orchestrator.cli.settlement._connect", lambda _: nullcontext(gateway))
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
     done = CliRunner().invoke(settlement, ["close", "7", "--by=eve", "--file", str(tmp_path / "cluster.yaml")])
