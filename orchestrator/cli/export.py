@@ -75,7 +75,7 @@ def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFol
     Examples:
       cluster export systemd --python /srv/interbank/.venv/bin/python
     """
-    from orchestrator.deploy.targets import export_systemd
+    from orchestrator.deploy.systemd import export_systemd
 
     advice = "Copy each of its subdirectories to that node's host, and run its `install` script there as root."
     _deploy(partial(export_systemd, python=python), folder, target or Path("systemd"), output, advice)
@@ -96,7 +96,7 @@ def compose(*, target: Path | None, image: str, output: str, folder: ClusterFold
     Examples:
       cluster export compose && cd compose && docker compose up --detach
     """
-    from orchestrator.deploy.targets import export_compose
+    from orchestrator.deploy.compose import export_compose
 
     advice = "Run `docker compose up --detach` there."
     _deploy(partial(export_compose, image=image), folder, target or Path("compose"), output, advice)
@@ -123,7 +123,7 @@ def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, 
     Examples:
       cluster export kubernetes --image registry.example.org/interbank:1
     """
-    from orchestrator.deploy.targets import export_kubernetes
+    from orchestrator.deploy.kubernetes import export_kubernetes
 
     if not re.fullmatch("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", namespace):
         raise click.UsageError(
