@@ -1,0 +1,23 @@
+"""The jobs that recover the database of a deployed process in place."""
+
+from pathlib import PurePosixPath
+
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.proxy.addresses import GATEWAY
+
+
+def recovery_arguments(
+    config: ClusterConfig, node: str, arguments: list[str], backups: PurePosixPath, backup_key: PurePosixPath
+) -> list[str]:
+    """Turn the Python ``arguments`` of a process of the gateway, the API or a bank into those of its recovery job.
+
+    The job needs the user, the files and the volumes of that process. The jobs of the gateway and the API also
+    read ``backups`` and ``backup_key``, whereas a bank's job calls the gateway.
+    """
+    if node in config.banks:
+        return [*arguments, "--recover"]
+    module = arguments.index("-m") + 1
+    job = ["orchestrator.recovery.job", node, "--backup", str(backups), "--backup-key", str(backup_key)]
+    if node == GATEWAY:
+        job += ["--banks", ",".join(config.banks), "--replicas", str(len(config.members_of(GATEWAY)))]
+    return [*arguments[:module], *job, *arguments[module + 1 :]]
