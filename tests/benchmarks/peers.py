@@ -25,6 +25,7 @@ from tests.benchmarks.slices import Slice, System, alternate, audit, errors_as_m
 from tests.benchmarks.table import BARE, EMPTY, FAIR, OURS, Row, format_peers, put_between_marks
 
 _ROOT = Path(__file__).parents[2]
+_PAGE = "docs/reference/benchmarks.md"
 _CHART = "docs/images/benchmark.svg"
 
 
@@ -134,9 +135,8 @@ class Contestants:
 
 def _publish(rows: Sequence[Row], report: str) -> None:
     (_ROOT / _CHART).write_text(draw_chart(rows), encoding="utf-8")
-    readme = _ROOT / "README.md"
-    section = f"![The tables below as a chart: speed relative to the fair peer]({_CHART})\n\n{report}"
-    readme.write_text(put_between_marks(readme.read_text(encoding="utf-8"), section), encoding="utf-8")
+    page = _ROOT / _PAGE
+    page.write_text(put_between_marks(page.read_text(encoding="utf-8"), report), encoding="utf-8")
 
 
 @click.command(context_settings={"show_default": True})
@@ -183,7 +183,7 @@ def _publish(rows: Sequence[Row], report: str) -> None:
     default="/var/tmp",
     help="The directory in which to create the temporary databases.",
 )
-@click.option("--publish", is_flag=True, help=f"Also write the tables to README.md, and a chart to {_CHART}.")
+@click.option("--publish", is_flag=True, help=f"Also write the tables to {_PAGE}, and a chart to {_CHART}.")
 @errors_as_messages()
 def main(
     *,
@@ -202,7 +202,7 @@ def main(
     afterwards, and the results are printed as Markdown tables.
     """
     if publish and (names or round_trips_ms != _PUBLISHED_ROUND_TRIPS_MS):
-        raise click.UsageError("--publish replaces all of the README's rows: omit --load and --round-trip")
+        raise click.UsageError("--publish replaces all published rows: omit --load and --round-trip")
     version, machine = read_version(), describe_machine(scratch)
     all_rows, tables, notes = [], [], []
     for round_trip_ms in round_trips_ms:

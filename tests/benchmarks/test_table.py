@@ -1,4 +1,4 @@
-"""The README's table and chart, and the verdict on a target."""
+"""The published table and chart, and the verdict on a target."""
 
 from xml.etree import ElementTree
 
