@@ -17,7 +17,9 @@ ROOT = Path(__file__).parents[2]
 def search_page():
     """Build the site, unless it is newer than every page, as it is in `make test-all`."""
     index = ROOT / "build/site/searchindex.js"
-    if not index.exists() or any(page.stat().st_mtime > index.stat().st_mtime for page in ROOT.glob("docs/**/*.md")):
+    if not index.exists() or any(
+        page.stat().st_mtime > index.stat().st_mtime for page in ROOT.glob("docs/**/*.md")
+    ):
         subprocess.run(["make", "--old-file=setup", "docs"], cwd=ROOT, check=True)
     return index.with_name("search.html").as_uri()
 
