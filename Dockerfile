@@ -10,7 +10,10 @@ COPY nodes /opt/interbank/nodes
 COPY orchestrator /opt/interbank/orchestrator
 ENV PYTHONPATH=/opt/interbank:/opt/interbank/client
 # A new volume inherits the mode of its mount point, and Compose runs nodes as the owner of their keys.
-RUN python -m compileall -q /opt/interbank && chmod -R a+rX /opt/interbank && install -d -m 1777 /var/lib/interbank
+RUN python -m compileall -q /opt/interbank && chmod -R a+rX /opt/interbank \
+    && install -d -m 1777 /var/lib/interbank /var/lib/interbank-commit-log /var/lib/interbank-backups \
+    && printf '#!/bin/sh\nexec python -P -m orchestrator.cli.inside "$@"\n' > /usr/local/bin/cluster \
+    && chmod 755 /usr/local/bin/cluster
 
 USER 65532:65532
 WORKDIR /var/lib/interbank

@@ -1,6 +1,7 @@
 """`cluster apply`: send the users and banks in the configuration files to the running gateway."""
 
 from collections.abc import Sequence
+from pathlib import Path
 
 import click
 
@@ -16,6 +17,14 @@ _START_TIMEOUT_S = 30.0
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Show what would change, without changing anything.")
 @click.option(
+    "--first-start",
+    "backups",
+    metavar="DIR",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Wait for the nodes, and apply the files only if the gateway, the banks and the directory of backups DIR"
+    " show that the cluster has never run. An exported deployment runs this automatically.",
+)
+@click.option(
     "--start-id",
     default="",
     hidden=True,
@@ -28,7 +37,14 @@ _START_TIMEOUT_S = 30.0
 @output_option
 @folder_option
 def apply(
-    *, dry_run: bool, start_id: str, lifeline_fd: int | None, actor: str, output: str, folder: ClusterFolder
+    *,
+    dry_run: bool,
+    backups: Path | None,
+    start_id: str,
+    lifeline_fd: int | None,
+    actor: str,
+    output: str,
+    folder: ClusterFolder,
 ) -> None:
     """Load the users in users.json and the banks in cluster.yaml into the running gateway.
 
@@ -53,13 +69,19 @@ def apply(
     from nodes.common.process import exit_with_parent
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.ops.apply import apply_declarations, wait_for_gateway
+    from orchestrator.ops.first_start import apply_first_start
 
+    if backups and dry_run:
+        raise click.UsageError("--first-start and --dry-run cannot be combined")
     exit_with_parent(lifeline_fd)
     config = load_config(folder.config)
     try:
         if start_id:
             wait_for_gateway(config, _START_TIMEOUT_S)
-        applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id, force=not start_id)
+        if backups:
+            applied = apply_first_start(config, actor, backups, lambda line: click.echo(line, err=True))
+        else:
+            applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id, force=not start_id)
     except (Unavailable, OutcomeUnknown, SnapshotExpired, TlsError) as cause:  # the third: ABORTED
         error = click.ClickException(f"{cause}; the files may not have been applied, so run `cluster apply` again")
         error.exit_code = OUTCOME_UNKNOWN  # type: ignore[misc]

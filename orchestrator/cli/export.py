@@ -16,8 +16,6 @@ from orchestrator.output.console import print_result
 if TYPE_CHECKING:
     from orchestrator.config.cluster_yaml import ClusterConfig
 
-_APPLY = "Then run `cluster apply` here, to load the users and banks into the gateway."
-
 
 class _ExportGroup(Group):
     """Reads ``export SBI`` as ``export bank SBI``."""
@@ -210,7 +208,9 @@ def _deploy(
 
     config = _load_exportable(folder)
     notes = write(config, target) or []
-    mark_deployed(folder, Deployment(str(click.get_current_context().command.name)))
+    ctx, directory = click.get_current_context(), folder.relative(target.resolve()) or target.resolve()
+    namespace = ctx.params.get("namespace", "")
+    mark_deployed(folder, Deployment(str(ctx.command.name), export=str(directory), namespace=namespace))
     for location in config.commit_logs():
         location.delete_heads()
     notes += [*list_omissions(config), *record_passkey_hosts(config)]
@@ -218,7 +218,7 @@ def _deploy(
         notes.append(
             "The cluster still runs here. Once it has stopped, only `cluster up --force` starts it here again."
         )
-    message = "\n".join([f"Wrote {target}, which contains private keys. {advice}", _APPLY, *notes])
+    message = "\n".join([f"Wrote {target}, which contains private keys. {advice}", *notes])
     print_result(output, message, written=str(target), notes=notes)
 
 

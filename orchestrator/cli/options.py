@@ -144,6 +144,29 @@ def _open_folder(ctx: click.Context, _: click.Parameter | None, file: Path) -> C
             f"`cluster {command}` needs the supervisor, but this cluster was exported for {deployment.target}:"
             f" use that platform's tools, or delete {folder.deployment_marker} if the deployment is not running"
         )
+    if ctx.resilient_parsing:  # shell completion
+        return folder
+    if command in (*_NETWORK_COMMANDS, "retire"):
+        reach_pods(ctx, folder)
+    if deployment.export and command == "certs" and ctx.command.name in ("renew", "rotate", "revoke"):
+        from orchestrator.deploy.operator_files import refresh_export
+
+        ctx.call_on_close(lambda: refresh_export(folder, folder.root / deployment.export))
+    return folder
+
+
+def reach_pods(ctx: click.Context, folder: ClusterFolder) -> ClusterFolder:
+    """Route all calls through the operator's pod if the cluster runs on Kubernetes. Returns ``folder``."""
+    if not (deployment := folder.read_deployment()) or not deployment.namespace:
+        return folder
+    from orchestrator.ops.relay import open_relay
+    from orchestrator.proxy.addresses import OVERRIDES
+
+    try:
+        OVERRIDES.update(ctx.with_resource(open_relay(deployment.namespace)))
+        ctx.call_on_close(OVERRIDES.clear)
+    except CommandError as error:  # Some commands, such as `certs sign`, also work before the pods exist.
+        click.echo(f"warning: using the addresses in cluster.yaml, because {error}", err=True)
     return folder
 
 

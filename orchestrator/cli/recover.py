@@ -17,6 +17,7 @@ from orchestrator.cli.options import (
     choose_folder,
     complete_node,
     output_option,
+    reach_pods,
     require_folder,
     require_here,
 )
@@ -155,7 +156,7 @@ def recover(
         announce=lambda line: click.echo(escape_unprintable(line), err=True),
     )
     if bank is not None:
-        _recover_bank(ctx, require_folder(file), bank, options, output)
+        _recover_bank(ctx, reach_pods(ctx, require_folder(file)), bank, options, output)
         return
     folder = choose_folder(ctx, file, may_be_new=bool(keys_file or unauthenticated or Path(COMMIT_LOG).is_dir()))
     if not is_rehearsal:

@@ -70,7 +70,7 @@ from orchestrator.config.paths import (
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
-from orchestrator.proxy.addresses import GATEWAY, Link, list_routes, split_address
+from orchestrator.proxy.addresses import GATEWAY, OVERRIDES, Link, list_routes, split_address
 
 URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 """The parameters of a PostgreSQL URL whose values are paths."""
@@ -390,6 +390,8 @@ class Member:
     @property
     def address(self) -> str:
         """The address at which this host reaches the process."""
+        if self.name in OVERRIDES:
+            return OVERRIDES[self.name]
         # A deployed process that listens on loopback is reached through a published or forwarded port.
         is_here = not self.is_deployed or self.config.is_on_loopback
         return self.config.local_address if self.is_local and is_here else self.config.address

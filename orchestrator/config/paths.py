@@ -49,6 +49,10 @@ class Deployment(NamedTuple):
     target: str
     is_operator_copy: bool = False
     """Whether `cluster export operator` wrote the directory, which then contains only the operator's keys."""
+    export: str = ""
+    """The directory of the last export, relative to the cluster's directory if it is inside that directory."""
+    namespace: str = ""
+    """The Kubernetes namespace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +138,11 @@ class ClusterFolder:
         """The directory for the databases, and for the supervisor's lock and socket."""
         return self.root / "state"
 
+    @property
+    def backups(self) -> Path:
+        """The default directory for backups."""
+        return self.root / "backups"
+
     def relative(self, path: Path) -> Path | None:
         """Return ``path`` relative to ``root``, or None if it is outside the cluster's directory."""
         path = Path(os.path.normpath(path))
@@ -184,6 +193,18 @@ class ClusterFolder:
     def read_cluster_id(self) -> str:
         """Return the ID that is stored in `cluster_id`, or an empty string if the cluster has never started."""
         return self.cluster_id.read_text().strip() if self.cluster_id.exists() else ""
+
+    @property
+    def service_names(self) -> Path:
+        """The file in which an export for containers records the additional host names of each server."""
+        return self.certs / "ca" / "service-names.json"
+
+    def read_service_names(self) -> dict[str, list[str]]:
+        """Return the contents of `service_names` by node, which is empty if there has been no such export."""
+        try:
+            return dict(json.loads(self.service_names.read_bytes())) if self.service_names.exists() else {}
+        except (ValueError, TypeError):
+            raise CommandError(f"{self.service_names} is damaged: delete it, and export again") from None
 
     @property
     def token_key(self) -> Path:

@@ -3,10 +3,12 @@
 In containers, the nodes reach each other by their service names, and a bank with ``runs: elsewhere`` is left out.
 """
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from orchestrator.config.cluster_yaml import ClusterConfig, Member, ReplicaConfig
+from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import API, CONSOLE
 from orchestrator.deploy.processes import (
     Files,
@@ -25,10 +27,18 @@ IMAGE_USER = 65532
 CONTAINER = {"GRPC_PORT": GRPC_PORT, "MONITORING_PORT": MONITORING_PORT, "IMAGE_USER": IMAGE_USER}
 
 
-def prepare_containers(config: ClusterConfig) -> ClusterConfig:
-    """Call `prepare_sources` with the API and the console on all interfaces, where the console needs TLS."""
+def prepare_containers(config: ClusterConfig, service_names: Mapping[str, Sequence[str]] = {}) -> ClusterConfig:
+    """Call `prepare_sources` with the API and the console on all interfaces, where the console needs TLS.
+
+    ``service_names`` contains the host names to add to the certificates of the gateway, the API and the console.
+    """
     config = _update_web(config, config.web_members, lambda each: {"listen": f"0.0.0.0:{WEB_PORTS[each.node]}"})
-    prepare_sources(config)
+    names = {node: list(service_names.get(node, ())) for node in (GATEWAY, *config.web)}
+    is_new = not config.folder.has_certificates
+    if is_new:
+        prepare_sources(config)
+    atomic_write(config.folder.service_names, json.dumps(names).encode())
+    prepare_sources(config, is_quiet=is_new)
     return config
 
 

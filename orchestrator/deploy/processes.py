@@ -43,6 +43,8 @@ from orchestrator.supervisor.up import refresh
 
 Files = dict[str, bytes]
 """The content of each exported file, by its relative path."""
+BACKUPS_PATH = PurePosixPath("/var/lib/interbank-backups")
+_COMMIT_LOG_PATH = PurePosixPath("/var/lib/interbank-commit-log")
 
 _WEB_PROBE = """import ssl, sys, urllib.request as r
 _, url, ca, renewed, *given = sys.argv
@@ -74,6 +76,8 @@ class Process:
     data_path: PurePosixPath
     host_files: list[str]
     """The other files that the process expects in ``files_path``. They exist only on the process's host."""
+    commit_log_path: PurePosixPath | None
+    """The directory of a gateway's commit log, which belongs on a volume of its own."""
 
     @property
     def name(self) -> str:
@@ -115,13 +119,14 @@ class Process:
         return ["python", "-S", "-c", _WEB_LIVENESS_PROBE, str(self.port)]
 
 
-def prepare_sources(config: ClusterConfig) -> None:
-    """Create or renew the cluster's certificates, and report each change on stderr."""
+def prepare_sources(config: ClusterConfig, *, is_quiet: bool = False) -> None:
+    """Create or renew the cluster's certificates, and report each change on stderr unless ``is_quiet``."""
     with cluster_lock(config.folder.state):
         read_users(config)
         if config.folder.has_certificates:
             for _, change in refresh(config):
-                click.echo(change, err=True)
+                if not is_quiet:
+                    click.echo(change, err=True)
         else:
             list(ensure_certificates(config))
             click.echo("certificates: created in certs, with a new certificate authority", err=True)
@@ -135,7 +140,7 @@ def list_omissions(config: ClusterConfig) -> Iterator[str]:
             yield f"{member.name} keeps its own key: on its host, put {own} next to its other files"
     if config.gateway.commit_log != Path(COMMIT_LOG):
         yield (
-            f"a deployed gateway writes its commit log to {COMMIT_LOG}/ in its data directory, regardless of"
+            f"a deployed gateway writes its commit log to {_COMMIT_LOG_PATH}, regardless of"
             " `gateway.commit_log`: mount a separate disk there"
         )
     for name, bank in config.banks.items():
@@ -217,11 +222,18 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
         return moved.get(argument, str(data_path / name) if is_output else argument)
 
     moved |= {str(path): str(files_path / path.name) for path in absent}
-    moved[str(config.commit_log(member.name))] = str(data_path / COMMIT_LOG)
+    commit_log = _COMMIT_LOG_PATH / subfolder if node == GATEWAY else None
+    moved[str(config.commit_log(member.name))] = str(commit_log)
     moved[str(folder.logs / f"{member.name}.log")] = str(STDOUT)
     _, *arguments = node_command(config, folder, replace(member, is_local=False))
     return Process(
-        member, list(map(move, arguments)), files, files_path, data_path, [path.name for path in absent]
+        member,
+        list(map(move, arguments)),
+        files,
+        files_path,
+        data_path,
+        [path.name for path in absent],
+        commit_log,
     )
 
 

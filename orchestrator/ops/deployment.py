@@ -30,7 +30,7 @@ def probe_nodes(config: ClusterConfig) -> Nodes:
 def web_url(config: ClusterConfig, member: Member) -> str:
     """Return the URL at which this host reaches one deployed process of the API or the console."""
     assert config.deployment is not None
-    is_container = config.deployment.target in ("compose", "kubernetes")  # where the console always has TLS
+    is_container = config.deployment.target in ("compose", "kubernetes", "containers")  # always with TLS
     return f"https://{member.address}" if is_container else config.web[member.node].url_at(member.address)
 
 

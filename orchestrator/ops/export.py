@@ -93,7 +93,8 @@ def export_operator(config: ClusterConfig, target: Path, *, with_ca_key: bool = 
     files = {target / path.relative_to(source.root): path.read_bytes() for path in paths}
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
     require_private(target)
-    mark_deployed(export, Deployment(config.deployment.target if config.deployment else "supervisor", True))
+    deployment = config.deployment or Deployment("supervisor")
+    mark_deployed(export, deployment._replace(is_operator_copy=True, export=""))
     export.certs.mkdir(mode=0o700, exist_ok=True)
     for path, content in {**files, export.config: source.config.read_bytes()}.items():
         atomic_write(path, content)

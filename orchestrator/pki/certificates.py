@@ -151,10 +151,15 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
     if with_proxy or config.folder.certificate(PROXY).exists():
         identities[PROXY] = Identity(config.name, PeerKind.PROXY)
     revoked, gateway = _load_revocations(config.folder), identities[GATEWAY]
+    services = config.folder.read_service_names()
     hosts = {
         GATEWAY: host_names(config.gateway.public_address),
         PROXY: (gateway.tls_name, expected_server_name(gateway, revoked), *host_names(config.envoy.address)),
-        **{name: host_names(",".join(each.addresses)) for name, each in config.web.items() if each.has_tls},
+        **{
+            name: host_names(",".join(each.addresses))
+            for name, each in config.web.items()
+            if each.has_tls or name in services
+        },
     }
     addresses = config.addresses | {
         name: ",".join(each.address for each in config.web_members if each.node == name) for name in config.web
@@ -164,7 +169,7 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
         LeafSpec(
             name,
             identity,
-            hosts=hosts.get(name, ()),
+            hosts=(*hosts.get(name, ()), *services.get(name, ())),
             certificate=config.folder.certificate(name),
             key=config.folder.key(name),
             request=config.folder.signing_request(name),

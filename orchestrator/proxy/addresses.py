@@ -5,6 +5,8 @@ from dataclasses import dataclass
 
 CLIENT = "client"
 GATEWAY = "gateway"
+OVERRIDES: dict[str, str] = {}
+"""The addresses at which this command reaches containers, by process name. They override cluster.yaml."""
 
 
 def split_address(address: str) -> tuple[str, int]:

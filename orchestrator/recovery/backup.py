@@ -53,13 +53,15 @@ from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.recovery.configuration import copy_configuration
-from orchestrator.recovery.destination import Destination
+from orchestrator.recovery.destination import Destination, discard
 from orchestrator.recovery.manifest import Backup, BackupError, Problem, find_backups, write_manifest
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.control import is_responding
 
 BEFORE_RESTORE = "before-restore-"
 """The prefix of the directory in state/ that keeps what a restore replaced. The Unix time in ns follows it."""
+NAME_FORMAT = "%Y-%m-%dT%H-%M-%SZ"
+"""The default name of a backup, which is its time in UTC."""
 
 _INCONSISTENT = "no backup was made, because the databases are inconsistent"
 _ATTEMPTS = 3
@@ -128,6 +130,17 @@ def take_backup(
             f" ({error.strerror or error}): check that disk, or choose another directory"
         ) from error
     return BackupResult(report, newest.path if newest and built else None, warnings)
+
+
+def delete_old_backups(folder: ClusterFolder, newest: Path, keep: int) -> None:
+    """Keep ``newest`` and the ``keep - 1`` latest backups beside it, and delete the others. Raises OSError.
+
+    Only authenticated backups of this cluster that have their default name are counted or deleted.
+    """
+    backups, _ = find_backups(newest.parent, require_backup_key(folder), folder.read_cluster_id())
+    older = [old.path for old in backups if old.path != newest and old.path.match("????-??-??T??-??-??Z")]
+    for path in older[keep - 1 :]:
+        discard(path)
 
 
 def announce_backup(config: ClusterConfig) -> None:

@@ -79,6 +79,12 @@ class Destination:
         _is_supported(fsync_directory, self._target.parent)
 
 
+def discard(backup: Path) -> None:
+    """Delete a backup. If that is interrupted, the remains are hidden, and the next backup deletes them."""
+    with _temporary_directory(backup.parent) as directory:
+        backup.rename(directory / backup.name)
+
+
 def _require_usable(target: Path) -> None:
     if target.is_symlink() or (target.exists() and (not target.is_dir() or any(target.iterdir()))):
         raise CommandError(f"{target} already exists and is not an empty directory: choose another directory")
