@@ -128,7 +128,6 @@ def recover(
     """
     from msgspec import to_builtins
 
-    from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
     from orchestrator.recovery.access import AccessChoice
     from orchestrator.recovery.recover import RecoveryOptions, recover_cluster, rehearse
 
@@ -137,10 +136,7 @@ def recover(
     ):
         raise click.UsageError("with BANK, only --reason, --by, --backup and --keys apply: omit the other options")
     reason = reason or ("rehearsal" if is_rehearsal or dry_run else "")
-    if not is_valid_justification(reason):
-        raise click.UsageError(f"--reason must be given, as one line of 1 to {JUSTIFICATION_MAX} characters")
-    if not is_user_name(actor):
-        raise click.UsageError("--by must be a valid user name")
+    require_attribution(actor, reason)
     if is_rehearsal and (dry_run or bank_files):
         raise click.UsageError("--rehearse uses none of the cluster's databases: omit --dry-run and --bank")
     options = RecoveryOptions(
@@ -162,17 +158,42 @@ def recover(
     if not is_rehearsal:
         require_here(ctx, folder, "on a new machine, pass --backup and --keys; to recover")
     result = (rehearse if is_rehearsal else recover_cluster)(folder, options)
+    lines = describe_recovery(result, dry_run=dry_run, unauthenticated=unauthenticated, is_rehearsal=is_rehearsal)
+    if result.recovered and not (is_rehearsal or dry_run):
+        lines += (
+            f"After `cluster up`, run `./start --recover` on the host of {name}, and then readmit the bank."
+            for name in result.banks
+            if name in options.bank_files
+        )
+        lines.append("Next: `cluster up`.")
     fields = to_builtins(result)
+    print_result(output, "\n".join(lines), **fields, recovered=result.recovered, is_exact=result.is_exact)
+
+
+def require_attribution(actor: str, reason: str) -> None:
+    """Raise `click.UsageError` unless the values of --by and --reason can be recorded."""
+    from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
+
+    if not is_valid_justification(reason):
+        raise click.UsageError(f"--reason must be given, as one line of 1 to {JUSTIFICATION_MAX} characters")
+    if not is_user_name(actor):
+        raise click.UsageError("--by must be a valid user name")
+
+
+def describe_recovery(
+    result: "RecoveryResult", *, dry_run: bool, unauthenticated: bool, is_rehearsal: bool = False
+) -> list[str]:
+    """Return the sentences that report a recovery, and what the operator must still do."""
+    from msgspec import to_builtins
+
     lines = list(_summary(result, is_rehearsal=is_rehearsal, dry_run=dry_run))
-    if unauthenticated:
+    if unauthenticated and GATEWAY in result.databases:
         lines.append(f"Check that you know all of these operators: {', '.join(result.operators) or 'none'}.")
     if result.gateway and result.gateway.uncertain and (is_rehearsal or dry_run):
         lines.append(result.gateway.uncertain.describe())
     elif result.gateway:
-        lines += _gateway_recovery_notes(fields["gateway"])
-    if not (is_rehearsal or dry_run):
-        lines += _next_steps(result, options.bank_files)
-    print_result(output, "\n".join(lines), **fields, recovered=result.recovered, is_exact=result.is_exact)
+        lines += _gateway_recovery_notes(to_builtins(result.gateway))
+    return lines if is_rehearsal or dry_run else [*lines, *_next_steps(result)]
 
 
 def _recover_bank(
@@ -207,6 +228,8 @@ def _summary(result: "RecoveryResult", *, is_rehearsal: bool, dry_run: bool) -> 
         yield f"The rehearsal recovered {history} and passed {audit} in {result.duration_s:,.1f} s."
         if not result.backup:
             yield "warning: no backup was tested: take one, or pass the directory of your backups with --backup"
+    elif GATEWAY not in result.databases:
+        yield f"Recovered {names}." if names and not dry_run else "Nothing was changed."
     elif not names:
         yield f"There is nothing to recover: the databases are current, and passed {audit}."
     else:
@@ -217,12 +240,10 @@ def _summary(result: "RecoveryResult", *, is_rehearsal: bool, dry_run: bool) -> 
         yield f"{counts} come from the banks' ledgers."
 
 
-def _next_steps(result: "RecoveryResult", bank_files: Mapping[str, Path]) -> Iterator[str]:
+def _next_steps(result: "RecoveryResult") -> Iterator[str]:
     steps = result.databases
     for bank, rolled in result.banks.items():
         yield from rolled.next_steps(bank)
-        if bank in bank_files:
-            yield f"After `cluster up`, run `./start --recover` on the host of {bank}, and then readmit the bank."
     if API in result.recovered:
         yield "Any webhook endpoints that were created after the backup are lost."
         if result.disabled_webhooks:
@@ -230,7 +251,7 @@ def _next_steps(result: "RecoveryResult", bank_files: Mapping[str, Path]) -> Ite
             yield f"The recovery has disabled {endpoints} from the backup: ask each owner to check and enable it."
     elif API in steps and steps[API].state == "missing" and result.gateway:
         yield "No backup contains the API's database, so users must register their webhook endpoints again."
-    elif API in steps and steps[GATEWAY].state == "stale":
+    elif API in steps and result.gateway and steps[GATEWAY].state == "stale":
         yield (
             "The API's database was kept. If it is an old copy too, it may contain webhook endpoints or secrets"
             " that were withdrawn: move it away, and repeat this command."
@@ -240,8 +261,6 @@ def _next_steps(result: "RecoveryResult", bank_files: Mapping[str, Path]) -> Ite
     yield from (
         f"The previous data of {name} is in {step.previous}." for name, step in steps.items() if step.previous
     )
-    if result.recovered:
-        yield "Next: `cluster up`."
 
 
 def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
@@ -252,7 +271,7 @@ def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
     )
     yield from (f"unknown: {payment}" for payment in result["unknown"])
     if result["unknown"]:
-        yield "Unknown payments stay in doubt: run `cluster up`, then `cluster indoubt ls` and `resolve`."
+        yield "Unknown payments stay in doubt: start the cluster, then run `cluster indoubt ls` and `resolve`."
 
 
 def _lossy_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:

@@ -17,7 +17,7 @@ def recovery_arguments(
     if node in config.banks:
         return [*arguments, "--recover"]
     module = arguments.index("-m") + 1
-    job = ["orchestrator.recovery.job", node, "--backup", str(backups), "--backup-key", str(backup_key)]
+    job = ["orchestrator.cli.recovery_job", node, "--backup", str(backups), "--backup-key", str(backup_key)]
     if node == GATEWAY:
         job += ["--banks", ",".join(config.banks), "--replicas", str(len(config.members_of(GATEWAY)))]
     return [*arguments[:module], *job, *arguments[module + 1 :]]

@@ -244,15 +244,14 @@ def audit_stopped(
         return audit_commit_logs(report, config, is_running=False)
 
 
-def refuse_stale_files(config: ClusterConfig, *, needs_logs: bool = False) -> None:
+def refuse_stale_files(config: ClusterConfig) -> None:
     """Raise `CommandError` if the nodes are deployed and the local files are therefore out of date."""
-    needs_files = needs_logs or any(node.database in ("", SUPERVISED) for node in config.stores.values())
+    needs_files = any(node.database in ("", SUPERVISED) for node in config.stores.values())
     if config.deployment and needs_files:
         raise CommandError(
             f"the nodes are deployed, so the files in {config.folder.root} are out of date: (1) stop the nodes;"
             " (2) copy their database files, if any, into state/ and each commit log into commit-log/REPLICA;"
-            f" (3) delete state/{config.folder.deployment_marker.name}; (4) repeat this command; (5) move all"
-            " databases back, because recovering one node also changes the other databases; (6) export the"
+            f" (3) delete state/{config.folder.deployment_marker.name}; (4) repeat this command; (5) export the"
             " deployment again"
         )
 

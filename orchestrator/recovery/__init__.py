@@ -6,6 +6,7 @@ replaces. These modules are the commands:
 backup          copies the previous backup, and adds the newer records
 recover         rolls copies of the lost databases forward from the commit log, or rehearses that
 online          recovers one bank from the running gateway, and readmits that bank
+in_place        recovers a deployed gateway or HTTP API on its own volumes
 restore         returns all databases to a backup
 migrate         moves a database from SQLite to PostgreSQL
 

@@ -96,6 +96,12 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     """The modification time of users.json, or 0. A file that predates the last apply contains no new edits."""
     remote_banks: Sequence[str] = ()
     """The banks whose databases are files on other hosts, and cannot be read."""
+    ledgers_advice: str = (
+        "stop each of these banks, copy its state/NAME.db (and the -wal file, if it exists) to this host, and pass"
+        " --bank NAME FILE"
+    )
+    waives_ledgers: bool = False
+    """Whether the operator gives up any payments that only the ``remote_banks`` have recorded."""
     time_zone: tzinfo = UTC
     dry_run: bool = False
     """Whether to report the result without changing anything. A dry run does not require ``choice``."""
@@ -294,11 +300,10 @@ async def _finish(
 ) -> GatewayRecoveryResult:
     """Deal with the missing history if there is any ``doubt``, and set the position of the new database."""
     heads, position, now_us = order.heads, start.position, time.time_ns() // 1000
-    if order.remote_banks and (doubt or not heads.are_from_this_boot):
+    if order.remote_banks and not order.waives_ledgers and (doubt or not heads.are_from_this_boot):
         raise RecoveryError(
             f"the commit log may lack decisions, because {doubt or 'the machine has restarted'}. The recovery"
-            f" therefore needs the ledgers of {', '.join(order.remote_banks)}: stop each of these banks, copy its"
-            " state/NAME.db (and the -wal file, if it exists) to this host, and pass --bank NAME FILE"
+            f" therefore needs the ledgers of {', '.join(order.remote_banks)}: {order.ledgers_advice}"
         )
     result = GatewayRecoveryResult(
         commit_log=str(start.log.folder) if start.log else None,

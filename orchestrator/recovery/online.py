@@ -47,7 +47,7 @@ def recover_bank(config: ClusterConfig, bank: str, options: RecoveryOptions) -> 
         _rebuild(config, bank, options)
     elif problem := query_banks(config, AdminClient.status, [bank])[1].get(bank):
         has_script = not config.deployment or config.deployment.target == "supervisor"
-        command = "`./start --recover` in its directory" if has_script else "its command with `--recover`"
+        command = "`./start --recover` in its directory" if has_script else "its recovery job"
         raise CommandError(
             f"{bank} cannot be readmitted yet, because {problem}. On its host, run {command}, and then start the"
             " bank as usual. Then repeat this command"

@@ -22,7 +22,7 @@ from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import API, MANIFEST, ClusterFolder
-from orchestrator.ops.audit import refuse_stale_files, require_known_banks
+from orchestrator.ops.audit import require_known_banks
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.clients import recover_outbox, recover_webhooks
@@ -55,6 +55,11 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
     """Recover every database of a stopped cluster that needs it. Raises `CommandError` and `DatabaseError`."""
     if (folder.root / MANIFEST).exists():
         raise CommandError(f"{folder.root} is a backup: run this command elsewhere, and pass it with --backup")
+    if folder.read_deployment():
+        raise CommandError(
+            f"the nodes are deployed, so the files in {folder.root} are out of date: run the export's recovery"
+            " jobs, as docs/how-to/recovery.md describes. To readmit a bank after its job, pass the bank's name"
+        )
     advice = "run `cluster recover BANK` to recover one bank while the others pay, or run `cluster down` first"
     with stopped(folder, advice), _scratch(folder) as scratch:
         filled, order = _prepare(folder, options, scratch if options.dry_run else None)
@@ -63,7 +68,6 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
             for note in filled.notes:  # If the command stops below, its repetition does not produce them again.
                 options.announce(note)
             refuse_foreign_commit_logs(config, folder)
-        refuse_stale_files(config, needs_logs=True)
         locations = {node: options.bank_files.get(node) or config.database(node, folder) for node in config.stores}
         remote = [
             bank for bank in config.remote_banks if not (bank in options.bank_files or config.banks[bank].database)

@@ -9,7 +9,7 @@ This module does not depend on any particular feature of the gateway. It answers
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from functools import partial
@@ -30,6 +30,7 @@ from nodes.storage.commit_log import (
     NO_SERIAL,
     Commit,
     Fault,
+    Head,
     LogDamaged,
     advance,
     find_timeline,
@@ -69,10 +70,17 @@ class Heads:
     been the last leader. ``key`` authenticates the head files and the logs, and is None or empty if it is lost.
     ``unauthenticated`` also admits files that the key does not authenticate, but those never overrule authentic
     files. Create this object before reading a log that is still being written.
+
+    ``reported`` contains the head files of the replicas whose logs cannot be read here, by replica.
     """
 
     def __init__(
-        self, locations: Sequence[LogLocation], key: bytes | None, *, unauthenticated: bool = False
+        self,
+        locations: Sequence[LogLocation],
+        key: bytes | None,
+        *,
+        unauthenticated: bool = False,
+        reported: Mapping[str, Sequence[Head]] = {},
     ) -> None:
         self.locations, self.key, self.admits_unauthenticated = locations, key or b"", unauthenticated
         self.are_authenticated = not unauthenticated or any(
@@ -81,6 +89,9 @@ class Heads:
         self._found = {
             location: read_heads(location, self.key if self.are_authenticated else None) for location in locations
         }
+        for replica, heads in reported.items():
+            remote = LogLocation(Path(replica), Path(replica))
+            self._found[remote] = dict(zip(remote.head_files, heads, strict=False))
         self._heads = {path: head for heads in self._found.values() for path, head in heads.items()}
         self.timeline = max((head.position.timeline for head in self._heads.values()), default=0)
         self.epoch = max((head.position.epoch for head in self._heads.values()), default=0)

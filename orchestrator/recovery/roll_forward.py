@@ -102,13 +102,16 @@ class RecoveryResult(Struct, kw_only=True):
         return not (self.gateway and self.gateway.uncertain)
 
 
-async def recover_databases(databases: Mapping[str, Database], order: RecoveryOrder) -> RecoveryResult:
-    """Replace those of the nodes' ``databases`` that are missing, stale or damaged.
+async def recover_databases(
+    databases: Mapping[str, Database], order: RecoveryOrder, known_losses: Mapping[str, Step] = {}
+) -> RecoveryResult:
+    """Replace those of the nodes' ``databases`` that are missing, stale, damaged or among the ``known_losses``.
 
     Raises `RecoveryError` or `BackupError` if that is impossible, `DatabaseError` if a database cannot be used,
     `LogDamaged` if the commit log changes meanwhile, and OSError.
     """
     lost = {node: step for node, database in databases.items() if (step := await find_loss(node, database))}
+    lost |= known_losses
     backups = list(order.backups)
     while True:  # Each failed attempt rules out one copy.
         try:
