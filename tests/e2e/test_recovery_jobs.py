@@ -1,0 +1,180 @@
+"""The exported recovery jobs, as plain processes whose volumes are directories."""
+
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+import yaml
+
+from nodes.common.process import EXIT_RECOVER
+from orchestrator.config.cluster_yaml import ReplicaConfig, load_config
+from orchestrator.config.paths import Deployment
+from orchestrator.config.ports import reserve_port
+from orchestrator.deploy.processes import describe_process, prepare_sources, relocate, write_export
+from orchestrator.deploy.recovery import recovery_arguments
+from orchestrator.ops.admin_client import connect_member
+from orchestrator.ops.certificates import ask_processes
+from orchestrator.ops.export import mark_deployed
+from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+BANKS = ("HDFC", "ICICI")
+
+
+class Deployed(RunningCluster):
+    def __init__(self, root):
+        super().__init__(root / "cluster", has_sbi=False)
+        self.root, self.children = root, {}
+        self.settings = yaml.safe_load((self.folder / "cluster.yaml").read_text())
+        self.settings |= {"allow_demo_passwords": True, "second_approver": False, "require_staff_passkeys": False}
+
+    def export(self):
+        (self.folder / "cluster.yaml").write_text(yaml.safe_dump(self.settings))
+        prepare_sources(config := load_config(self.folder / "cluster.yaml"))
+        mark_deployed(config.folder, Deployment("systemd"))
+        self.config = load_config(config.folder.config)
+        config = relocate(config, lambda member: ReplicaConfig.model_construct(**dict(member.config)))
+        members = config.members + config.web_members
+        self.processes = {member.name: describe_process(config, member, member.name) for member in members}
+        for name, process in self.processes.items():
+            write_export(self.root / "etc/interbank" / name, process.files)
+
+    def arguments(self, name):
+        (self.root / "var/lib/interbank" / name).mkdir(parents=True, exist_ok=True)
+        return [re.sub("^(?=/(etc|var/lib)/)", str(self.root), word) for word in self.processes[name].arguments]
+
+    def spawn(self, name):
+        command = [sys.executable, *self.arguments(name)]
+        self.children[name] = subprocess.Popen(command, env=environment(), stdout=subprocess.DEVNULL)
+        return self.children[name]
+
+    def start(self, *names):
+        for name in names:
+            self.spawn(name)
+        wait_until(
+            lambda: all(found.certificate for found in ask_processes(self.config) if found.member.name in names),
+            f"{names} listen",
+        )
+
+    def stop(self, *names):
+        for name in names:
+            self.children[name].kill()
+            self.children.pop(name).wait()
+
+    def job(self, name, options="", expect=0):
+        node, backups = self.processes[name].member.node, (self.folder / "backups", self.config.folder.backup_key)
+        done = subprocess.run(
+            [sys.executable, *recovery_arguments(self.config, node, self.arguments(name), *backups)],
+            env=environment() | {"RECOVER_OPTIONS": options},
+            capture_output=True,
+            text=True,
+            timeout=DEADLINE_S,
+            check=False,
+        )
+        assert (done.returncode, "Traceback" in done.stderr) == (expect, False), done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    def status(self, name):
+        with connect_member(self.config, self.processes[name].member) as node:
+            return node.status()
+
+    def pay(self):
+        wait_until(lambda: all(self.status(bank).is_ready for bank in BANKS), "the banks")
+        return self.shell("alice", "pay bob@HDFC 1 from ICICI")
+
+    def assert_bob_has(self, amount):
+        assert amount in self.shell("bob", "balance HDFC")
+        assert self.report("audit")["is_clean"]
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    cluster = Deployed(tmp_path)
+    yield cluster
+    cluster.stop(*cluster.children)
+
+
+def test_the_jobs_lose_no_payment_and_no_revocation_with_all_data_volumes(cluster):
+    cluster.settings |= {"api": {"address": f"localhost:{reserve_port()}"}, "clients": ["till"]}
+    cluster.export()
+    cluster.start(*cluster.processes)
+    cluster.run("apply")
+    cluster.pay()
+    cluster.run("backup")
+    cluster.run("certs", "rotate", "gateway", "HDFC", "--revoke")
+    cluster.run("certs", "revoke", "till")
+    revoked = dict(cluster.status("gateway").certificate.revoked)
+    cluster.pay()
+    for name in ("gateway", "api"):
+        assert "is running" in cluster.job(name, expect=1)
+
+    cluster.stop(*cluster.children)
+    shutil.rmtree(cluster.root / "var/lib/interbank")
+    assert cluster.spawn("gateway").wait(DEADLINE_S) == EXIT_RECOVER
+    assert "bank/HDFC" in cluster.job("gateway", expect=1)
+    cluster.export()
+    cluster.job("gateway", "--reason 'disk lost'")
+    cluster.job("api")
+    assert (cluster.root / "var/lib/interbank/api/api.db").exists()
+    cluster.start("gateway", "api")
+    for bank in BANKS:
+        cluster.job(bank)
+        cluster.start(bank)
+        cluster.run("recover", bank, "--reason", "disk lost")
+    cluster.pay()
+    cluster.assert_bob_has("3,003.00")
+    assert [dict(cluster.status(name).certificate.revoked) for name in ("gateway", *BANKS)] == [revoked] * 3
+
+
+def test_without_its_log_the_gateway_takes_the_payments_after_the_backup_from_the_ledgers(cluster):
+    cluster.export()
+    cluster.start(*cluster.processes)
+    cluster.run("apply")
+    cluster.pay()
+    cluster.run("backup")
+    cluster.pay()
+    cluster.stop(*cluster.children)
+    for volume in cluster.root.glob("var/lib/*/gateway"):
+        shutil.rmtree(volume)
+    cluster.start("gateway")
+    wait_until(lambda: cluster.status("gateway").is_ready, "an empty gateway")
+    cluster.stop("gateway")
+
+    ledgers = " ".join(f"--bank {bank} {cluster.root}/var/lib/interbank/{bank}/{bank}.db" for bank in BANKS)
+    assert "--uncertain-access" in cluster.job("gateway", ledgers, expect=1)
+    cluster.job("gateway", f"{ledgers} --uncertain-access keep")
+    cluster.start(*cluster.processes)
+    cluster.pay()
+    cluster.assert_bob_has("3,003.00")
+
+
+def test_only_the_replica_with_the_longest_log_recovers_the_shared_database(cluster, postgres):
+    def export_with_empty_database():
+        location = postgres.create_database()
+        cluster.settings["gateway"] |= {"database": location.url, "password_file": str(location.password_file)}
+        cluster.export()
+
+    gateway = cluster.settings["gateway"]
+    gateway |= {"replicas": [gateway.pop("address"), f"localhost:{reserve_port()}"], "lease_duration": "5s"}
+    export_with_empty_database()
+    cluster.start("gateway-2", *BANKS)
+    cluster.run("apply")
+    cluster.pay()
+    cluster.start("gateway-1")
+    wait_until(lambda: list(cluster.root.glob("var/lib/*/gateway-1/[0-9]*.log")), "the follower's log")
+    cluster.stop("gateway-1")
+    cluster.pay()
+    cluster.stop("gateway-2")
+    export_with_empty_database()
+
+    leader = cluster.job("gateway-2", expect=1).splitlines()[-1]
+    cluster.job("gateway-2", leader, expect=1)
+    follower = cluster.job("gateway-1", leader, expect=1).splitlines()[-1]
+    cluster.job("gateway-2", follower)
+    cluster.start("gateway-1", "gateway-2")
+    cluster.pay()
+    cluster.assert_bob_has("3,003.00")
