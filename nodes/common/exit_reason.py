@@ -6,10 +6,12 @@ shutdown, and it is lost if the disk is full.
 
 import os
 from contextlib import suppress
+from textwrap import indent
 
 import click
 
 from nodes.common.errors import print_error
+from nodes.common.journal import PRIORITY_PREFIXES, is_journal
 
 REASON_MAX_BYTES = 4096
 """An empty pipe has room for this much, so the write never blocks."""
@@ -38,7 +40,7 @@ exit_reason_option = click.option(
 
 def report_exit(reason: str) -> None:
     """Print why this process is about to exit, and send the first such reason to the supervisor, if any."""
-    print_error(reason)
+    print_error(indent(reason, PRIORITY_PREFIXES["error"]) if is_journal(2) else reason)
     if _pipes:
         with suppress(OSError):
             os.write(_pipes.pop(), reason.encode()[:REASON_MAX_BYTES])

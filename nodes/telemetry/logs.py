@@ -27,6 +27,7 @@ from structlog.typing import EventDict, FilteringBoundLogger, Processor
 from interbank.api_key_format import redact_api_keys
 from interbank.names import Identity
 from interbank.v1 import access_pb2
+from nodes.common.journal import PRIORITY_PREFIXES, is_journal
 from nodes.core.models import Contradiction
 from nodes.core.validation import format_payment_id
 from nodes.telemetry.log_file import LogFile
@@ -45,17 +46,18 @@ _ENCODER = msgspec.json.Encoder(enc_hook=str)
 
 def open_event_log(path: Path, node: str) -> EventLog:
     """Return the log of ``node``, which writes to a rotating file or to `STDOUT`. Raises `ConfigError`."""
-    return event_log(cast(BinaryIO, LogStream(sys.stdout.fileno()) if path == STDOUT else LogFile(path))).bind(
-        node=node
-    )
+    if path != STDOUT:
+        return event_log(cast(BinaryIO, LogFile(path))).bind(node=node)
+    stdout = sys.stdout.fileno()
+    return event_log(cast(BinaryIO, LogStream(stdout)), for_journal=is_journal(stdout)).bind(node=node)
 
 
-def event_log(file: BinaryIO) -> EventLog:
-    """Return a log that writes to ``file``."""
+def event_log(file: BinaryIO, *, for_journal: bool = False) -> EventLog:
+    """Return a log that writes to ``file``. For the journal, each line begins with its priority."""
     processors: list[Processor] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
-        _render,
+        _render_for_journal if for_journal else _render,
     ]
     logger = structlog.wrap_logger(
         structlog.BytesLogger(file), processors, structlog.make_filtering_bound_logger(logging.INFO)
@@ -72,6 +74,10 @@ def _render(_logger: object, _level: str, event: EventDict) -> bytes:
         if encoded.isascii():
             return encoded
     return json.dumps(event, default=str, separators=(",", ":")).encode()
+
+
+def _render_for_journal(logger: object, level: str, event: EventDict) -> bytes:
+    return PRIORITY_PREFIXES[event["level"]].encode() + _render(logger, level, event)
 
 
 @lru_cache(maxsize=64)  # all decisions of a batch have the same time
