@@ -67,7 +67,8 @@ def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFol
 
     DIR is the output directory, and defaults to ./systemd. It receives a subdirectory for each node or replica,
     with the unit and the files that the unit needs, including private keys. Copy each subdirectory to the node's
-    host, and run its `install` script there as root.
+    host, and run its `install` script there as root. Then run DIR/install as root on this host, to load the users
+    and to schedule backups and certificate renewal.
 
     \b
     Examples:
@@ -75,7 +76,10 @@ def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFol
     """
     from orchestrator.deploy.systemd import export_systemd
 
-    advice = "Copy each of its subdirectories to that node's host, and run its `install` script there as root."
+    advice = (
+        "Copy each of its subdirectories to that node's host, and run its `install` script there as root."
+        " Then run the export's own `install` script as root on this host."
+    )
     _deploy(partial(export_systemd, python=python), folder, target or Path("systemd"), output, advice)
 
 

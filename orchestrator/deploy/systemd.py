@@ -3,18 +3,23 @@
 import json
 import os
 import re
+import shlex
 from pathlib import Path
 
 from nodes.common.process import EXIT_CONFIG, EXIT_RECOVER, EXIT_TEMPFAIL
 from orchestrator.config.cluster_yaml import ClusterConfig, ReplicaConfig
+from orchestrator.config.paths import API
 from orchestrator.deploy.checks import (
     NOT_SUPERVISED,
     reject_databases,
     reject_ledgers,
     select_for_firewall,
 )
+from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS
 from orchestrator.deploy.processes import (
+    BACKUPS_PATH,
     Files,
+    Process,
     describe_process,
     monitoring_files,
     prepare_sources,
@@ -22,14 +27,18 @@ from orchestrator.deploy.processes import (
     render,
     write_export,
 )
+from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
+from orchestrator.pki.hmac_keys import require_hmac_key
+from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.planner import renewal_command
+from orchestrator.supervisor.process import module_command
 
 _USER_NAME_MAX = 31
 
 
 def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
-    """Write a directory for each process, with its unit, its files and a script that installs them."""
+    """Write a directory for each process, and the units that run commands in the cluster directory."""
     reject_databases(config, NOT_SUPERVISED)
     reject_ledgers(config, in_containers=False)
     firewalls = {
@@ -37,6 +46,7 @@ def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
         for member in select_for_firewall(config, config.members)
     }
     prepare_sources(config)
+    require_hmac_key(config.folder, config.folder.backup_key)
     config = relocate(config, lambda member: ReplicaConfig.model_construct(**dict(member.config)))
     files: Files = {}
     targets = []
@@ -44,37 +54,83 @@ def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
         process = describe_process(config, member, member.name.lower())
         if member.name in firewalls:
             process.files[FIREWALL_SCRIPT] = firewalls[member.name]
-        context = {
-            "firewall": member.name in firewalls and process.files_path / FIREWALL_SCRIPT,
-            "config": config,
-            "process": process,
-            "unit": f"interbank-{process.name}.service",
-            "user": f"interbank-{process.name}"[:_USER_NAME_MAX],
-            "command": " ".join(map(_quote_for_systemd, [python, *process.arguments])),
-            "is_port_privileged": process.port < 1024,
-        }
-        files[f"{process.name}/{context['unit']}"] = render(
-            "node.service",
-            EXIT_CONFIG=EXIT_CONFIG,
-            EXIT_RECOVER=EXIT_RECOVER,
-            EXIT_TEMPFAIL=EXIT_TEMPFAIL,
-            **context,
-        )
-        files[f"{process.name}/install"] = render("install", **context)
-        files |= {f"{process.name}/files/{name}": content for name, content in process.files.items()}
+        directory = _process_directory(config, process, python)
+        files |= {f"{process.name}/{name}": content for name, content in directory.items()}
         if monitoring := member.config.monitoring:
             host = member.config.address.rpartition(":")[0]
             targets.append(re.sub(r"^(0\.0\.0\.0|\[::\])", host, monitoring))
-    write_export(target, files | monitoring_files(config, targets) | renewal_timer(config))
+    write_export(target, files | monitoring_files(config, targets) | _operator_units(config))
+
+
+def _process_directory(config: ClusterConfig, process: Process, python: str) -> Files:
+    """Return a process's unit, the unit that recovers its database, its files, and a script that installs them."""
+    node, unit = process.member.node, f"interbank-{process.name}.service"
+    backup_key = process.files_path / config.folder.backup_key.name
+    writable = filter(None, [process.data_path, process.commit_log_path])
+    context = {
+        "config": config,
+        "process": process,
+        "unit": unit,
+        "user": f"interbank-{process.name}"[:_USER_NAME_MAX],
+        "state_directories": [path.relative_to("/var/lib") for path in writable],
+        "firewall": FIREWALL_SCRIPT in process.files and process.files_path / FIREWALL_SCRIPT,
+        "backup_key": node in (GATEWAY, API) and backup_key,
+    }
+    files = {f"files/{name}": content for name, content in process.files.items()}
+    files["install"] = render("install", python=shlex.quote(python), **context)
+    files[unit] = render(
+        "node.service",
+        command=_command_line(python, *process.arguments),
+        EXIT_CONFIG=EXIT_CONFIG,
+        EXIT_RECOVER=EXIT_RECOVER,
+        EXIT_TEMPFAIL=EXIT_TEMPFAIL,
+        **context,
+    )
+    if node in config.stores:
+        arguments = recovery_arguments(config, node, process.arguments, BACKUPS_PATH, backup_key)
+        files[f"interbank-recover@{process.name}.service"] = render(
+            "recover.service", command=_command_line(python, *arguments), BACKUPS_PATH=BACKUPS_PATH, **context
+        )
+    if context["backup_key"]:
+        files[backup_key.name] = config.folder.backup_key.read_bytes()
+    if context["firewall"]:
+        files["nftables.conf"] = render("nftables.conf")
+    return files
+
+
+def _operator_units(config: ClusterConfig) -> Files:
+    """Return the units that run in the cluster directory, so that no node's host needs the operator's key."""
+    files = renewal_timer(config)
+    for name, purpose, arguments in (
+        ("backup", "Back up", BACKUP_ARGUMENTS),
+        ("first-start", "Load the first users and banks of", FIRST_START_ARGUMENTS),
+    ):
+        files[f"interbank-{name}.service"] = render(
+            "command.service",
+            config=config,
+            purpose=purpose,
+            command=_command_line(
+                *module_command("orchestrator"), *arguments, "--file", str(config.folder.config)
+            ),
+            user=os.getuid(),
+            BACKUPS_PATH=BACKUPS_PATH,
+        )
+    files["interbank-backup.timer"] = render("backup.timer", config=config)
+    files["install"] = render("install-timers", config=config)
+    return files
 
 
 def renewal_timer(config: ClusterConfig) -> Files:
     """Return the units that run `cluster certs renew` in the cluster's folder, where the CA's key is."""
-    command = " ".join(map(_quote_for_systemd, renewal_command(config.folder)))
+    command = _command_line(*renewal_command(config.folder))
     return {
         f"interbank-renewal.{kind}": render(f"renewal.{kind}", config=config, command=command, user=os.getuid())
         for kind in ("service", "timer")
     }
+
+
+def _command_line(*arguments: str) -> str:
+    return " ".join(map(_quote_for_systemd, arguments))
 
 
 def _quote_for_systemd(argument: str) -> str:
