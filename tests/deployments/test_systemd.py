@@ -32,6 +32,13 @@ class Site:
     def follow(self, heading, *blocks, **options):
         return GUIDE.run(self.operator, heading, *blocks, cwd=DIRECTORY, **options)
 
+    def set_up_ssh(self):
+        key = self.operator.run("test -e .ssh/id_ed25519 || ssh-keygen -qN '' -f .ssh/id_ed25519; cat .ssh/*.pub")
+        for host in (self.gateway, self.banks):
+            host.write("/root/.ssh/authorized_keys", key)
+            host.run("systemctl enable --now ssh")
+            self.operator.run(f"ssh-keyscan {host.name} >> .ssh/known_hosts")
+
     def create_cluster(self, release, settings=""):
         """Remove any earlier cluster, and prepare a cluster directory with the guide's cluster.yaml."""
         for host in self.hosts:
@@ -40,7 +47,7 @@ class Site:
                 rm -rf {DIRECTORY} /etc/interbank /var/lib/interbank* /etc/systemd/system/{{,*/}}interbank*
             """)
             host.install(release)
-            host.start_ssh()
+        self.set_up_ssh()
         self.operator.run(f"cluster init {DIRECTORY} && ln -sf /opt/interbank/cluster {DIRECTORY}")
         (addresses,) = GUIDE.blocks("Install", "yaml")
         self.operator.write(f"{DIRECTORY}/cluster.yaml", f"{addresses}\nallow_demo_passwords: true\n{settings}")
