@@ -118,8 +118,8 @@ def compose(*, target: Path | None, image: str, output: str, folder: ClusterFold
 def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, folder: ClusterFolder) -> None:
     """Generate Kubernetes manifests that run the cluster.
 
-    DIR is the output directory, and defaults to ./kubernetes. The manifests contain private keys. After you have
-    deployed them, run `cluster apply` to load the users and banks into the gateway.
+    DIR is the output directory, and defaults to ./kubernetes. The manifests contain private keys. Deploy them with
+    `kubectl apply --server-side -k DIR`, or through a copy of the overlay in DIR/example.
 
     \b
     Examples:
@@ -131,7 +131,7 @@ def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, 
         raise click.UsageError(
             "--namespace must be 1 to 63 characters from a-z, 0-9 and -, and must not begin or end with a hyphen"
         )
-    advice = "Run `kubectl apply --server-side -f namespace.yaml -f secrets.yaml -f nodes.yaml` there."
+    advice = "Run `kubectl apply --server-side -k .` there."
     write = partial(export_kubernetes, image=image, namespace=namespace)
     _deploy(write, folder, target or Path("kubernetes"), output, advice)
 
