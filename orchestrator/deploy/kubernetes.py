@@ -9,7 +9,14 @@ import yaml
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import CONSOLE
 from orchestrator.deploy.checks import NOT_LOOPBACK, NOT_SUPERVISED, reject_databases, reject_ledgers
-from orchestrator.deploy.containers import CONTAINER, GRPC_PORT, WEB_PORTS, containerize, prepare_containers, scrape
+from orchestrator.deploy.containers import (
+    CONTAINER,
+    GRPC_PORT,
+    WEB_PORTS,
+    containerize,
+    prepare_containers,
+    scrape,
+)
 from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS, operator_files
 from orchestrator.deploy.processes import BACKUPS_PATH, Files, Process, describe_process, render, write_export
 from orchestrator.deploy.recovery import recovery_arguments

@@ -31,7 +31,7 @@ from orchestrator.config.cluster_yaml import (
 )
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
-from orchestrator.config.paths import API, COMMIT_LOG, CONFIG_NAME, CONSOLE, WEB, Deployment
+from orchestrator.config.paths import API, COMMIT_LOG, CONSOLE, WEB
 from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
 from orchestrator.ops.export import require_private
@@ -55,7 +55,6 @@ for pair in [renewed], given:
     except OSError as e: error = e
 sys.exit(error)"""
 """The readiness probe. It tries both certificates that the process may have, since either may have expired."""
-_WEB_LIVENESS_PROBE = "import ssl, sys; ssl.get_server_certificate(('127.0.0.1', int(sys.argv[1])))"
 _TEMPLATES = jinja2.Environment(  # noqa: S701 - not HTML
     loader=jinja2.PackageLoader(__package__),
     undefined=jinja2.StrictUndefined,
@@ -91,10 +90,7 @@ class Process:
 
     @property
     def web_probe(self) -> list[str]:
-        """A command that requests /readyz from the API or the console. Empty for other processes.
-
-        An HTTP probe would not work, because a kubelet has no client certificate.
-        """
+        """A command that requests /readyz from the API or the console. Empty for other processes."""
         if self.member.node not in WEB:
             return []
         flags = "--ca", "--certificate-store", "--certificate", "--key"
@@ -109,14 +105,6 @@ class Process:
             f"{store}/{RENEWED_NAME}",
             *pair,
         ]
-
-    @property
-    def web_liveness_probe(self) -> list[str]:
-        """A command that performs a TLS handshake, which succeeds only if the process's event loop works.
-
-        The command does not verify the certificate, because restarting the process would not renew it.
-        """
-        return ["python", "-S", "-c", _WEB_LIVENESS_PROBE, str(self.port)]
 
 
 def prepare_sources(config: ClusterConfig, *, is_quiet: bool = False) -> None:
@@ -267,17 +255,6 @@ def _web_section(section: ApiConfig | ConsoleConfig) -> dict[str, object]:
     """Return the address of each process, without the load balancer, which would pick one of them."""
     replicas = [each.address for each in section.replicas]
     return {"replicas": replicas} if replicas else {"address": section.address}
-
-
-def renewal_folder(config: ClusterConfig) -> dict[Path, str]:
-    """Return the files of the operator's directory for the renewal job in Kubernetes. They contain no key."""
-    folder, settings = config.folder, yaml.safe_load(_console_yaml(config))
-    if config.console:
-        settings[CONSOLE] = _web_section(config.console)
-    files = {path: path.read_text() for path in (folder.ca_certificate, folder.revoked)}
-    files[folder.root / CONFIG_NAME] = yaml.safe_dump(settings, sort_keys=False)
-    files[folder.deployment_marker] = json.dumps(Deployment("kubernetes", is_operator_copy=True)._asdict())
-    return {path.relative_to(folder.root): content for path, content in files.items()}
 
 
 def render(template: str, **context: object) -> bytes:

@@ -3,8 +3,6 @@
 import json
 import socket
 import ssl
-import subprocess
-import sys
 import time
 from datetime import timedelta
 
@@ -13,7 +11,6 @@ import pytest
 
 from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.deploy.processes import Process
 from orchestrator.ops.status import NEEDS_ATTENTION
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
@@ -137,9 +134,8 @@ def test_processes_whose_certificates_expire_say_so_and_recover_without_a_restar
     assert response.status_code == 503
     assert response.json()["not_ready_reason"]
     for member in config.web_members:  # Kubernetes would not restart them either
-        subprocess.run(
-            [sys.executable, *Process(member, [], {}, None, None, []).web_liveness_probe[1:]], check=True
-        )
+        url = config.web[member.node].url_at(member.config.address)
+        assert httpx.get(f"{url}/livez", verify=False, trust_env=False, timeout=DEADLINE_S).status_code == 200
     wait_until(
         lambda: not all_expired() or time.monotonic() > hung_at_s, "the time in which a node counts as hung"
     )
