@@ -91,16 +91,16 @@ def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFol
 def compose(*, target: Path | None, image: str, output: str, folder: ClusterFolder) -> None:
     """Generate a Docker Compose project that runs the cluster.
 
-    DIR is the output directory, and defaults to ./compose. The project contains private keys. After you have
-    started it, run `cluster apply` to load the users and banks into the gateway.
+    DIR is the output directory, and defaults to ./compose. The project contains private keys. Besides the nodes,
+    it has services that take a daily backup, run `cluster` commands and recover a lost database.
 
     \b
     Examples:
-      cluster export compose && cd compose && docker compose up --detach
+      cluster export compose && cd compose && docker compose up --detach --wait
     """
     from orchestrator.deploy.compose import export_compose
 
-    advice = "Run `docker compose up --detach` there."
+    advice = "Run `docker compose up --detach --wait` there."
     _deploy(partial(export_compose, image=image), folder, target or Path("compose"), output, advice)
 
 

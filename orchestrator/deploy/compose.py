@@ -3,7 +3,9 @@
 import os
 import re
 import secrets
-from pathlib import Path
+import shlex
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
 
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
 from orchestrator.config.files import atomic_write
@@ -22,7 +24,13 @@ from orchestrator.deploy.containers import (
     prepare_containers,
     scrape,
 )
+from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS, operator_files
+from orchestrator.deploy.recovery import recovery_arguments
+from orchestrator.config.paths import API
+from orchestrator.output.errors import CommandError
 from orchestrator.deploy.processes import (
+    BACKUPS_PATH,
+    Process,
     describe_process,
     render,
     replace_nodes,
@@ -30,7 +38,10 @@ from orchestrator.deploy.processes import (
 )
 from orchestrator.deploy.systemd import renewal_timer
 from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
-from orchestrator.proxy.addresses import split_address
+from orchestrator.proxy.addresses import GATEWAY, split_address
+
+_BACKUP_KEY = PurePosixPath("/etc/interbank-recovery/backup.key")
+_INSTALL_FIREWALL = "install-firewall"
 
 
 def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]:
@@ -40,13 +51,22 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]
     """
     reject_databases(config, NOT_LOOPBACK)
     reject_ledgers(config, in_containers=True)
+    _reject_taken_names(config)
+    project = config.name.replace(".", "-")
     # Containers call a bank over its own network, so only operators need its published port.
     firewalls = {
         f"{FIREWALL_SCRIPT}-{member.name.lower()}": firewall_script(config, member, callers=[])
         for member in select_for_firewall(config, [member for member in config.members if member.is_local])
     }
+    if firewalls:
+        firewalls[_INSTALL_FIREWALL] = render(_INSTALL_FIREWALL, project=project, scripts=list(firewalls))
     ports = {each.name: [_publish(each)] for each in config.members + config.web_members if each.is_local}
-    config = prepare_containers(config)
+    services = {member.name: member.name.lower() for member in config.members + config.web_members}
+    names = {
+        node: [services[member.name] for member in config.members + config.web_members if member.node == node]
+        for node in config.stores.keys() & {GATEWAY, API}
+    }
+    config = prepare_containers(config, names)
     databases = {name: f"{name.lower()}_db" for name, node in config.stores.items() if node.database == SUPERVISED}
     for name, host in databases.items():
         # Each has a server of its own, on a network that only its replicas join.
@@ -57,7 +77,7 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]
         node = config.stores[name].model_copy(update={"database": url, "password_file": password_file})
         config = replace_nodes(config, {name: node})
     web_members = config.web_members
-    config, members = containerize(config, {each.name: each.name.lower() for each in config.members + web_members})
+    config, members = containerize(config, services)
     processes = [describe_process(config, member) for member in members + web_members]
     owner = (os.getuid(), os.getgid()) if os.getuid() else (IMAGE_USER, IMAGE_USER)
     files = {
@@ -65,11 +85,19 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]
         for process in processes
         for name, content in process.files.items()
     }
+    addresses = {process.member.name: f"{process.name}:{process.port}" for process in processes}
+    files |= {f"files/operator/{name}": content for name, content in operator_files(config, addresses).items()}
+    files[f"files/recovery/{_BACKUP_KEY.name}"] = config.folder.backup_key.read_bytes()
     files["compose.yaml"] = render(
         "compose.yaml",
-        project=config.name.replace(".", "-"),
+        project=project,
         owner="{}:{}".format(*owner),
         processes=processes,
+        volumes={process.name: _list_volumes(process) for process in processes},
+        recoveries=list(_describe_recoveries(config, processes)),
+        backups_path=BACKUPS_PATH,
+        backup=shlex.join(BACKUP_ARGUMENTS),
+        first_start=shlex.join(FIRST_START_ARGUMENTS),
         ports=ports,
         databases=databases,
         networks=_assign_networks(config, members + web_members),
@@ -79,10 +107,45 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]
     write_export(target, files | firewalls | scrape(config, members) | renewal_timer(config))
     for path in (target / "files").rglob("*"):
         os.chown(path, *owner, follow_symlinks=False)
+    note = f"A bank's port is published beyond loopback: first run {target / _INSTALL_FIREWALL} as root."
+    return [note] if firewalls else []
+
+
+def _reject_taken_names(config: ClusterConfig) -> None:
+    taken = {"backup", "cluster", "recovery", *(f"recover-{node.lower()}" for node in config.stores)}
+    for name, bank in config.banks.items():
+        if name.lower() in taken and bank.runs == "here":
+            raise CommandError(
+                f"the Compose export needs the name {name.lower()} for itself: in {config.folder.config}, give"
+                f" the bank {name} another name, or `runs: elsewhere`"
+            )
+
+
+def _list_volumes(process: Process) -> list[str]:
     return [
-        f"A bank's port is published beyond loopback: run {target / script} as root, now and after each boot."
-        for script in firewalls
+        f"./files/{process.member.node.lower()}:{process.files_path}:ro",
+        f"{process.name}-data:{process.data_path}",
+        *([f"{process.name}-commit-log:{process.commit_log_path}"] if process.commit_log_path else []),
     ]
+
+
+def _describe_recoveries(
+    config: ClusterConfig, processes: list[Process]
+) -> Iterator[tuple[Process, list[str], list[str]]]:
+    """Yield the job that recovers each database, as the process that it stands in for, arguments and volumes."""
+    for node in config.stores:
+        if not (replicas := [process for process in processes if process.member.node == node]):
+            continue
+        first, *others = replicas
+        arguments = recovery_arguments(config, node, first.arguments, BACKUPS_PATH, _BACKUP_KEY)
+        volumes = _list_volumes(first)
+        if node not in config.banks:
+            volumes += [f"backups:{BACKUPS_PATH}:ro", f"./files/recovery:{_BACKUP_KEY.parent}:ro"]
+        if node == GATEWAY:
+            for replica in others:
+                volumes.append(f"{replica.name}-commit-log:/mnt/{replica.name}")
+                arguments += ["--replica-log", f"/mnt/{replica.name}"]
+        yield first, arguments, volumes
 
 
 def _assign_networks(config: ClusterConfig, members: list[Member]) -> dict[str, list[str]]:

@@ -1,0 +1,210 @@
+"""The Compose guide's commands under real Docker, while a client on another host pays. The tests run in order."""
+
+import time
+
+import pytest
+
+from tests.deployments.guide import Guide
+from tests.deployments.payer import Payer
+from tests.deployments.rig import NEW, OLD
+
+GUIDE = Guide("docs/how-to/compose.md")
+CLUSTER, PROJECT = "/srv/cluster", "/srv/cluster/compose"
+DISK = "/mnt/second-disk/interbank"
+GATEWAY = "h1.test:20052"
+CONFIG = f"""
+name: payments.local
+allow_demo_passwords: true
+second_approver: false
+require_staff_passkeys: false
+bank_firewall: {{allow: [10.77.0.8/32]}}
+gateway: {{address: "{GATEWAY}"}}
+banks:
+  HDFC: {{address: "h1.test:20061", net_debit_cap: "50,000.00"}}
+  ICICI: {{address: "localhost:20062", net_debit_cap: "50,000.00"}}
+api: {{address: "localhost:5443"}}
+console: {{address: "localhost:5080"}}
+"""
+
+
+@pytest.fixture(scope="module")
+def host(rig):
+    host = rig.host(1)
+    host.start_docker()
+    return host
+
+
+@pytest.fixture
+def payer(rig):
+    return Payer(rig.host(9, init="plain"))
+
+
+def create_cluster(host, release):
+    host.attempt("docker compose down --volumes", cwd=PROJECT)
+    host.install(release)
+    host.run(f"rm -rf {CLUSTER} {DISK}; cluster init {CLUSTER}")
+    host.write(f"{CLUSTER}/cluster.yaml", CONFIG)
+    host.write(f"{CLUSTER}/users.json", host.run("jq 'del(..|.SBI?)' users.json", cwd=CLUSTER))
+
+
+def install(host):
+    GUIDE.run(host, "Install", 0, 1)
+    GUIDE.run(host, "Protect the banks' ports")
+    GUIDE.run(host, "Install", 2)
+
+
+def start_paying(host, payer):
+    payer.trust(host, f"{CLUSTER}/certs")
+    payer.start(GATEWAY)
+    payer.wait_for_commit()
+
+
+def lose_volume(host, service):
+    host.run(f"docker rm --force payments-local-{service}-1; docker volume rm payments-local_{service}-data")
+
+
+def assert_only_operators_reach_the_bank(rig):
+    connect = "timeout 3 bash -c ': </dev/tcp/h1.test/20061'"
+    rig.host(8, init="plain").until(connect)
+    assert rig.host(9).attempt(connect).returncode == 124
+
+
+def assert_the_old_operator_is_refused(host):
+    host.run("cluster user ls", cwd=CLUSTER)
+    assert host.attempt("cluster user ls", cwd="/root/stolen").returncode != 0
+
+
+def list_backups(host):
+    return host.until(f"ls -d {DISK}/backups/*Z").split()
+
+
+def test_the_first_start_becomes_healthy_and_pays(host, payer):
+    create_cluster(host, NEW)
+    install(host)
+    start_paying(host, payer)
+
+
+def test_commands_run_inside_the_deployment(host):
+    assert "all records agree" in GUIDE.run(host, "Run commands")
+
+
+def test_the_api_has_its_service_name_and_cannot_reach_a_bank(host):
+    def python(service, code):
+        return host.attempt(f'docker compose exec {service} python -c "import socket, ssl; {code}"', cwd=PROJECT)
+
+    context = "ssl.create_default_context(cafile='/etc/interbank/ca.crt')"
+    result = python("console", f"{context}.wrap_socket(socket.create_connection(('api', 5443)), server_hostname='api')")
+    assert result.returncode == 0, result.stderr
+    address = python("gateway", "print(socket.gethostbyname('icici'))").stdout.strip()
+    connect = f"socket.create_connection(('{address}', 50052), 2)"
+    assert python("gateway", connect).returncode == 0
+    assert "TimeoutError" in python("api", connect).stderr
+
+
+@pytest.mark.parametrize("service", ["gateway", "hdfc"])
+def test_docker_restarts_a_killed_node(host, payer, service):
+    pid = int(host.run(f"docker inspect payments-local-{service}-1 | jq .[0].State.Pid"))
+    assert pid > 0
+    host.run(f"kill -KILL {pid}")
+    payer.wait_for_commit()
+
+
+def test_the_firewall_outlasts_nftables_and_a_reboot_undoes_nothing(rig, host, payer):
+    host.run("docker compose run --rm cluster user disable eve", cwd=PROJECT)
+    users = host.run("cluster user ls", cwd=CLUSTER)
+    for action in ("start", "reload", "stop"):
+        host.run(f"systemctl {action} nftables")
+        assert_only_operators_reach_the_bank(rig)
+    host.reboot()
+    payer.wait_for_commit()
+    assert_only_operators_reach_the_bank(rig)
+    host.until("docker compose exec backup test -e /tmp/healthy && docker compose up --wait", cwd=PROJECT)
+    assert host.run("cluster user ls", cwd=CLUSTER) == users
+
+
+def test_renewing_and_revoking_certificates_fails_no_payment(host, payer):
+    host.run("cluster export operator /root/stolen; cd /root/stolen; cluster user ls", cwd=CLUSTER)
+    started = time.time()
+    GUIDE.run(host, "Renew certificates")
+    host.run("systemctl start interbank-renewal.service")
+    payer.wait_for_commit()
+    assert_the_old_operator_is_refused(host)
+    assert {answer.outcome for answer in payer.answers(since=started)} == {"committed"}
+
+
+def test_a_backup_is_taken_when_the_newest_is_a_day_old(host):
+    (first,) = list_backups(host)
+    host.run(f"touch -d '25 hours ago' {first}")
+    host.until(f"ls -d {DISK}/backups/*Z | grep -vx {first}")
+    GUIDE.run(host, "Back up")
+    assert len(list_backups(host)) == 3
+
+
+@pytest.mark.parametrize(("service", "heading"), [("hdfc", "Recover a bank"), ("gateway", "Recover the gateway")])
+def test_one_lost_volume_is_recovered(host, payer, service, heading):
+    lose_volume(host, service)
+    assert "all records agree" in GUIDE.run(host, heading)
+    payer.wait_for_commit()
+
+
+def test_a_cluster_that_lost_all_volumes_does_not_start_afresh(host):
+    host.run("docker compose kill; docker compose down --volumes; docker compose up --detach", cwd=PROJECT)
+    host.until("docker compose logs gateway | grep recover", cwd=PROJECT)
+    assert host.attempt("cluster status", cwd=CLUSTER).returncode != 0
+
+
+def test_all_databases_are_recovered_with_every_answer_and_revocation(host, payer):
+    assert "all records agree" in GUIDE.run(host, "Recover all databases")
+    payer.wait_for_commit()
+    assert_the_old_operator_is_refused(host)
+    payer.verify()
+
+
+VOLUME = "/var/lib/docker/volumes/payments-local_hdfc-data/_data"
+BAD_INPUTS = {
+    "missing key": ("rm files/hdfc/HDFC.key", "HDFC.key"),
+    "unwritable volume": (f"chmod 555 {VOLUME}; chown -R 0 {VOLUME}", "/var/lib/interbank"),
+    "wrong database URL": (
+        "cd ..; sed -i 's|HDFC: {|&database: \"postgresql://hdfc@wrong.test/hdfc\", |' cluster.yaml;"
+        " cluster export compose",
+        "wrong.test",
+    ),
+}
+
+
+@pytest.mark.parametrize(("mistake", "culprit"), BAD_INPUTS.values(), ids=BAD_INPUTS)
+def test_bad_input_is_named_in_the_log_and_the_cluster_is_not_healthy(host, mistake, culprit):
+    host.run(f"docker compose rm --stop --force hdfc; {mistake}", cwd=PROJECT)
+    try:
+        host.run("docker compose up --detach hdfc", cwd=PROJECT)
+        print(host.until(f"docker compose logs hdfc | grep -iE 'error|warning' | grep -F {culprit}", cwd=PROJECT))
+        assert "Traceback" not in host.run("docker compose logs hdfc", cwd=PROJECT)
+        assert host.attempt("docker compose run --rm cluster status", cwd=PROJECT).returncode != 0
+    finally:
+        host.write(f"{CLUSTER}/cluster.yaml", CONFIG)
+        host.run(f"chmod 1777 {VOLUME}; chown -R 65532 {VOLUME}; cluster export compose", cwd=CLUSTER)
+
+
+def test_an_upgrade_keeps_every_answer_and_moves_the_commit_log(rig, host):
+    create_cluster(host, OLD)
+    GUIDE.run(host, "Install", 0)
+    host.run("docker compose up --detach", cwd=PROJECT)
+    host.until("cluster apply", cwd=CLUSTER)
+    payer = Payer(rig.host(9, init="plain"), name="upgrade")
+    start_paying(host, payer)
+    GUIDE.run(host, "Upgrade from 1.2", 0)
+    host.install(NEW)
+    install(host)
+    payer.wait_for_commit()
+    assert "all records agree" in GUIDE.run(host, "Upgrade from 1.2", 1)
+    backups = list_backups(host)
+
+    # Without a backup, the recovery succeeds only if the new log contains the whole history.
+    lose_volume(host, "gateway")
+    host.run(f"rm -r {' '.join(backups)}")
+    assert "all records agree" in GUIDE.run(host, "Recover the gateway")
+    payer.verify()
+
+
+def test_every_command_of_the_guide_has_run():
+    assert GUIDE.unused() == []
