@@ -9,6 +9,7 @@ from pathlib import Path, PurePosixPath
 
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
 from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import API
 from orchestrator.deploy.checks import (
     NOT_LOOPBACK,
     reject_databases,
@@ -25,9 +26,6 @@ from orchestrator.deploy.containers import (
     scrape,
 )
 from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS, operator_files
-from orchestrator.deploy.recovery import recovery_arguments
-from orchestrator.config.paths import API
-from orchestrator.output.errors import CommandError
 from orchestrator.deploy.processes import (
     BACKUPS_PATH,
     Process,
@@ -36,8 +34,10 @@ from orchestrator.deploy.processes import (
     replace_nodes,
     write_export,
 )
+from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.deploy.systemd import renewal_timer
 from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
+from orchestrator.output.errors import CommandError
 from orchestrator.proxy.addresses import GATEWAY, split_address
 
 _BACKUP_KEY = PurePosixPath("/etc/interbank-recovery/backup.key")

@@ -93,7 +93,9 @@ def test_the_api_has_its_service_name_and_cannot_reach_a_bank(host):
         return host.attempt(f'docker compose exec {service} python -c "import socket, ssl; {code}"', cwd=PROJECT)
 
     context = "ssl.create_default_context(cafile='/etc/interbank/ca.crt')"
-    result = python("console", f"{context}.wrap_socket(socket.create_connection(('api', 5443)), server_hostname='api')")
+    result = python(
+        "console", f"{context}.wrap_socket(socket.create_connection(('api', 5443)), server_hostname='api')"
+    )
     assert result.returncode == 0, result.stderr
     address = python("gateway", "print(socket.gethostbyname('icici'))").stdout.strip()
     connect = f"socket.create_connection(('{address}', 50052), 2)"
@@ -177,7 +179,7 @@ def test_bad_input_is_named_in_the_log_and_the_cluster_is_not_healthy(host, mist
     host.run(f"docker compose rm --stop --force hdfc; {mistake}", cwd=PROJECT)
     try:
         host.run("docker compose up --detach hdfc", cwd=PROJECT)
-        print(host.until(f"docker compose logs hdfc | grep -iE 'error|warning' | grep -F {culprit}", cwd=PROJECT))
+        host.until(f"docker compose logs hdfc | grep -iE 'error|warning' | grep -F {culprit}", cwd=PROJECT)
         assert "Traceback" not in host.run("docker compose logs hdfc", cwd=PROJECT)
         assert host.attempt("docker compose run --rm cluster status", cwd=PROJECT).returncode != 0
     finally:
