@@ -75,7 +75,7 @@ class Process:
     data_path: PurePosixPath
     host_files: list[str]
     """The other files that the process expects in ``files_path``. They exist only on the process's host."""
-    commit_log_path: PurePosixPath | None
+    commit_log_path: PurePosixPath | None = None
     """The directory of a gateway's commit log, which belongs on a volume of its own."""
 
     @property
