@@ -3,6 +3,7 @@
 import time
 
 import pytest
+import yaml
 
 from tests.deployments.guide import Guide
 from tests.deployments.payer import Payer
@@ -205,6 +206,32 @@ def test_an_upgrade_keeps_every_answer_and_moves_the_commit_log(rig, host):
     lose_volume(host, "gateway")
     host.run(f"rm -r {' '.join(backups)}")
     assert "all records agree" in GUIDE.run(host, "Recover the gateway")
+    payer.verify()
+
+
+def test_replicas_that_an_ordinary_user_exported_are_recovered_from_all_their_logs(rig, host):
+    create_cluster(host, NEW)
+    config = yaml.safe_load(CONFIG)
+    del config["api"], config["console"]
+    database = f"postgresql://gateway@{host.address}/gateway?sslmode=disable"
+    config["gateway"] = {"replicas": [GATEWAY, "h1.test:20053"], "database": database}
+    host.write(f"{CLUSTER}/cluster.yaml", yaml.safe_dump(config))
+    create_database = "sudo -iu postgres createdb --owner gateway gateway"
+    host.run(f"""
+        pg_conftool set listen_addresses '*'
+        echo 'host gateway gateway all trust' | tee -a /etc/postgresql/*/main/pg_hba.conf
+        systemctl start postgresql; sudo -iu postgres createuser gateway; {create_database}
+        useradd asha; chown -R asha: {CLUSTER}
+    """)
+    as_user = {"cluster export": "sudo -u asha cluster export"}
+    GUIDE.run(host, "Install", 0, 2, replace=as_user)
+    payer = Payer(rig.host(9, init="plain"), name="replicas")
+    start_paying(host, payer)
+    host.run("docker compose restart gateway-1", cwd=PROJECT)  # The second replica logs the last payments.
+    payer.wait_for_commit()
+    host.run("docker compose kill gateway-1 gateway-2", cwd=PROJECT)
+    host.run(f"sudo -iu postgres dropdb --force gateway; {create_database}")
+    assert "all records agree" in GUIDE.run(host, "Recover the gateway", replace=as_user)
     payer.verify()
 
 
