@@ -18,6 +18,7 @@ from orchestrator.ops.admin_client import connect_member
 from orchestrator.ops.certificates import ask_processes
 from orchestrator.ops.export import mark_deployed
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
+from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -30,10 +31,11 @@ class Deployed(RunningCluster):
         super().__init__(root / "cluster", has_sbi=False)
         self.root, self.children = root, {}
         self.settings = yaml.safe_load((self.folder / "cluster.yaml").read_text())
-        self.settings |= {"allow_demo_passwords": True, "second_approver": False, "require_staff_passkeys": False}
+        self.settings["allow_demo_passwords"] = True
 
     def export(self):
         (self.folder / "cluster.yaml").write_text(yaml.safe_dump(self.settings))
+        decline_safeguards(self.folder / "cluster.yaml")
         prepare_sources(config := load_config(self.folder / "cluster.yaml"))
         mark_deployed(config.folder, Deployment("systemd"))
         self.config = load_config(config.folder.config)
