@@ -14,6 +14,7 @@ renewed certificate, it presents the one that expires later, so that a new expor
 does not. The process enforces all of its revocation lists.
 """
 
+import os
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -31,7 +32,7 @@ from interbank.tls import (
     load_revocations,
     load_tls,
 )
-from nodes.common.errors import ConfigError
+from nodes.common.errors import ConfigError, TransientError
 from nodes.common.files import replace_file
 from nodes.security.private_keys import generate_key, key_pem, signing_request
 from nodes.security.proofs import verify_certificate
@@ -71,11 +72,21 @@ class CertificateStore:
         """The files to watch. Call `load` again when one of them changes."""
         return *self._files.paths, *self._list_paths, *([self.folder / RENEWED_NAME] if self.folder else [])
 
+    def require_writable(self) -> None:
+        """Raise `TransientError` if the process could store neither a renewed certificate nor a revocation."""
+        if self.folder:
+            existing = next(filter(os.path.exists, (self.folder, *self.folder.parents)))
+            if not os.access(existing, os.W_OK | os.X_OK):
+                raise TransientError(f"cannot write to {existing}: {_volume_advice()}")
+
     def load(self) -> Tls:
         """Return the certificate to present, with all revocations. Raises the same errors as `load_server_tls`."""
         sources = [self._files]
-        if self.folder and (renewed := self.folder / RENEWED_NAME).exists():
-            sources.insert(0, self._files._replace(certificate=renewed, key=renewed))
+        try:
+            if self.folder and (renewed := self.folder / RENEWED_NAME).exists():
+                sources.insert(0, self._files._replace(certificate=renewed, key=renewed))
+        except OSError as error:  # The directory may contain revocations, so it cannot be ignored.
+            raise ConfigError(f"cannot read {self.folder} ({error.strerror}): {_volume_advice()}") from error
         usable, errors = [], []
         for files in sources:
             try:
@@ -153,6 +164,10 @@ class CertificateStore:
                 " the process"
             )
         return self.folder / name
+
+
+def _volume_advice() -> str:
+    return f"mount its volume read-write, and give the user with the ID {os.getuid()} access to it"
 
 
 def _require_unrevoked(tls: Tls) -> None:

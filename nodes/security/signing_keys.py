@@ -61,7 +61,10 @@ def load_token_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         pem, status = path.read_bytes(), path.stat()
     except OSError as error:
-        raise ConfigError(f"cannot read the token key {path}: {error.strerror}; run `cluster up`") from error
+        raise ConfigError(
+            f"cannot read the token key {path}: {error.strerror}; run `cluster up`, or export the deployment again"
+            " and copy its files to this host"
+        ) from error
     if problem := check_key_permissions(path, status):
         raise ConfigError(f"the token key {problem}, or {_HOW_TO_REPLACE}")
     try:

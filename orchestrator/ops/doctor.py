@@ -129,6 +129,9 @@ def _check_disks(folder: ClusterFolder) -> Iterator[CheckResult]:
             yield CheckResult("disk", "fail" if free < DISK_FULL else "warn", detail, advice)
         else:
             yield CheckResult("disk", "ok", detail)
+    if folder.backups.exists() and not os.access(folder.backups, os.W_OK | os.X_OK):
+        detail = f"{folder.backups.resolve()} is not writable, so backups fail"
+        yield CheckResult("disk", "fail", detail, "make it writable for the user who takes the backups")
 
 
 def _check_commit_log(config: ClusterConfig) -> Iterator[CheckResult]:
