@@ -85,9 +85,9 @@ class Payer:
         answers = self.answers()
         report = json.loads(self._host.until(f"{_PROGRAM} report", cwd=self._cwd))
         committed = set(report["committed"])
-        assert committed, "the gateway has no committed payment"
         false = contradictions(answers, committed)
         assert not false, f"the gateway contradicts {len(false)} answers: {false[:5]}"
+        assert committed, "the gateway has no committed payment"
         if balances:
             changes = report["changes_minor"]
             assert changes == [-len(committed), len(committed)], f"{len(committed)} payments moved {changes}"

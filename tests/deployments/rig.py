@@ -203,7 +203,10 @@ def _download_wheels(release: str, python: str, folder: Path) -> None:
     with tempfile.NamedTemporaryFile("w") as file, _lock(CACHE / f"wheels-{python}.lock"):
         Path(file.name).write_text(_requirements(release))
         options = ["--only-binary=:all:", "--no-deps", f"--python-version={python}", f"--dest={folder}"]
-        _call(sys.executable, "-m", "pip", "download", *options, "--requirement", file.name)
+        command = [sys.executable, "-m", "pip", "download", *options, "--requirement", file.name]
+        # Reading the index is slow, and the two releases share most of their wheels.
+        if _capture([*command, "--no-index", f"--find-links={folder}"]).returncode:
+            _call(*command)
 
 
 def _environment(release: str) -> Path:
@@ -223,7 +226,7 @@ def _docker_layers() -> Path:
     """Return the data directory of a Docker daemon that has built both releases."""
 
     def build(rig: Rig) -> Path:
-        for release in (OLD, NEW):
+        for release in (NEW, OLD):
             _download_wheels(release, "3.11", CACHE / "base/wheels")
         host = rig.host(1)
         host.write("/root/pause/Dockerfile", f'FROM {_BASE_IMAGE}\nUSER 65535\nENTRYPOINT ["sleep", "infinity"]\n')

@@ -89,6 +89,24 @@ def test_commands_run_inside_the_deployment(host):
     assert "all records agree" in GUIDE.run(host, "Run commands")
 
 
+def test_the_api_pays_and_the_console_shows_its_login_form(host):
+    curl = "curl -sSfL --cacert certs/ca/ca.crt"
+    api = f"{curl} --cert certs/client/shell.crt --key certs/client/shell.key https://localhost:5443/v1"
+    login = '{"user": "alice", "password": "alice123"}'
+    token = host.run(f"{api}/sessions --json '{login}' | jq -j .token", cwd=CLUSTER)
+    order = '{"payer_account": "alice@HDFC", "payee_account": "bob@ICICI", "amount_minor": "1", "currency": "INR"}'
+    pay = f"{api}/payments --oauth2-bearer {token} -H 'Idempotency-Key: 1' --json '{order}' | jq -j .outcome"
+    assert host.run(pay, cwd=CLUSTER) == "committed"
+    assert 'type="password"' in host.run(f"{curl} -H 'Accept: text/html' https://localhost:5080", cwd=CLUSTER)
+
+
+def test_no_service_is_root_or_has_a_capability(host):
+    for pid in host.run("docker inspect $(docker compose ps --quiet) | jq .[].State.Pid", cwd=PROJECT).split():
+        status = dict(line.split(":", 1) for line in host.read(f"/proc/{pid}/status").splitlines())
+        assert "0" not in status["Uid"].split()
+        assert int(status["CapPrm"], 16) == int(status["CapBnd"], 16) == 0
+
+
 def test_the_api_has_its_service_name_and_cannot_reach_a_bank(host):
     def python(service, code):
         return host.attempt(f'docker compose exec {service} python -c "import socket, ssl; {code}"', cwd=PROJECT)
