@@ -29,18 +29,26 @@ from orchestrator.deploy.processes import (
 )
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
+from orchestrator.output.errors import CommandError
 from orchestrator.pki.hmac_keys import require_hmac_key
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.planner import renewal_command
 from orchestrator.supervisor.process import module_command
 
 _USER_NAME_MAX = 31
+_RESERVED_NAMES = ("backup", "first-start", "install", "renewal")
 
 
 def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
     """Write a directory for each process, and the units that run commands in the cluster directory."""
     reject_databases(config, NOT_SUPERVISED)
     reject_ledgers(config, in_containers=False)
+    for member in config.members:
+        if member.name.lower() in _RESERVED_NAMES:
+            raise CommandError(
+                f"the export needs the name {member.name} for its own files: rename the bank in"
+                f" {config.folder.config}"
+            )
     firewalls = {
         member.name: firewall_script(config, member, list_callers(config, member.node))
         for member in select_for_firewall(config, config.members)

@@ -12,6 +12,7 @@ from tests.deployments.rig import NEW, OLD
 DIRECTORY = "/srv/cluster"
 GATEWAY = "h2.test:20052"
 SAFEGUARDS = "second_approver: false\nrequire_staff_passkeys: false\n"
+THIEF = "./cluster user ls --file stolen/cluster.yaml"
 GUIDE = Guide(
     "docs/how-to/systemd.md",
     replace={"gateway.example.org": "h2.test", "banks.example.org": "h3.test", "10.0.0.6": "10.77.0.1"},
@@ -124,7 +125,8 @@ def test_the_timer_takes_a_backup(site):
     count = "ls -d /var/lib/interbank-backups/2* | wc -l"
     before = int(site.run(count))
     site.run(r"""
-        printf '[Timer]\nOnActiveSec=1\nAccuracySec=1\n' | systemctl edit --runtime --stdin interbank-backup.timer
+        printf '[Timer]\nOnActiveSec=1\nAccuracySec=1\nRandomizedDelaySec=0\n' |
+            systemctl edit --runtime --stdin interbank-backup.timer
         systemctl restart interbank-backup.timer
     """)
     site.operator.until(f"test $({count}) -gt {before}")
@@ -137,10 +139,11 @@ def test_renewal_fails_no_payment_and_the_old_certificate_is_revoked(site):
     site.follow("Renew certificates", 0)
     site.payer.wait_for_commit()
     assert {answer.outcome for answer in site.payer.answers(since=started)} == {"committed"}
-    before = site.banks.read("/etc/interbank/hdfc/revoked.json")
+    site.run(f"./cluster export operator stolen && {THIEF}")
     site.follow("Renew certificates", 1)
+    site.follow("Renew certificates", 1, replace={"gateway": "operator"})
+    assert site.operator.attempt(THIEF, cwd=DIRECTORY).returncode
     site.follow("Deliver the files")
-    assert site.banks.read("/etc/interbank/hdfc/revoked.json") != before
     site.wait_until_healthy()
 
 
@@ -150,13 +153,14 @@ def test_all_databases_are_recovered_after_the_loss_of_their_disks(site):
     lose_databases(site.gateway)
     lose_databases(site.banks)
     site.follow("Deliver the files")
-    assert site.operator.attempt("systemd/install", cwd=DIRECTORY).returncode, "the gateway must not be reseeded"
+    site.gateway.until("systemctl is-failed interbank-gateway")  # It must not start afresh beside its commit log.
     site.follow("Recover the gateway and the HTTP API")
     site.follow("Recover a bank")
     site.follow("Recover a bank", replace={"hdfc": "icici", "HDFC": "ICICI"})
     audit = site.follow("Check the result")
     assert "all records agree" in audit
     assert "asha" in audit
+    assert site.operator.attempt(THIEF, cwd=DIRECTORY).returncode
     site.gateway.run("test ! -e /run/interbank-recover.env")
     site.payer.wait_for_commit()
 
