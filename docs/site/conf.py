@@ -21,7 +21,7 @@ for name in interbank.__all__:
 
 project = "Secure Distributed Payment Gateway"
 release = interbank.__version__
-language = "en_GB"
+language = "en"  # The catalogue for en_GB lacks a plural form, which makes the search page raise an error.
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_click", "sphinx_copybutton"]
 
 root_doc = "README"
@@ -54,6 +54,7 @@ html_theme = "furo"
 html_title = f"{project} {release}"
 html_static_path = ["static"]
 html_css_files = ["site.css"]
+html_search_scorer = str(ROOT / "docs/site/scorer.js")
 html_copy_source = False
 html_show_copyright = False
 html_use_index = False
