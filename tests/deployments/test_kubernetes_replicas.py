@@ -96,7 +96,10 @@ def test_the_example_overlay_installs_a_cluster_that_pays(kube, payer):
     """)
     kube.control.write("/srv/replicas/cluster.yaml", CLUSTER_YAML)
     GUIDE.run(kube.control, "Install", 1, **AS_OPERATOR)
-    run(kube, "echo 'labels: [{pairs: {story: replicas}, includeTemplates: true}]' >> production/kustomization.yaml")
+    run(
+        kube,
+        "echo 'labels: [{pairs: {story: replicas}, includeTemplates: true}]' >> production/kustomization.yaml",
+    )
     GUIDE.run(kube.control, "Install", 2, **AS_OPERATOR)
     payer.trust(kube.control, "/srv/replicas/certs")
     payer.start("payments.replicas.svc.cluster.local:50052")
