@@ -45,17 +45,26 @@ def recover_bank(config: ClusterConfig, bank: str, options: RecoveryOptions) -> 
             ) from error
     if is_supervised:
         _rebuild(config, bank, options)
-    elif problem := query_banks(config, AdminClient.status, [bank])[1].get(bank):
-        has_script = not config.deployment or config.deployment.target == "supervisor"
-        command = "`./start --recover` in its directory" if has_script else "its recovery job"
-        raise CommandError(
-            f"{bank} cannot be readmitted yet, because {problem}. On its host, run {command}, and then start the"
-            " bank as usual. Then repeat this command"
-        )
+    else:
+        _require_response(config, bank)
     response = _readmit(config, bank, options)
     if is_supervised:
         wait_for_bank(config, bank)
     return response
+
+
+def _require_response(config: ClusterConfig, bank: str) -> None:
+    """Wait for a deployed bank, because a platform's start command returns before the bank listens."""
+    has_script = not config.deployment or config.deployment.target == "supervisor"
+    deadline = Deadline()
+    while problem := query_banks(config, AdminClient.status, [bank])[1].get(bank):
+        if has_script or deadline.has_expired():
+            command = "`./start --recover` in its directory" if has_script else "its recovery job"
+            raise CommandError(
+                f"{bank} cannot be readmitted yet, because {problem}. On its host, run {command}, and then start"
+                " the bank as usual. Then repeat this command"
+            )
+        time.sleep(deadline.pause_s)
 
 
 def _rebuild(config: ClusterConfig, bank: str, options: RecoveryOptions) -> None:
