@@ -154,6 +154,7 @@ def test_all_databases_are_recovered_after_the_loss_of_their_disks(site):
     lose_databases(site.banks)
     site.follow("Deliver the files")
     site.gateway.until("systemctl is-failed interbank-gateway")  # It must not start afresh beside its commit log.
+    site.gateway.until("journalctl --unit interbank-gateway --priority err | grep interbank-commit-log")
     site.follow("Recover the gateway and the HTTP API")
     site.follow("Recover a bank")
     site.follow("Recover a bank", replace={"hdfc": "icici", "HDFC": "ICICI"})
