@@ -193,8 +193,7 @@ def test_certificates_are_renewed_and_revoked(operator):
 
 
 def test_the_recovery_job_refuses_while_the_gateway_runs(operator):
-    operator.follow("Back up", 0, **{"run_job backup": "run_job recover-gateway-0 || true"})
-    operator.run("kubectl wait job/recover-gateway-0 --for condition=Failed")
+    assert "error: the gateway" in operator.run(GUIDE.blocks("Run commands")[1] + "! run_job recover-gateway-0")
     operator.payer.wait_for_commit()
 
 
@@ -216,6 +215,11 @@ def test_the_banks_are_recovered(operator):
     operator.follow("Recover a bank")
     operator.follow("Recover a bank", hdfc="icici", HDFC="ICICI")
     operator.wait_until_healthy()
+
+
+def test_a_recovery_job_can_give_access_to_the_files(operator):
+    assert "gateway.db" in operator.follow("Reach the files of a stopped node")
+    operator.run("kubectl delete job files")
 
 
 def patch_bank(path, value):
@@ -273,9 +277,9 @@ def test_the_upgrade_keeps_paying(upgrader):
     upgrader.run(f"ln -sf /opt/interbank/cluster; echo '{SAFEGUARDS}' >> cluster.yaml")
     upgrader.follow("Install", 1)
     upgrader.follow("Upgrade from 1.2", 0)
-    upgrader.follow("Install", 2)
-    upgrader.run("./cluster apply")
     upgrader.follow("Upgrade from 1.2", 1)
+    upgrader.run("./cluster apply")
+    upgrader.follow("Upgrade from 1.2", 2)
     upgrader.wait_until_healthy()
     upgrader.call_api("/v1/webhook_endpoints")
 
