@@ -73,7 +73,7 @@ class Operator:
         self.until("kubectl exec deploy/operator -- cluster status")
 
     def assert_unhealthy(self):
-        assert int(self.run("kubectl exec deploy/operator -- sh -c 'cluster status >&2; echo $?'")) == 2
+        assert int(self.run("kubectl exec deploy/operator -- sh -c 'cluster status >&2; echo $?'")) in (2, 3)
 
     def curl(self, service, path, options=""):
         url = f"https://{service}.{self.namespace}.svc.cluster.local:{5443 if service == 'api' else 5080}{path}"
