@@ -2,8 +2,11 @@
 
 import re
 import shutil
+import socket
 import subprocess
 import sys
+from contextlib import suppress
+from functools import partial
 
 import pytest
 import yaml
@@ -15,7 +18,6 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.deploy.processes import describe_process, prepare_sources, relocate, write_export
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.ops.admin_client import connect_member
-from orchestrator.ops.certificates import ask_processes
 from orchestrator.ops.export import mark_deployed
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 from tests.support.safeguards import decline_safeguards
@@ -47,7 +49,9 @@ class Deployed(RunningCluster):
 
     def arguments(self, name):
         (self.root / "var/lib/interbank" / name).mkdir(parents=True, exist_ok=True)
-        return [re.sub("^(?=/(etc|var/lib)/)", str(self.root), word) for word in self.processes[name].arguments]
+        return [
+            re.sub("(?=/(etc|var/lib)/interbank)", str(self.root), word) for word in self.processes[name].arguments
+        ]
 
     def spawn(self, name):
         command = [sys.executable, *self.arguments(name)]
@@ -57,10 +61,14 @@ class Deployed(RunningCluster):
     def start(self, *names):
         for name in names:
             self.spawn(name)
-        wait_until(
-            lambda: all(found.certificate for found in ask_processes(self.config) if found.member.name in names),
-            f"{names} listen",
-        )
+        for name in names:
+            wait_until(partial(self.is_listening, name), f"{name} listens")
+
+    def is_listening(self, name):
+        assert self.children[name].poll() is None
+        with suppress(OSError), socket.create_connection(("localhost", self.processes[name].port)):
+            return True
+        return False
 
     def stop(self, *names):
         for name in names:
