@@ -161,10 +161,15 @@ def test_a_backup_is_taken_when_the_newest_is_a_day_old(host):
     assert len(list_backups(host)) == 3
 
 
-@pytest.mark.parametrize(("service", "heading"), [("hdfc", "Recover a bank"), ("gateway", "Recover the gateway")])
-def test_one_lost_volume_is_recovered(host, payer, service, heading):
-    lose_volume(host, service)
-    assert "all records agree" in GUIDE.run(host, heading)
+def test_a_bank_that_lost_its_volume_is_recovered(host, payer):
+    lose_volume(host, "hdfc")
+    assert "all records agree" in GUIDE.run(host, "Recover a bank")
+    payer.wait_for_commit()
+
+
+def test_a_gateway_that_lost_its_volume_is_recovered_with_the_ledgers(host, payer):
+    lose_volume(host, "gateway")
+    assert "all records agree" in GUIDE.run(host, "Recover the gateway after a reboot")
     payer.wait_for_commit()
 
 
