@@ -40,9 +40,10 @@ def site(rig):
     return Site(rig)
 
 
-def call_api(site, path, body=None, *, token="", client="shell"):
+def call_api(site, path, body=None, *, token="", client="shell", method=""):
     words = ["--cacert", "ca/ca.crt", "--cert", f"client/{client}.crt", "--key", f"client/{client}.key"]
     words += ["--json", json.dumps(body)] if body else []
+    words += ["--request", method] if method else []
     words += ["--oauth2-bearer", token] if token else []
     return json.loads(site.outsider.run(f"curl -sS {shlex.join(words)} https://h2.test/v1/{path}", cwd=STOLEN))
 
@@ -172,6 +173,12 @@ def test_a_recovery_keeps_the_new_bank_and_every_withdrawal(site):
 
 def test_every_answer_is_still_true_and_every_payment_had_a_webhook(site, rig):
     site.payer.verify()
+    # A recovery disables the endpoints that it takes from a backup, until their owners have checked them.
+    token = log_in(site, "bob", "bob123")["token"]
+    [endpoint] = call_api(site, "webhook_endpoints", token=token)["data"]
+    assert endpoint["disabled_reason"] == "recovered"
+    path = f"webhook_endpoints/{endpoint['id']}"
+    assert call_api(site, path, {"enabled": True}, token=token, method="PATCH")["enabled"]
     committed = {
         payment_id_from_key(answer.key) for answer in site.payer.answers() if answer.outcome == "committed"
     }
