@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 import yaml
 
+from interbank import ClientError
 from nodes.common.process import EXIT_RECOVER
 from orchestrator.config.cluster_yaml import ReplicaConfig, load_config
 from orchestrator.config.paths import Deployment
@@ -62,12 +63,12 @@ class Deployed(RunningCluster):
         for name in names:
             self.spawn(name)
         for name in names:
-            wait_until(partial(self.is_listening, name), f"{name} listens")
+            wait_until(partial(self.has_started, name), f"the start of {name}")
 
-    def is_listening(self, name):
+    def has_started(self, name):
         assert self.children[name].poll() is None
-        with suppress(OSError), socket.create_connection(("localhost", self.processes[name].port)):
-            return True
+        with suppress(OSError, ClientError), socket.create_connection(("localhost", self.processes[name].port)):
+            return not name.startswith("gateway") or self.status(name).is_ready
         return False
 
     def stop(self, *names):
@@ -151,7 +152,6 @@ def test_without_its_log_the_gateway_takes_the_payments_after_the_backup_from_th
     for volume in cluster.root.glob("var/lib/*/gateway"):
         shutil.rmtree(volume)
     cluster.start("gateway")
-    wait_until(lambda: cluster.status("gateway").is_ready, "an empty gateway")
     cluster.stop("gateway")
 
     ledgers = " ".join(f"--bank {bank} {cluster.root}/var/lib/interbank/{bank}/{bank}.db" for bank in BANKS)
