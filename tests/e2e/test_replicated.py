@@ -1,17 +1,18 @@
-"""The cluster of `cluster init --replicated` under its supervisor. The tests share one, and the last wipes it."""
+"""The cluster of `cluster init --replicated` under its supervisor. Most tests share one, in order."""
 
 import asyncio
 import json
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from subprocess import PIPE
 
 import psutil
 import pytest
 from click.testing import CliRunner
 
-from interbank import AsyncClient, Client
+from interbank import AsyncClient, Client, NotFound
 from interbank.names import transaction_id_from_key
 from orchestrator.cli.users import user
 from orchestrator.ops.admin_client import connect_gateway
@@ -133,3 +134,27 @@ def test_down_stops_the_database_last_and_wipe_deletes_it(cluster):
     assert (last["node"], last["reason_code"], server.is_running()) == ("postgres", "exited", False)
     cluster.run("down", "--wipe", "--yes")
     assert not cluster.config.folder.state.exists()
+
+
+def test_a_stopping_leader_leaves_a_payment_without_a_vote_to_its_successor(tmp_path):
+    """Draining a host stops the leaders of a bank and of the gateway together."""
+
+    def has_started():
+        with suppress(NotFound):
+            return client.payment("drained")
+
+    # The timeout must expire while the leader waits for its calls, which it does for three seconds.
+    with ReplicatedCluster(tmp_path, has_sbi=False, lease_duration="10s", payment_timeout_s=2.8) as cluster:
+        cluster.run("up")
+        wait_until(lambda: cluster.leader("HDFC") and cluster.leader("gateway"), "the leaders are known")
+        bank, gateway = (psutil.Process(pids(cluster)[cluster.leader(node)]) for node in ("HDFC", "gateway"))
+        with cluster.client("alice") as client, ThreadPoolExecutor() as pool:
+            bank.suspend()
+            payment = pool.submit(client.pay, "alice@ICICI", "bob@HDFC", "1", "INR", idempotency_key="drained")
+            wait_until(has_started, "the payment is in flight")
+            gateway.terminate()
+            wait_until(lambda: not gateway.is_running(), "the leader has exited")
+            with suppress(psutil.NoSuchProcess):  # The supervisor may have replaced the hung bank.
+                bank.resume()
+            assert payment.result().outcome == "committed"
+        cluster.run("audit")

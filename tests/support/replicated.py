@@ -21,13 +21,14 @@ class ReplicatedCluster(RunningCluster):
         is_web: bool = False,
         has_sbi: bool = True,
         lease_duration: str = "1.5s",
+        payment_timeout_s: float = PAYMENT_TIMEOUT_S,
     ) -> None:
         require_postgres()
         self.folder = folder
         path, _ = init_folder(folder, is_replicated=True, has_web=is_web)
         assign_free_ports(path, always=True)
         text = re.sub(r"(?m)^( +)replicas: .*\n", rf"\g<0>\1lease_duration: {lease_duration}\n", path.read_text())
-        text = f"allow_demo_passwords: true\n{with_payment_timeout(text, PAYMENT_TIMEOUT_S)}"
+        text = f"allow_demo_passwords: true\n{with_payment_timeout(text, payment_timeout_s)}"
         if is_web:
             text = re.sub(r"# (?=demo: |webhooks: )", "", text)
         path.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
