@@ -102,7 +102,7 @@ def test_the_example_overlay_installs_a_cluster_that_pays(kube, payer):
     )
     GUIDE.run(kube.control, "Install", 2, **AS_OPERATOR)
     payer.trust(kube.control, "/srv/replicas/certs")
-    payer.start("payments.replicas.svc.cluster.local:50052", timeout=30)  # This is the library's default.
+    payer.start("payments.replicas.svc.cluster.local:50052")
     payer.wait_for_commit()
 
 
