@@ -7,7 +7,7 @@
     cluster.yaml users.json  the configuration of the recorded cluster
     sqlite/ postgresql/      its databases: the files, and the dumps after `cluster migrate`
     outbox.db.gz             an outbox with a committed payment, and one whose outcome is unknown
-    recovery/                its commit log, and a full and an incremental backup without their keys
+    recovery/                its commit log and its backups, without private keys
     responses.json.gz        what its HTTP API responded, by path, and the ids and API keys that the test needs
 
 1.2-from-1.0/ contains the rows of release 1.0.0 that release 1.2 leaves as they are. To create it, release 1.2.0
@@ -19,4 +19,6 @@ from pathlib import Path
 
 RECORDINGS = sorted(Path(__file__).parent.glob("[0-9]*"))
 FROM_1_0 = Path(__file__).with_name("1.2-from-1.0")
+WRITTEN_BY_1_2 = FROM_1_0, FROM_1_0.with_name("1.2")
+"""These recordings have neither HMACs nor display names."""
 RELEASES = [recording for recording in RECORDINGS if recording != FROM_1_0]

@@ -1,6 +1,7 @@
 """Records the formats of this checkout, and restores a recorded cluster. Arguments: the path of buf, a version."""
 
 import gzip
+import hashlib
 import json
 import os
 import re
@@ -22,6 +23,7 @@ from interbank.v1 import passkey_pb2, passkey_pb2_grpc, payment_pb2, payment_pb2
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.supervisor.postmaster import find_programs
 from tests.compatibility.openapi import current_document
 from tests.e2e.test_webhooks import ENDPOINTS, Customer
@@ -44,7 +46,7 @@ def pay(customer: Customer, key: str):
 
 
 def record(target: Path, buf: str, scratch: Path) -> None:
-    """Write a recording into ``target``. It has no certificate and no private key."""
+    """Write a recording into ``target``. It contains no private key."""
     files = {"openapi.json.gz": json.dumps(current_document()).encode()}
     build = buf, "build", ROOT / "proto", "--exclude-source-info", "-o", "-"
     files["grpc.binpb.gz"] = subprocess.check_output(build)
@@ -59,8 +61,7 @@ def record(target: Path, buf: str, scratch: Path) -> None:
         for node in NODES:
             files[f"sqlite/{node}.db.gz"] = folder.database(node).read_bytes()
         for path in (path for pattern in _RECOVERY_FILES for path in folder.root.glob(pattern) if path.is_file()):
-            if "certs" not in (name := path.relative_to(folder.root)).parts:
-                files[f"recovery/{name}.gz"] = path.read_bytes()
+            files[f"recovery/{path.relative_to(folder.root)}.gz"] = path.read_bytes()
         assert not [path for path in folder.state.glob("*-wal") if path.stat().st_size]
         for node in NODES:
             url = postgres.create_database().url
@@ -108,7 +109,9 @@ def _make_history(cluster: RunningCluster) -> dict:
             assert client.pay_many([request])[0].outcome == "committed"
             if key == "known":
                 outbox.settle(item, OutboxState.COMMITTED, "")
+        cluster.run("user", "set", "bob", "--display-name", "Bob Müller")
         cluster.run("backup", "backups/full")
+        cluster.run("user", "add", "frank", "--invite", "--account", "HDFC", "--display-name", "Frank Öztürk")
         checkout = _make_checkout(cluster, client)
         _add_passkey(cluster, "charlie")
         paths = "/v1/payments?limit=100", "/v1/balances", "/v1/events?limit=100", ENDPOINTS
@@ -196,6 +199,8 @@ def read(path: Path) -> bytes:
 def _create_certificates(folder: ClusterFolder) -> None:
     list(ensure_certificates(load_config(folder.config)))
     folder.cluster_id.write_text(CLUSTER_ID)
+    for path in folder.hmac_keys:  # The keys are fixed, so that a later release can verify the recorded HMACs.
+        write_hmac_key(folder, path, hashlib.sha256(path.name.encode()).digest())
     folder.state.mkdir(mode=0o700, exist_ok=True)
 
 

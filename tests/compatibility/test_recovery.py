@@ -5,13 +5,21 @@ import json
 import pytest
 
 from orchestrator.recovery.manifest import BackupError, Problem, open_backup
-from tests.compatibility import FROM_1_0, RECORDINGS
+from tests.compatibility import FROM_1_0, RECORDINGS, WRITTEN_BY_1_2
 from tests.compatibility.recording import pay, read, restore, unpack_recovery_files
-from tests.compatibility.test_databases import assert_has_chosen_password, only_fields_of
+from tests.compatibility.test_databases import assert_has_chosen_password, assert_has_display_names, only_fields_of
 from tests.e2e.test_webhooks import Customer
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def run_on_recording(cluster, recording, *command):
+    """Return the report of a restore or a recovery, which must verify the files unless release 1.2 wrote them."""
+    if recording not in WRITTEN_BY_1_2:
+        return cluster.report(*command)
+    assert "--unauthenticated" in cluster.run(*command, expect=1).stderr
+    return cluster.report(*command, "--unauthenticated")
 
 
 def assert_has_recorded_history(cluster, recording, *, is_whole=True):
@@ -33,6 +41,9 @@ def assert_has_recorded_history(cluster, recording, *, is_whole=True):
     else:
         users = json.loads(cluster.run("user", "ls", "-o", "json").stdout)["users"]
         assert [user["name"] for user in users if user["passkeys"]] == ["charlie"]
+    if recording not in WRITTEN_BY_1_2:
+        with cluster.client("alice") as client:
+            assert_has_display_names(client, is_whole=is_whole)
     assert cluster.report("audit")["is_clean"]
 
 
@@ -43,15 +54,12 @@ def test_a_backup_restores_the_history_after_all_databases_were_lost(recording, 
         backup = unpack_recovery_files(recording, cluster)
         for database in tmp_path.glob("state/*.db"):
             database.unlink()
-        command = "restore", str(backup), "--yes", "--uncertain-access=keep"
-        assert "--unauthenticated" in cluster.run(*command, expect=1).stderr
-        restored = cluster.report(*command, "--unauthenticated")
+        restored = run_on_recording(cluster, recording, "restore", str(backup), "--yes", "--uncertain-access=keep")
         saved = json.loads((backup / "backup.json").read_text())["content"]["contents"]
         assert (restored["decisions"], restored["entries"]) == (saved["decisions"], saved["entries"])
         assert_has_recorded_history(cluster, recording, is_whole=recording == FROM_1_0)
-        assert "previous_backup_unusable" in [
-            warning["code"] for warning in cluster.report("backup")["coded_warnings"]
-        ]
+        warnings = [warning["code"] for warning in cluster.report("backup")["coded_warnings"]]
+        assert ("previous_backup_unusable" in warnings) == (recording in WRITTEN_BY_1_2)
         assert cluster.report("backup", "backups/next")["is_incremental"]
 
 
@@ -72,8 +80,7 @@ def test_a_commit_log_recovers_the_whole_history(recording, lost, tmp_path):
         for database in tmp_path.glob(f"state/{lost}.db"):
             database.unlink()
         command = "recover", "--reason=lost", "--uncertain-access=keep"
-        assert "--unauthenticated" in cluster.run(*command, expect=1).stderr
-        inferred = cluster.report(*command, "--unauthenticated")["gateway"]
+        inferred = run_on_recording(cluster, recording, *command)["gateway"]
         assert (inferred["committed"], inferred["declined"], inferred["unknown"]) == (0, 0, [])
         assert_has_recorded_history(cluster, recording)
 
