@@ -13,27 +13,21 @@ from urllib.parse import quote
 from fastapi import APIRouter, Depends, Form, Request, Response
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank import ClientError, NotFound, PermissionDenied
+from interbank import ClientError, NotFound
 from interbank.models import Balances, Page, new_payment_id
 from interbank.v1 import checkout_pb2, feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
 from orchestrator.portal.checkout import NewRequest, answer_with_error
 from orchestrator.portal.pages import live, load_page, page, render
-from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.sessions import CurrentSession, Session, require_customer
 from orchestrator.portal.state import Console, CurrentConsole
 
 _SALES = pb.PaymentFilter(
     kinds=[pb.TRANSACTION_KIND_PAYMENT, pb.TRANSACTION_KIND_CAPTURE], outcome=pb.OUTCOME_COMMITTED
 )
 
-
-async def _require_customer(session: CurrentSession) -> None:
-    if session.role != "customer":
-        raise PermissionDenied("only a customer can receive payments")
-
-
-router = APIRouter(prefix="/account", dependencies=[Depends(_require_customer)])
+router = APIRouter(prefix="/account", dependencies=[Depends(require_customer)])
 
 
 class _FeedWatch:

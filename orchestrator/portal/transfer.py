@@ -29,25 +29,18 @@ from interbank.models import (
 from interbank.names import transaction_id_from_key
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
-from nodes.http_server.problems import Problem
 from orchestrator.portal.amounts import read_amount
 from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import load_page, page, redirect
 from orchestrator.portal.problems import FormError, localize
-from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.sessions import CurrentSession, Session, require_customer
 from orchestrator.portal.state import Console, CurrentConsole
 
 _DUPLICATE_WINDOW_S = 600
 """For this long after a payment, the confirmation warns before the same amount goes to the same payee."""
 _DUPLICATE_CANDIDATES_MAX = 500
 
-
-async def _require_customer(session: CurrentSession) -> None:
-    if session.role != "customer":
-        raise Problem(403, "permission_denied", "only a customer can pay")
-
-
-router = APIRouter(dependencies=[Depends(_require_customer)])
+router = APIRouter(dependencies=[Depends(require_customer)])
 
 
 class _Draft(BaseModel):

@@ -105,6 +105,12 @@ def test_a_members_code_opens_from_another_site_without_a_second_login_or_an_amo
     expect(cashier.locator("[name=user]")).to_be_visible()
 
 
+def test_staff_can_neither_pay_nor_receive(cluster, open_page):
+    operator = open_page(cluster, "dave")
+    for path in ("/to/bob@HDFC", "/account/receive", "/account/receive/poster"):
+        assert operator.goto(path).status == 403, path
+
+
 def test_a_mistyped_payee_can_be_corrected_from_the_confirmation(cluster, open_page):
     member = open_page(cluster, "alice", **PHONE)
     member.locator("[name=payee]").fill("sohp@HDFC")
