@@ -64,6 +64,7 @@ NAME_FORMAT = "%Y-%m-%dT%H-%M-%SZ"
 """The default name of a backup, which is its time in UTC."""
 
 _INCONSISTENT = "no backup was made, because the databases are inconsistent"
+_NAME_PATTERN = "????-??-??T??-??-??Z"
 _ATTEMPTS = 3
 _PAGE_TIMEOUT_S = 30.0
 
@@ -120,6 +121,8 @@ def take_backup(
                 warnings[BackupWarning.PREVIOUS_BACKUP_UNUSABLE] = f"{effect}: {causes[-1]}"
             if newest and not built:
                 warnings.update(_compare_histories(newest, staging, report, folder))
+                if BackupWarning.HISTORY_REWRITTEN in warnings:
+                    _preserve(newest.path, target.parent)
             copy_configuration(config, staging)
             destination.publish(
                 write_manifest(staging.root, report, key, cluster_id, timeline, newest if built else None)
@@ -135,12 +138,23 @@ def take_backup(
 def delete_old_backups(folder: ClusterFolder, newest: Path, keep: int) -> None:
     """Keep ``newest`` and the ``keep - 1`` latest backups beside it, and delete the others. Raises OSError.
 
-    Only authenticated backups of this cluster that have their default name are counted or deleted.
+    Only authenticated backups of this cluster that have their default name are counted or deleted, except for
+    those that `_preserve` has marked.
     """
     backups, _ = find_backups(newest.parent, require_backup_key(folder), folder.read_cluster_id())
-    older = [old.path for old in backups if old.path != newest and old.path.match("????-??-??T??-??-??Z")]
-    for path in older[keep - 1 :]:
+    older = [old.path for old in backups if old.path != newest and old.path.match(_NAME_PATTERN)]
+    for path in [path for path in older if not _marker(path).exists()][keep - 1 :]:
         discard(path)
+
+
+def _preserve(backup: Path, parent: Path) -> None:
+    """Exempt the last backup of a lost history from deletion, because later backups do not warn again."""
+    if backup.match(_NAME_PATTERN) and backup.parent.samefile(parent):
+        _marker(backup).touch(0o600)
+
+
+def _marker(backup: Path) -> Path:
+    return backup.with_name(f".keep-{backup.name}")
 
 
 def announce_backup(config: ClusterConfig) -> None:

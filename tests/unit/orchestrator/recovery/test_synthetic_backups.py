@@ -210,6 +210,14 @@ def test_reading_everything_does_not_hide_a_rewritten_history(folder, backups, c
     assert done.exit_code == 8
 
 
+def test_retention_never_deletes_the_last_backup_of_a_lost_history(folder, backups):
+    last = backups[1].rename(backups[1].with_name("2001-01-01T00-00-00Z"))
+    shutil.copytree(backups[0] / "state", folder.state, dirs_exist_ok=True)
+    back_up(folder, "2002-01-01T00-00-00Z")
+    assert CliRunner().invoke(backup_command, [f"--file={folder.config}", "--keep=1"]).exit_code == 0
+    assert list(last.parent.glob("200*")) == [last]
+
+
 def test_a_bank_that_repeats_an_old_abort_cannot_produce_a_backup_that_fails_to_restore(folder):
     def report_abort_again(times):
         alter(folder.database("HDFC"), "DROP INDEX IF EXISTS journal_by_transaction")
