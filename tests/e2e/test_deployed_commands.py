@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-from orchestrator.config.paths import Deployment
+from orchestrator.config.paths import MANIFEST, Deployment
 from orchestrator.config.ports import reserve_port
 from orchestrator.deploy.operator_files import operator_files
 from orchestrator.deploy.processes import write_export
@@ -18,6 +18,7 @@ from orchestrator.pki import certificates
 from orchestrator.pki.authority import require_signing_ca
 from tests.support.deployed import Deployed
 from tests.support.running_cluster import DEADLINE_S, environment
+from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -70,6 +71,7 @@ def cluster(tmp_path_factory):
     try:
         cluster.start(*NODES, "api")
         assert "alice: created" in cluster.first_start()
+        wait_until(lambda: cluster.status("HDFC").bank.customers, "HDFC opens its accounts")
         yield cluster
     finally:
         cluster.stop(*cluster.children)
@@ -132,4 +134,7 @@ def test_a_gateway_that_has_lost_its_volumes_is_not_seeded_again(cluster):
     cluster.lose_volumes(*NODES)
     saved.rename(cluster.backups)
     assert ".applied" in cluster.first_start(expect=1)
+    (cluster.backups / ".applied").unlink()
+    write_export(cluster.backups, {f"off-site/{MANIFEST}": b""})
+    assert MANIFEST in cluster.first_start(expect=1)
     assert "alice: created" in cluster.inside("apply", "--dry-run")
