@@ -62,7 +62,7 @@ def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
         process = describe_process(config, member, member.name.lower())
         if member.name in firewalls:
             process.files[FIREWALL_SCRIPT] = firewalls[member.name]
-        directory = _process_directory(config, process, python)
+        directory = _process_directory(config, process, python, target)
         files |= {f"{process.name}/{name}": content for name, content in directory.items()}
         if monitoring := member.config.monitoring:
             host = member.config.address.rpartition(":")[0]
@@ -70,7 +70,7 @@ def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
     write_export(target, files | monitoring_files(config, targets) | _operator_units(config))
 
 
-def _process_directory(config: ClusterConfig, process: Process, python: str) -> Files:
+def _process_directory(config: ClusterConfig, process: Process, python: str, target: Path) -> Files:
     """Return a process's unit, the unit that recovers its database, its files, and a script that installs them."""
     node, unit = process.member.node, f"interbank-{process.name}.service"
     backup_key = process.files_path / config.folder.backup_key.name
@@ -97,13 +97,30 @@ def _process_directory(config: ClusterConfig, process: Process, python: str) -> 
     if node in config.stores:
         arguments = recovery_arguments(config, node, process.arguments, BACKUPS_PATH, backup_key)
         files[f"interbank-recover@{process.name}.service"] = render(
-            "recover.service", command=_command_line(python, *arguments), BACKUPS_PATH=BACKUPS_PATH, **context
+            "recover.service",
+            command=_command_line(python, *arguments),
+            BACKUPS_PATH=BACKUPS_PATH,
+            **_hide_secrets(config, python, target),
+            **context,
         )
     if context["backup_key"]:
         files[backup_key.name] = config.folder.backup_key.read_bytes()
     if context["firewall"]:
         files["nftables.conf"] = render("nftables.conf")
     return files
+
+
+def _hide_secrets(config: ClusterConfig, python: str, target: Path) -> dict[str, str]:
+    """Return the directories that a recovery unit sees as empty, and the paths that it cannot open.
+
+    The cluster directory may be on the same host. It may also be the checkout, so only its secrets are hidden.
+    """
+    folder = config.folder
+    state = "/var/lib/interbank" if Path(python).is_relative_to("/var/lib") else "/var/lib"
+    paths = folder.certs, folder.state, config.users, target.absolute()
+    secrets = [path for path in paths if not Path(python).is_relative_to(path)]
+    hidden = (json.dumps(f"-{path}".replace("%", "%%"), ensure_ascii=False) for path in secrets)
+    return {"emptied": f"/etc:ro {state}:ro", "hidden": " ".join(hidden)}
 
 
 def _operator_units(config: ClusterConfig) -> Files:

@@ -12,6 +12,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -74,6 +75,7 @@ def recover_api(arguments: Sequence[str], order: RecoveryOrder) -> RecoveryResul
     from nodes.http_api.main import ApiOptions, main  # slow to import
 
     database = database_at(ApiOptions(**main.make_context(API, list(arguments)).params).location)
+    _reject_links(database)
     database.require_free_lease()
     if isinstance(database, SqliteDatabase) and database.exists():
         with database.path.open("r+b") as file:
@@ -100,6 +102,7 @@ def recover_gateway(
         )
         for bank, place in ledgers.items()
     }
+    _reject_links(databases[GATEWAY], options.audit.parent, options.log_location.folder, *replicas.logs)
     with file_lock(options.audit.with_name("recovery.lock")), TemporaryDirectory(prefix="cluster-") as scratch:
         # The other replicas' second head files are out of reach, and substitutes must not outlive this job.
         logs = [options.log_location, *(LogLocation(folder, Path(scratch)) for folder in replicas.logs)]
@@ -118,6 +121,18 @@ def recover_gateway(
         return asyncio.run(_recover(databases, order))
 
 
+def _reject_links(database: Database, *volumes: Path) -> None:
+    """Refuse to follow a link that a compromised node has left, because the job can read more than the node."""
+    directories = {*volumes, *([database.path.parent] if isinstance(database, SqliteDatabase) else [])}
+    for directory in filter(Path.exists, directories):
+        # Unlike `rglob`, `iterdir` fails if the node has made its directory unreadable.
+        if link := next(filter(Path.is_symlink, chain(directory.iterdir(), directory.rglob("*"))), None):
+            raise CommandError(
+                f"nothing was changed, because {str(link)!r} is a symbolic link, which no node creates: find out"
+                " who created it, remove it, and repeat this job"
+            )
+
+
 async def _recover(databases: Mapping[str, Database], order: RecoveryOrder) -> RecoveryResult:
     lost = {}
     with suppress(CorruptDatabase):
@@ -133,15 +148,21 @@ def _gather_heads(
 ) -> Heads:
     """Return the head files of all replicas, any of which may have been the last leader."""
     key, name = load_hmac_key(options.commit_log_key), options.advertise or options.listen
+    found = {log: list(read_heads(log, key).values()) for log in logs}
+    reported = dict(_decode_report(report, key) for report in replicas.reports)
+    reported.pop(name, None)
+    # Not every replica's job can read the backups, so the other logs count as evidence too.
+    used = [
+        head.position for head in chain(*found.values(), *reported.values()) if head.position.head.last_sequence
+    ]
     had_history = any(backup.manifest.heads[GATEWAY].last_sequence for backup in order.backups)
 
     def is_blank(heads: Sequence[Head]) -> bool:
         """Recognize the log that a gateway begins when the platform restarts it on empty volumes."""
-        return had_history and bool(heads) and not any(head.position.head.last_sequence for head in heads)
+        if not heads or any(head.position.head.last_sequence for head in heads):
+            return False
+        return had_history or any(other.timeline < head.position.timeline for other in used for head in heads)
 
-    found = {log: list(read_heads(log, key).values()) for log in logs}
-    reported = dict(_decode_report(report, key) for report in replicas.reports)
-    reported.pop(name, None)
     unheard = replicas.count - len(found) - len(reported)
     option = f"--replica-head {_encode_report(name, found[logs[0]], key)}"
     if unheard > 0:

@@ -1,16 +1,24 @@
 """The gateway's recovery job needs no ledger if the commit log is provably complete, and otherwise refuses."""
 
 import shutil
+import time
+from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
+from nodes.core.records import LogPosition
+from nodes.security.hmac_keys import load_hmac_key
+from nodes.security.trust_record import encode_trust_record
+from nodes.storage.commit_log import Head
 from orchestrator.cli.recovery_job import job
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity, revoke_all
 from orchestrator.recovery import in_place, replay
 from orchestrator.supervisor.planner import node_command
+from tests.support.in_process_cluster import complete
 from tests.unit.orchestrator.recovery.test_recover import original, site  # noqa: F401 - fixtures
 
 
@@ -64,6 +72,18 @@ def test_an_old_export_is_refused_with_the_revocations_that_it_lacks(lost):
     assert not run_job(lost)
 
 
+def test_deleting_the_logs_revocations_does_not_hide_that_the_export_is_old(site):  # noqa: F811
+    folder = site.folder
+    revoked = {resolve_identity(load_config(folder.config), "shell"): 1}
+    record = encode_trust_record(load_hmac_key(folder.commit_log_key), folder.ca_certificate.read_bytes(), revoked)
+    with site.running(), patch("asyncio.sleep", side_effect=EOFError), suppress(EOFError):
+        site.log.trust_record = lambda: record
+        complete(site.log.run(None))
+    site.suffer(gateway="lost")
+    (site.root / "commit-log/gateway/revocations").unlink()
+    assert "cluster export" in run_job(site)
+
+
 def test_a_job_that_was_exported_before_a_bank_joined_is_refused(lost):
     assert "SBI" in run_job(lost, "--banks", "HDFC,ICICI")
 
@@ -88,3 +108,21 @@ def test_a_mounted_log_of_another_replica_supplies_the_later_commits(site):  # n
     ahead = site.root / "commit-log/gateway"
     assert not run_job(site, "--replicas", 2, "--commit-log", behind, "--replica-log", ahead)
     assert site.contents() == before
+
+
+@pytest.mark.parametrize("name", ["state/gateway.db-wal", "logs/recovery.lock", "commit-log/gateway/link"])
+def test_the_job_follows_no_link_that_a_compromised_node_has_left(lost, name):
+    key = lost.folder.backup_key.read_bytes()
+    (lost.root / name).symlink_to(lost.folder.backup_key)
+    assert name in run_job(lost)
+    assert lost.folder.backup_key.read_bytes() == key
+
+
+def test_a_job_without_backups_recognizes_a_replica_that_has_restarted_on_empty_volumes(lost):
+    lost.lose("backups")
+    blank = Head(LogPosition(timeline=time.time_ns() // 1000), "", is_original=True)
+    report = in_place._encode_report("other:1", [blank], load_hmac_key(lost.folder.commit_log_key))
+    options = "--replicas", 2, "--replica-head", report, "--without-ledgers"
+    assert "--uncertain-access" in run_job(lost, *options)
+    assert not run_job(lost, *options, "--uncertain-access", "keep")
+    assert lost.contents() == lost.before
