@@ -230,13 +230,14 @@ def _check_emptied(state: BankState, copy: Disk) -> None:
 def _check_newest_payments(world: World, node: str, state: GatewayState | BankState, copy: Disk) -> None:
     """Check that a stale copy is detected by the newest payment that it lacks, even without a checkpoint."""
     assert world.gateway is not None
-    claim = f"I9 a stale copy of {node} is detected exactly if it lacks the newest payment"
+    claim = f"I9 a stale copy of {node} is detected exactly if it lacks a payment"
     if isinstance(state, BankState):
         ledger_rows, decisions = read_ledger(copy), read_decisions(world.disks[GATEWAY])
-        newest = committed_transactions(decisions, node)[-1:]
         known = {*posted_transactions(ledger_rows.journal), *(hold.attempt for hold in ledger_rows.holds)}
         difference = finish(_compare_payments(world.gateway.state, state))
-        require(bool(difference) != known.issuperset(newest), claim, (newest, difference))
+        # A copy that holds the newest payment can lack another, which was prepared later but committed earlier.
+        missing = [attempt for attempt in committed_transactions(decisions, node) if attempt not in known]
+        require(bool(difference) == bool(missing), claim, (missing, difference))
         return
     decisions = read_decisions(copy)
     for name, bank in world.banks.items():
