@@ -47,9 +47,10 @@ table inet interbank_{port} {{
         drop
     }}
     # Unlike the input hook, the prerouting hook also sees connections to ports that Docker has published.
+    # The rule checks every packet, so it also cuts off a connection that was opened while the rules were absent.
     chain prerouting {{
         type filter hook prerouting priority mangle
-        tcp dport {port} tcp flags & (syn | ack) == syn fib daddr type local jump callers
+        tcp dport {port} fib daddr type local jump callers
     }}
 }}
 END
