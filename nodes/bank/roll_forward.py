@@ -240,7 +240,7 @@ async def _missing_openings(state: BankState, history: BankHistory) -> dict[str,
     if not await history.currency():
         raise RecoveryError(
             "the gateway's database does not list the accounts yet: start the gateway and apply users.json"
-            " (`cluster up` does both), then run the recovery again"
+            " with `cluster apply`, then run the recovery again"
         )
     declared, missing = await history.opening_balances(), {}
     await _check_openings(state.store, history, declared)
@@ -256,7 +256,7 @@ async def _missing_openings(state: BankState, history: BankHistory) -> dict[str,
             if (Reason.OPENING_BALANCE_DIFFERS, declared[user]) in refusals:
                 raise RecoveryError(
                     f"{history.bank} originally opened the account of {user} with a different balance from the one"
-                    " in users.json: correct the opening balance in users.json, apply the file with `cluster up`,"
+                    " in users.json: correct the opening balance in users.json, run `cluster apply`,"
                     " then run the recovery again"
                 )
             missing[user] = declared[user]

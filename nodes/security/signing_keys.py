@@ -29,7 +29,9 @@ from interbank.sanitize import decode_text
 from interbank.tls import check_key_permissions
 from nodes.common.errors import ConfigError
 
-_HOW_TO_REPLACE = "delete it and let `cluster up` create another (all users must log in again)"
+_HOW_TO_REPLACE = (
+    "delete it and let `cluster up` create another (all users must log in again), or export the deployment again"
+)
 
 
 class RetiredKey(NamedTuple):

@@ -6,8 +6,8 @@ from nodes.common.errors import ConfigError, RecoveryNeeded, TransientError
 from nodes.core.hash_chain import ChainHead
 
 DAMAGE_REMEDY = (
-    "run `cluster recover BANK --reason WHY` for a bank, or else run `cluster down`, and then"
-    " `cluster recover --reason WHY`"
+    "run `cluster recover BANK --reason WHY` for a bank, or else `cluster recover --reason WHY` (in a deployment,"
+    " begin with the node's recovery job instead)"
 )
 
 

@@ -417,14 +417,14 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
 
 def _check_deployment(config: ClusterConfig) -> Iterator[CheckResult]:
     nodes = describe_nodes(config.folder)
-    yield from _check_nodes(nodes)
+    yield from _check_nodes(nodes, "read the nodes' logs with journalctl, `docker compose logs` or `kubectl logs`")
     yield from _check_second_approver(config, nodes)
 
 
-def _check_nodes(nodes: Nodes) -> Iterator[CheckResult]:
+def _check_nodes(nodes: Nodes, advice: str = "run `cluster status` for details") -> Iterator[CheckResult]:
     if exit_code(nodes):
         causes = [f"{node.name}: {node.reason}" for node in nodes if node.reason]
-        yield CheckResult("nodes", "fail", summarize(nodes), "run `cluster status` for details")
+        yield CheckResult("nodes", "fail", summarize(nodes), advice)
         yield from (CheckResult("nodes", "fail", cause) for cause in causes)
     else:
         yield CheckResult("nodes", "ok", summarize(nodes))

@@ -249,13 +249,15 @@ def _is_in_doubt_too_long(nodes: Nodes) -> bool:
 
 
 def hint(nodes: Nodes) -> str:
-    """Return the command that the operator most likely needs next."""
+    """Return the command or the procedure that the operator most likely needs next."""
     if lost := {name for node in nodes for name in _find_lost_databases(node)}:
+        if nodes[0].state == "DEPLOYED":
+            return "see docs/how-to/recovery.md#recover-a-deployment"
         # If the gateway refuses every bank, its own database is the likelier fault.
         is_only_banks = lost < {node.node for node in nodes if node.role == "bank"}
         if is_only_banks and any(node.role == "gateway" and node.is_ready for node in nodes):
             return f"cluster recover {min(lost)} --reason WHY"
-        return f"{'' if nodes[0].state == 'DEPLOYED' else 'cluster down && '}cluster recover --reason WHY"
+        return "cluster down && cluster recover --reason WHY"
     return f"cluster {next(_hints(nodes))}"
 
 

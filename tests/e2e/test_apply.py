@@ -105,7 +105,7 @@ def test_a_changed_opening_balance_fails_a_start_and_nobody_is_served_until_it_i
 def test_a_changed_currency_fails_a_start_with_a_remedy_that_works(cluster):
     cluster.run("down")
     with edited(cluster.folder / "cluster.yaml", "\nbanks:", "\ncurrency: EUR\nbanks:"):
-        assert_up_fails_once_with(cluster, "change it back and run `cluster down` and `cluster up`")
+        assert_up_fails_once_with(cluster, "change it back and then stop and start the cluster")
     cluster.run("down")
     cluster.run("up")
     assert "₹5,000.00" in cluster.shell("alice", "balance HDFC")

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
+from nodes.common.errors import RECOVER_GATEWAY
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
 from nodes.core.models import AttemptKey, Record
 from nodes.core.records import Recovery, last_gateway_recovery
@@ -95,18 +96,18 @@ class DivergenceCheck:
         if evidence := await self.proofs.find_loss(state.store, bank, response.proof):
             return self._stop_gateway(evidence)
         self._checked.add(bank)
+        recover_bank = f"run `cluster recover {bank} --reason WHY` (in a deployment, after its recovery job)"
         if evidence := check_bank(challenge, response):
             return (
-                f"{bank}'s database is stale or was replaced ({evidence}): put its current database back, or run"
-                f" `cluster recover {bank} --reason WHY`, which does not stop the other banks"
+                f"{bank}'s database is stale or was replaced ({evidence}): put its current database back, or"
+                f" {recover_bank}, which does not stop the other banks"
             )
         if evidence := await _check_gateway(state.store, bank, response):
             self._reporters.add(bank)
             return (
                 f"{bank} claims without proof that the gateway has lost records ({evidence}), so only {bank} is"
-                f" refused: move that bank's database away and run `cluster recover {bank} --reason WHY` or, if"
-                " the gateway's database really was replaced, run `cluster down` and then"
-                " `cluster recover --reason WHY`"
+                f" refused: move that bank's database away and {recover_bank} or, if the gateway's database really"
+                f" was replaced, {RECOVER_GATEWAY}"
             )
         self._reporters.discard(bank)
         return ""
@@ -123,9 +124,8 @@ class DivergenceCheck:
 
     def _stop_gateway(self, evidence: str) -> str:
         error = (
-            f"its database is stale or was replaced ({evidence}): run `cluster down` and then `cluster recover"
-            " --reason WHY` or, if no payment has been made since the newest copy of the database,"
-            " restore that copy"
+            f"its database is stale or was replaced ({evidence}): {RECOVER_GATEWAY} or, if no payment has been"
+            " made since the newest copy of the database, restore that copy"
         )
         self.gateway_error = error
         self._on_stale(error)

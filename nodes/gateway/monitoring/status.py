@@ -84,6 +84,6 @@ class GatewayStatusReporter:
                 WarningCode.DECISIONS_MISSING,
                 f"{bank} reports committed payments on which the gateway has no decision ({count} in total), so"
                 " their payers receive no outcome: run `cluster audit` to list them; once the bank's ledger is"
-                " correct, run `cluster restart gateway` so that they can be retried",
+                " correct, restart the gateway so that they can be retried",
                 bank,
             )

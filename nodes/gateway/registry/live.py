@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from interbank.names import is_user_name
 from nodes.common.clock import clock
+from nodes.common.errors import RECOVER_GATEWAY
 from nodes.core.display_names import has_left, refuse_merchant_names
 from nodes.core.providers import STAFF, Provider
 from nodes.core.registry import (
@@ -76,9 +77,8 @@ class LiveRegistry:
             return ""
         return (
             "the gateway's database is empty, although it has served users before, and applying users.json would"
-            " bring back disabled users and old passwords: stop the cluster, and run `cluster recover"
-            f" --reason WHY` or `cluster restore`; to start again with an empty database, delete {marker} on the"
-            " gateway's host"
+            f" bring back disabled users and old passwords: {RECOVER_GATEWAY}, or restore a backup; to start again"
+            f" with an empty database, delete {marker} on the gateway's host"
         )
 
     def require_open(self) -> None:

@@ -87,8 +87,8 @@ def guard_database(watch: FileWatch, database: Path, copy_to: Callable[[Path], N
                 previous = swap_in(staging, database)
         except FileNotFoundError as error:
             raise ConfigError(
-                f"{database} has disappeared together with its directory: move the directory back, or run"
-                " `cluster down` and then `cluster up` in its new location"
+                f"{database} has disappeared together with its directory: move the directory back, or stop the"
+                " cluster and start it in its new location"
             ) from error
         except (OSError, apsw.Error) as error:
             raise ConfigError(

@@ -80,7 +80,7 @@ def test_a_cluster_whose_folder_was_moved_is_not_recreated_at_its_old_place(data
     cluster.rename(cluster.with_name("moved"))
     watch.poll()
     assert (
-        "has disappeared together with its directory: move the directory back, or run `cluster down`"
+        "has disappeared together with its directory: move the directory back, or stop the cluster"
         in watch.errors[0]
     )
     assert not cluster.exists()

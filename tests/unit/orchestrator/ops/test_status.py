@@ -316,6 +316,11 @@ def test_a_node_that_exited_or_was_refused_because_of_its_database_needs_a_recov
     assert hint([node("gateway"), node(**diverged)]) != recover
 
 
+def test_a_deployment_is_not_told_to_run_a_recovery_that_would_refuse():
+    gateway = node("gateway", state="DEPLOYED", **warned("database_diverged"))
+    assert hint([gateway, node(state="DEPLOYED")]).endswith("#recover-a-deployment")
+
+
 def test_one_bank_is_recovered_without_stopping_the_others():
     recover, refusing = "cluster recover SBI --reason WHY", node("gateway", **warned("database_diverged", "SBI"))
     exited = node("SBI", state="FATAL", reason_code="recovery_needed")
