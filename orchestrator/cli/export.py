@@ -131,7 +131,7 @@ def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, 
         raise click.UsageError(
             "--namespace must be 1 to 63 characters from a-z, 0-9 and -, and must not begin or end with a hyphen"
         )
-    advice = "Run `kubectl apply --server-side -k .` there."
+    advice = "Apply it through your overlay, as docs/how-to/kubernetes.md describes."
     write = partial(export_kubernetes, image=image, namespace=namespace)
     _deploy(write, folder, target or Path("kubernetes"), output, advice)
 

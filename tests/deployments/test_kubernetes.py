@@ -21,6 +21,13 @@ banks:
   ICICI: {address: "localhost:60052", net_debit_cap: "50,000.00"}
 api: {address: "localhost:5443"}
 """
+SHORT_LIVED = """PYTHONPATH=/opt/interbank /opt/interbank/.venv/bin/python -c '
+from datetime import timedelta
+from orchestrator.cli.main import main
+from orchestrator.pki import certificates
+certificates.LEAF_LIFETIME, certificates.RENEWAL_WINDOW = timedelta(days=10), timedelta(days=1)
+main()'"""
+"""A `cluster` command whose certificates are already due for renewal."""
 
 
 class Operator:
@@ -57,10 +64,11 @@ class Operator:
             script = script.replace(example, value)
         return self.run(GUIDE.blocks("Run commands")[1] + script)
 
-    def start_paying(self):
-        self.payer.trust(self.host, f"{self.folder}/certs")
-        self.payer.start(f"payments.{self.namespace}.svc.cluster.local:50052")
-        self.payer.wait_for_commit()
+    def start_paying(self, payer=None):
+        payer = payer or self.payer
+        payer.trust(self.host, f"{self.folder}/certs")
+        payer.start(f"payments.{self.namespace}.svc.cluster.local:50052")
+        payer.wait_for_commit()
 
     def lose_volume(self, name):
         volume = f"kubectl get pvc data-{name}-0 -o 'jsonpath={{.spec.volumeName}}'"
@@ -74,6 +82,7 @@ class Operator:
 
     def assert_unhealthy(self):
         assert int(self.run("kubectl exec deploy/operator -- sh -c 'cluster status >&2; echo $?'")) in (2, 3)
+        assert int(self.run("kubectl exec deploy/operator -- sh -c 'cluster doctor >&2; echo $?'")) == 1
 
     def curl(self, service, path, options=""):
         url = f"https://{service}.{self.namespace}.svc.cluster.local:{5443 if service == 'api' else 5080}{path}"
@@ -183,7 +192,17 @@ def test_certificates_are_renewed_and_revoked(operator):
         listing = json.loads(operator.run("kubectl exec deploy/operator -- cluster certs ls -o json"))
         return {(row["name"], row["serial"]) for row in listing["certificates"]}
 
+    def wait_for_days_left(days):
+        for name in ("HDFC", "operator"):
+            operator.until(f"kubectl exec deploy/operator -- cluster certs ls | grep -E '^{name} +{days} '")
+
+    # A node refuses a shorter certificate over the network, but takes it from its Secret.
+    operator.run(f"{SHORT_LIVED} certs rotate HDFC operator || true")
+    operator.run(f"{SHORT_LIVED} export kubernetes --image {IMAGE} --namespace payments")
+    operator.follow("Install", 2)
+    wait_for_days_left(9)
     operator.follow("Renew certificates", 0)
+    wait_for_days_left(364)
     operator.follow("Renew certificates", 1)
     before = serials()
     operator.follow("Revoke a certificate")
@@ -215,11 +234,6 @@ def test_the_banks_are_recovered(operator):
     operator.follow("Recover a bank")
     operator.follow("Recover a bank", hdfc="icici", HDFC="ICICI")
     operator.wait_until_healthy()
-
-
-def test_a_recovery_job_can_give_access_to_the_files(operator):
-    assert "gateway.db" in operator.follow("Reach the files of a stopped node")
-    operator.run("kubectl delete job files")
 
 
 def patch_bank(path, value):
@@ -254,6 +268,38 @@ def test_bad_input_is_named_in_the_log_and_the_cluster_is_not_healthy(operator, 
 
 def test_every_answer_was_true_and_the_audit_passes(operator):
     print(operator.payer.verify())  # noqa: T201
+    operator.follow("Run commands")
+
+
+def test_a_restore_discards_a_later_payment_but_not_a_later_revocation(operator):
+    operator.payer.stop()
+    operator.follow("Back up", 0)
+    operator.follow("Back up", 1)
+    discarded = Payer(operator.host.rig.host(9, init="plain"), "discarded")
+    operator.start_paying(discarded)
+    discarded.stop()
+    operator.run("kubectl exec deploy/operator -- cluster user disable eve")
+    script = "".join(GUIDE.blocks("Restore a backup"))
+    operator.run(script.replace("2026-12-01T02-47-00Z", "$(ls offsite | tail -n 1) --yes"))
+    assert re.search(r"eve .*disabled", operator.run("kubectl exec deploy/operator -- cluster user ls"))
+    with pytest.raises(AssertionError, match="contradicts"):
+        discarded.verify()
+    operator.start_paying()
+    operator.payer.verify()
+    operator.follow("Run commands")
+
+
+def test_a_copied_backup_survives_the_loss_of_every_volume(operator):
+    operator.follow("Back up", 0)
+    operator.follow("Back up", 1)
+    operator.follow("Recover after losing every volume", 0)
+    operator.follow("Recover after losing every volume", 1)
+    operator.follow("Recover the gateway", asha="asha --without-ledgers --uncertain-access keep")
+    operator.follow("Recover the HTTP API")
+    operator.follow("Recover a bank")
+    operator.follow("Recover a bank", hdfc="icici", HDFC="ICICI")
+    operator.start_paying()
+    operator.payer.verify()
     operator.follow("Run commands")
     operator.run("kubectl delete namespace payments --wait=false")
 

@@ -129,6 +129,16 @@ def test_the_backup_job_succeeds(kube):
     run(kube, GUIDE.blocks("Run commands")[1] + GUIDE.blocks("Back up")[0])
 
 
+def test_the_replicas_logs_recover_the_gateways_lost_database(kube, payer):
+    payer.wait_for_commit()
+    kube.control.run("""
+        sudo -iu postgres dropdb --force gateway
+        sudo -iu postgres createdb --owner gateway --encoding UTF8 --template template0 gateway
+    """)
+    run(kube, GUIDE.blocks("Run commands")[1] + "".join(GUIDE.blocks("Recover a gateway with replicas")))
+    payer.wait_for_commit()
+
+
 def test_every_answer_was_true_and_the_audit_passes(kube, payer):
     payer.verify()
     GUIDE.run(kube.control, "Run commands", 0, **AS_OPERATOR)
