@@ -30,6 +30,9 @@ class Kubernetes:
 
     def connect(self, host: Host) -> None:
         """Let a host reach the Services. The first worker takes the place of a load balancer."""
+        # Until kube-proxy has started, a rebooted worker redirects its callers to the default route, and a
+        # caller would follow that redirect for five minutes.
+        host.run("sysctl -q net.ipv4.conf.{all,eth0}.accept_redirects=0")
         host.run(f"ip route replace 10.79.0.0/24 via {self.workers[0].address}")
 
     def load_image(self, tag: str) -> None:
