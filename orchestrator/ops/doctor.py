@@ -118,20 +118,17 @@ def _from_message(check: str, status: Literal["warn", "fail"], message: object) 
 
 
 def _check_disks(folder: ClusterFolder) -> Iterator[CheckResult]:
-    # The databases and the logs may each be on a disk of their own.
-    for path in filter(Path.exists, (folder.root, folder.state, folder.logs)):
+    # The databases, the logs and the backups may each be on a disk of their own.
+    for path in filter(Path.exists, (folder.root, folder.state, folder.logs, folder.backups.resolve())):
         free = shutil.disk_usage(path).free
         detail = f"{free / 1024**3:.1f} GiB free at {path}"
-        if not os.access(path, os.W_OK):
+        if not os.access(path, os.W_OK | os.X_OK):
             yield CheckResult("disk", "fail", f"{path} is not writable", "make it writable for your user")
         elif free < _DISK_LOW:
-            advice = "free some disk space, because a node stops serving when its disk is full"
+            advice = "free some disk space, because nodes stop serving and backups fail when their disk is full"
             yield CheckResult("disk", "fail" if free < DISK_FULL else "warn", detail, advice)
         else:
             yield CheckResult("disk", "ok", detail)
-    if folder.backups.exists() and not os.access(folder.backups, os.W_OK | os.X_OK):
-        detail = f"{folder.backups.resolve()} is not writable, so backups fail"
-        yield CheckResult("disk", "fail", detail, "make it writable for the user who takes the backups")
 
 
 def _check_commit_log(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -176,6 +176,17 @@ def test_every_disk_that_the_cluster_writes_to_is_checked(folder, monkeypatch):
     ]
 
 
+def test_a_full_disk_for_the_backups_fails_the_doctor(folder, monkeypatch, tmp_path_factory):
+    volume = tmp_path_factory.mktemp("volume")
+    folder.backups.symlink_to(volume)
+    monkeypatch.setattr(
+        checks.shutil, "disk_usage", lambda path: SimpleNamespace(free=0 if path.samefile(volume) else 2**40)
+    )
+    (problem,) = problems(folder)
+    assert (problem.check, problem.status) == ("disk", "fail")
+    assert str(volume) in problem.detail
+
+
 def test_json_has_every_result(folder):
     shown = json.loads(run(folder, "-o", "json").stdout)
     assert {result["status"] for result in shown["checks"]} == {"ok"}
