@@ -1,6 +1,8 @@
 """The Compose guide's commands under real Docker, while a client on another host pays. The tests run in order."""
 
+import re
 import time
+from pathlib import PurePosixPath
 
 import pytest
 import yaml
@@ -184,6 +186,25 @@ def test_all_databases_are_recovered_with_every_answer_and_revocation(host, paye
     payer.wait_for_commit()
     assert_the_old_operator_is_refused(host)
     payer.verify()
+
+
+def test_a_restore_discards_a_later_payment_but_not_a_later_revocation(rig, host, payer):
+    payer.stop()
+    GUIDE.run(host, "Back up")
+    backup = PurePosixPath(list_backups(host)[-1]).name
+    discarded = Payer(rig.host(9), name="discarded")
+    start_paying(host, discarded)
+    discarded.stop()
+    host.run("cluster user disable charlie", cwd=CLUSTER)
+    choices = {"2026-12-01T02-47-00Z": backup, "cluster restore": "cluster restore --yes"}
+    GUIDE.run(host, "Restore a backup", replace=choices)
+    assert re.search(r"charlie .*disabled", host.run("cluster user ls", cwd=CLUSTER))
+    assert_the_old_operator_is_refused(host)
+    with pytest.raises(AssertionError, match="contradicts"):
+        discarded.verify()
+    start_paying(host, payer)
+    payer.verify()
+    assert "all records agree" in GUIDE.run(host, "Run commands")
 
 
 VOLUME = "/var/lib/docker/volumes/payments-local_hdfc-data/_data"
