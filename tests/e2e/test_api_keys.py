@@ -252,6 +252,7 @@ def test_a_revocation_ends_the_streams_and_the_webhook_endpoints_of_that_key_onl
         assert all(client.delete(f"/v1/webhook_endpoints/{each}").is_success for each in (ended, kept))
 
 
+@pytest.mark.ci
 def test_the_shell_creates_lists_and_revokes_keys(cluster):
     created = cluster.shell_json("bob", 'key create "web shop" read,pay limit 12.50 for 90d')
     assert (created["scopes"], created["daily_limit_minor"]) == (["read", "pay"], 1250)

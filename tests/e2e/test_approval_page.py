@@ -145,6 +145,7 @@ def test_a_customer_pays_by_keyboard_and_returns_to_a_shop_that_sees_no_referer(
     assert not [log for log in (cluster.folder / "logs").rglob("*.*") if token in log.read_bytes()]
 
 
+@pytest.mark.ci
 def test_a_logged_in_customer_who_follows_a_shops_link_stays_logged_in(cluster, shop, site, open_page):
     site.html = f'<a href="{ask(shop, description=HOSTILE).url}">Buy</a>'
     page = open_page(cluster, "alice", site.url)
@@ -155,6 +156,7 @@ def test_a_logged_in_customer_who_follows_a_shops_link_stays_logged_in(cluster, 
     expect(page.get_by_role("figure", name="In the merchant’s own words")).to_contain_text(HOSTILE)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("ending", ["was cancelled", "has expired"])
 def test_a_request_that_ends_while_its_page_is_open_is_not_paid(cluster, shop, open_page, ending):
     page = open_page(cluster, "alice", "/security", **PHONE)
@@ -172,6 +174,7 @@ def test_a_request_that_ends_while_its_page_is_open_is_not_paid(cluster, shop, o
     assert not list(shop.history(request_id=request.request_id))
 
 
+@pytest.mark.ci
 def test_no_other_page_can_frame_it_approve_or_log_a_browser_in(cluster, shop, site, browser):
     request = ask(shop)
     with browser.new_context() as context:
@@ -196,6 +199,7 @@ def test_no_other_page_can_frame_it_approve_or_log_a_browser_in(cluster, shop, s
     assert shop.payment_request(request.request_id).status == "open"
 
 
+@pytest.mark.ci
 def test_the_second_click_of_a_double_click_on_another_window_approves_nothing(cluster, shop, open_page):
     request = ask(shop)
     page = open_page(cluster, "alice", path_of(request))
@@ -210,6 +214,7 @@ def test_the_second_click_of_a_double_click_on_another_window_approves_nothing(c
     assert shop.payment_request(request.request_id).status == "open"
 
 
+@pytest.mark.ci
 def test_a_payer_whose_bank_is_down_is_told_so_and_pays_when_it_is_back(cluster, shop, open_page):
     request = ask(shop)
     page = open_page(cluster, "alice", path_of(request), **PHONE)
@@ -257,6 +262,7 @@ def test_the_page_updates_and_reports_activity_in_an_old_web_view(cluster, shop,
     expect_heading(page, "You paid ₹250.00")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_approval_page", [False, True])
 def test_the_approval_pages_token_opens_nothing_else(cluster, shop, is_approval_page):
     path, config = path_of(ask(shop)), load_config(cluster.folder / "cluster.yaml")
@@ -283,6 +289,7 @@ def test_the_approval_pages_token_opens_nothing_else(cluster, shop, is_approval_
             assert "a session that was started on the approval page may not call" in response.json()["detail"]
 
 
+@pytest.mark.ci
 def test_cookies_have_the_host_prefix_behind_a_tls_proxy_and_still_work_on_loopback(cluster, tmp_path):
     form, public = {"user": "alice", "password": "alice123"}, "https://pay.example.org"
     with console_for_customers(cluster, tmp_path, "--public-url", public) as client:

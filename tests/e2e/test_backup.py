@@ -10,7 +10,7 @@ from orchestrator.shell.session import connect
 from tests.e2e.load import Customers
 from tests.support.running_cluster import RunningCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 NEW_PASSWORD = "changed before the backup"
 

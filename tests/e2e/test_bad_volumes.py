@@ -51,6 +51,7 @@ def test_a_process_exits_with_one_line_that_names_the_directory(exported, tmp_pa
     assert str(files if mode is None else data) in line
 
 
+@pytest.mark.ci
 def test_doctor_reports_an_unwritable_volume_for_backups(exported, tmp_path):
     (exported / "backups").symlink_to(tmp_path)
     tmp_path.chmod(0o500)

@@ -107,6 +107,7 @@ def sign_in(page, subject, *, is_first=True):
         button(page, "Continue").click()
 
 
+@pytest.mark.ci
 def test_a_customer_logs_in_at_the_bank_and_approves_and_must_type_the_password_again_next_time(
     cluster, open_page, link
 ):
@@ -123,6 +124,7 @@ def test_a_customer_logs_in_at_the_bank_and_approves_and_must_type_the_password_
     expect(page).to_have_url(f"{cluster.console_url}/account")
 
 
+@pytest.mark.ci
 def test_the_approval_page_says_why_a_login_has_failed(cluster, open_page, link):
     page = open_page(cluster, "", link, **PHONE)
     go_to_provider(page, "Log in with HDFC")
@@ -135,6 +137,7 @@ def test_the_approval_page_says_why_a_login_has_failed(cluster, open_page, link)
     expect(other.get_by_text("was not started here")).to_be_visible()
 
 
+@pytest.mark.ci
 def test_logins_in_two_tabs_each_return_to_their_own_payment_even_if_repeated_or_failed(cluster, open_page):
     small, large = ask(cluster, 1_100), ask(cluster, 39_900)
     first = open_page(cluster, "", small, **PHONE)
@@ -156,6 +159,7 @@ def test_logins_in_two_tabs_each_return_to_their_own_payment_even_if_repeated_or
     expect(first.get_by_role("main")).not_to_contain_text("₹")
 
 
+@pytest.mark.ci
 def test_an_operator_with_a_subject_logs_in_only_at_the_provider(cluster, open_page):
     cluster.run("user", "set", "dave", "--subject", "d-7")
     page = open_page(cluster, "", "/users/carol", **PHONE)
@@ -166,6 +170,7 @@ def test_an_operator_with_a_subject_logs_in_only_at_the_provider(cluster, open_p
     assert_finished(page)
 
 
+@pytest.mark.ci
 def test_a_customer_creates_an_api_key_without_a_password_and_is_logged_out_when_removed(cluster, open_page):
     (cluster.bank_folder / "new.csv").write_text("name,subject\nchris,c-1002\ncyril,c-1003\n")
     assert as_hdfc(cluster, "enrol", "--csv", "new.csv") == {"chris": "enrolled", "cyril": "enrolled"}
@@ -183,6 +188,7 @@ def test_a_customer_creates_an_api_key_without_a_password_and_is_logged_out_when
     expect(page.get_by_role("heading", name="Log in")).to_be_visible()
 
 
+@pytest.mark.ci
 def test_a_customer_adds_a_passkey_after_a_new_login_and_a_stolen_cookie_then_pays_nothing(
     cluster, open_page, link
 ):
@@ -207,6 +213,7 @@ def test_a_customer_adds_a_passkey_after_a_new_login_and_a_stolen_cookie_then_pa
         expect(visitor.get_by_role("main")).to_contain_text(outcome)
 
 
+@pytest.mark.ci
 def test_an_activation_link_gives_a_customer_a_passkey_that_only_confirms(cluster, open_page, link):
     as_hdfc(cluster, "enrol", "dora", "--subject", "c-1007")
     cluster.run("account", "deposit", "dora@HDFC", "500", "--id", "cash-3", "--reason", "cash")

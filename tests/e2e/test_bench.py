@@ -17,6 +17,7 @@ from tests.support.processes import processes_of
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
+@pytest.mark.ci
 def test_a_load_is_measured_and_passes_its_audit(cluster, tmp_path):
     loads = [arg for name in ("unary", "callers", "history") for arg in ("--load", name)]
     sizes = ("--batch", "64", "--history", "100", "--callers", "16", "--for", "2s", "--scratch", str(tmp_path))
@@ -59,6 +60,7 @@ def test_the_running_cluster_can_be_benchmarked(cluster):
     assert "the load generator failed: UNAUTHENTICATED" in guessed.stderr
 
 
+@pytest.mark.ci
 def test_a_ledger_that_disagrees_fails_the_bench(cluster):
     """HDFC's ledger is consistent and has the payment, but the gateway has recorded another amount."""
     cluster.run("down")

@@ -18,7 +18,7 @@ from orchestrator.shell.session import connect
 from tests.e2e.load import Customers
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def certificates_of(cluster):

@@ -40,6 +40,7 @@ def key(request):
     return request.node.name
 
 
+@pytest.mark.ci
 async def test_a_request_is_paid_once_and_its_mandate_is_charged_until_it_is_revoked(clients, key):
     shop, alice, nobody = clients
     cursor = (await shop.events_page("now")).cursor
@@ -75,6 +76,7 @@ async def test_a_request_is_paid_once_and_its_mandate_is_charged_until_it_is_rev
     assert [each["amount_minor"] for each in watched if each["outcome"] == "committed"] == [500, 300]
 
 
+@pytest.mark.ci
 async def test_metadata_and_the_key_come_back_only_to_whoever_set_them(clients, key):
     shop, alice, _ = clients
 
@@ -94,6 +96,7 @@ async def test_metadata_and_the_key_come_back_only_to_whoever_set_them(clients, 
         assert seen == {f"{key} {name}": {"step": name} for name in names.split()}
 
 
+@pytest.mark.ci
 async def test_requests_are_listed_across_pages_and_by_status(clients, key, monkeypatch):
     shop, *_ = clients
     monkeypatch.setattr("interbank.checkout.HISTORY_PAGE_SIZE", 1)
@@ -103,6 +106,7 @@ async def test_requests_are_listed_across_pages_and_by_status(clients, key, monk
     assert await listed(shop.payment_requests(status="open", end_to_end_id=key[-20:])) == [made[2], made[0]]
 
 
+@pytest.mark.ci
 def test_the_shell_takes_a_subscription_from_its_request_to_its_revocation(cluster):
     create = "request create to HDFC memo Club mandate 9 per day each 5 until 2999-12 id club"
     _, (club, order) = run_lines(cluster, "shop", create, "request create 4 to HDFC --manual from bob id order")

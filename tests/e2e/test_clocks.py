@@ -42,6 +42,7 @@ def wrong_clock(cluster, process, shift):
     wait_until(lambda: not cluster.run("status", expect=None).returncode, "the cluster resumes")
 
 
+@pytest.mark.ci
 def test_a_gateway_that_jumps_ahead_and_restarts_expires_nothing_and_ends_no_session(cluster):
     with connect(cluster) as alice, cluster.client("bob") as bob:
         alice.login("alice", "alice123", renew=False)
@@ -60,6 +61,7 @@ def test_a_gateway_that_jumps_ahead_and_restarts_expires_nothing_and_ends_no_ses
         assert alice.pay(*PAYMENT).outcome == "committed"
 
 
+@pytest.mark.ci
 def test_a_gateway_that_is_behind_accepts_no_expired_key_even_before_it_has_heard_a_bank(cluster):
     with cluster.client("bob") as bob:
         key = bob.create_api_key("till", "read", password="bob123", expires_in=timedelta(seconds=1))
@@ -83,6 +85,7 @@ def test_a_gateway_that_is_behind_accepts_no_expired_key_even_before_it_has_hear
         till.balances()
 
 
+@pytest.mark.ci
 def test_a_bank_with_a_wrong_clock_delays_only_its_own_payments(cluster):
     with connect(cluster) as alice:
         alice.login("alice", "alice123")
@@ -94,6 +97,7 @@ def test_a_bank_with_a_wrong_clock_delays_only_its_own_payments(cluster):
         assert alice.pay(*PAYMENT, idempotency_key="rent").outcome == "committed"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("process", ["api", "console"])
 def test_a_web_process_with_a_wrong_clock_is_named_and_keeps_serving(cluster, process):
     with wrong_clock(cluster, process, "400d"):

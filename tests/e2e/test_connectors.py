@@ -97,6 +97,7 @@ def institution(tmp_path):
         yield Institution(tmp_path / "kit", postgres)
 
 
+@pytest.mark.ci
 def test_the_connector_of_the_plain_table_conforms(institution):
     institution.execute(SCHEMA)
     institution.assert_conforms("plain")
@@ -150,6 +151,7 @@ def test_the_connector_in_node_conforms(node_bank):
     assert_conforms(node_bank.folder, node_bank.environment, "node", node_bank.port)
 
 
+@pytest.mark.ci
 def test_the_journal_in_node_has_one_writer_drops_half_a_line_and_stops_at_a_damaged_one(node_bank):
     """The kit cannot try these."""
     journal = node_bank.folder / "journal.jsonl"

@@ -90,6 +90,7 @@ def fill_payment(page, amount, memo):
 # -- sessions -------------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_a_login_returns_to_the_page_that_was_asked_for_and_a_logout_ends_every_tab(cluster, open_page):
     page = open_page(cluster, "", "/account?after=")
     page.get_by_label("User").fill("bob")
@@ -112,6 +113,7 @@ def test_a_login_returns_to_the_page_that_was_asked_for_and_a_logout_ends_every_
 # -- the customer's screen ------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_a_double_click_pays_once_and_a_hostile_memo_stays_text(cluster, open_page, api):
     page, payee = open_page(cluster, "alice"), open_page(cluster, "bob")
     fill_payment(page, "12.50", HOSTILE)
@@ -126,6 +128,7 @@ def test_a_double_click_pays_once_and_a_hostile_memo_stays_text(cluster, open_pa
     assert page.locator("main img, main b").count() == payee.locator("main img, main b").count() == 0
 
 
+@pytest.mark.ci
 def test_a_mistake_and_a_decline_keep_what_was_typed(cluster, open_page, api):
     page = open_page(cluster, "alice")
     fill_payment(page, "ten", "typo")
@@ -143,6 +146,7 @@ def test_a_mistake_and_a_decline_keep_what_was_typed(cluster, open_page, api):
     assert outcomes(api, "typo") == ["committed", "declined"]
 
 
+@pytest.mark.ci
 def test_a_lost_answer_a_reload_and_the_back_button_pay_once_but_a_second_purchase_works(cluster, open_page, api):
     page = open_page(cluster, "alice")
     page.route("**/transactions", lambda route: (route.fetch(), route.abort()), times=1)
@@ -174,6 +178,7 @@ def test_a_phone_shows_all_of_a_customers_pages_without_scrolling_sideways(clust
     expect(button(page, "Refund")).to_be_in_viewport()
 
 
+@pytest.mark.ci
 def test_a_merchant_copies_a_new_link_sees_it_listed_and_cancels_it(cluster, open_page):
     page = open_page(cluster, "shop", "/account/requests", permissions=["clipboard-read", "clipboard-write"])
     page.get_by_label("Amount in INR").fill("250")
@@ -214,6 +219,7 @@ def test_the_other_screens_are_accessible_and_fit_a_phone(cluster, open_page, al
 # -- settlement -----------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_an_operator_closes_one_window_and_settles_it_while_an_auditor_watches(cluster, open_page, api):
     page, auditor = open_page(cluster, "dave", "/settlement"), open_page(cluster, "eve", "/settlement")
     send(api, "alice@SBI", "bob@HDFC", 400)
@@ -248,6 +254,7 @@ def steps(page):
     return page.get_by_role("list", name="The steps of the diagram").get_by_role("listitem")
 
 
+@pytest.mark.ci
 def test_a_crash_between_the_decision_and_the_posting_is_drawn_on_its_bank(cluster, open_page, alice):
     with armed(cluster.handle, Crash("HDFC", get_failpoint("bank.decision.received")), DEADLINE_S):
         paid = alice.pay("alice@ICICI", "bob@HDFC", "5.00", "INR")

@@ -19,7 +19,7 @@ from tests.support.pages import HOSTILE
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 DETAILS = f"/in-doubt/ICICI/{LOST}?of=alice&epoch=1"
 

@@ -33,7 +33,7 @@ from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.running_nodes import read_lines
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 CODE = grpc.StatusCode
 
 

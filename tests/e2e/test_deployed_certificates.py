@@ -47,6 +47,7 @@ def cluster(tmp_path_factory):
         cluster.stop(*cluster.children)
 
 
+@pytest.mark.ci
 def test_the_timer_renews_what_expires_with_keys_that_the_folder_never_sees(cluster):
     assert "ICICI keeps its own key" in cluster.exported.stderr
     assert not list(cluster.folder.rglob("ICICI.key"))
@@ -62,6 +63,7 @@ def test_the_timer_renews_what_expires_with_keys_that_the_folder_never_sees(clus
     cluster.assert_pays()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["gateway", "HDFC", "api", "console"])
 def test_only_the_operator_may_ask_for_a_request(cluster, name):
     config, folder = cluster.config, cluster.config.folder
@@ -73,6 +75,7 @@ def test_only_the_operator_may_ask_for_a_request(cluster, name):
             CertificateClient(config, member, leaf.identity, tls).create_signing_request()
 
 
+@pytest.mark.ci
 def test_the_operators_signature_for_one_call_is_not_valid_for_another(cluster):
     console = Identity(cluster.config.name, PeerKind.CLIENT, "console")
     proof = prove(load_operator_tls(cluster.config.folder), call_statement("GetCertificate", console))
@@ -83,6 +86,7 @@ def test_the_operators_signature_for_one_call_is_not_valid_for_another(cluster):
         assert [http.post(each).status_code for each in ("GetCertificate", "CreateSigningRequest")] == [200, 403]
 
 
+@pytest.mark.ci
 def test_a_revocation_reaches_a_gateway_and_a_bank_that_were_down(cluster):
     shutil.copytree(cluster.folder / "certs", cluster.root / "backup")
     cluster.stop("gateway", "HDFC")
@@ -92,6 +96,7 @@ def test_a_revocation_reaches_a_gateway_and_a_bank_that_were_down(cluster):
     wait_until(lambda: cluster.revoked_at("gateway") == cluster.revoked_at("HDFC") == {"till"}, "the list spreads")
 
 
+@pytest.mark.ci
 def test_a_restored_folder_withdraws_nothing_and_fails_if_a_reachable_node_does_not_confirm(cluster):
     shutil.rmtree(cluster.folder / "certs")
     shutil.copytree(cluster.root / "backup", cluster.folder / "certs")
@@ -110,6 +115,7 @@ def test_a_restored_folder_withdraws_nothing_and_fails_if_a_reachable_node_does_
     assert "till" in cluster.config.folder.revoked.read_text()
 
 
+@pytest.mark.ci
 def test_an_operators_folder_lists_certificates_and_with_the_authoritys_key_replaces_them(cluster):
     cluster.start(*{"console"} - cluster.children.keys())  # an earlier test stops it
     elsewhere, before = cluster.root / "operator", cluster.serials()
@@ -129,6 +135,7 @@ def test_an_operators_folder_lists_certificates_and_with_the_authoritys_key_repl
     cluster.assert_pays()
 
 
+@pytest.mark.ci
 def test_a_revoked_bank_is_not_renewed_even_if_it_denies_the_revocation(cluster):
     config, folder = cluster.config, cluster.config.folder
     hdfc = Identity(config.name, PeerKind.BANK, "HDFC")

@@ -20,7 +20,7 @@ from tests.support.deployed import Deployed
 from tests.support.running_cluster import DEADLINE_S, environment
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 NODES = ("gateway", "HDFC", "ICICI")
 

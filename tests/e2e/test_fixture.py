@@ -7,7 +7,7 @@ import pytest
 from interbank.testing import Cluster, ClusterError
 from tests.support.running_cluster import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def test_the_faults_of_the_fixture_last_as_long_as_their_block(tmp_path):

@@ -206,6 +206,7 @@ def steal_key(cluster):
         yield steal_key
 
 
+@pytest.mark.ci
 def test_a_secured_user_gets_the_account_back_without_the_thief(cluster, take_over):
     thief = take_over("alice")
     invitation = follow(cluster, "Secure a user whose credentials were stolen")
@@ -217,6 +218,7 @@ def test_a_secured_user_gets_the_account_back_without_the_thief(cluster, take_ov
         assert alice.patch(thief.endpoint["path"], json={"enabled": True}).json()["code"] == "account_secured"
 
 
+@pytest.mark.ci
 def test_each_narrow_command_blocks_what_it_names(cluster, take_over):
     thief, remaining = take_over("charlie"), set(FOOTHOLDS)
     commands = dict(
@@ -247,6 +249,7 @@ def test_each_narrow_command_blocks_what_it_names(cluster, take_over):
     assert not commands
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("heading", "names"),
     [
@@ -262,6 +265,7 @@ def test_a_stolen_tls_key_is_refused_and_its_replacement_is_accepted(cluster, st
     assert not any(is_accepted() for is_accepted in stolen)
 
 
+@pytest.mark.ci
 def test_a_token_that_the_stolen_key_signed_is_refused(cluster):
     session = browse(cluster, payment_pb2, "PaymentService/Login", user="bob", password="bob123").token
     assert browse(cluster, payment_pb2, "PaymentService/ListSessions", session)
@@ -269,6 +273,7 @@ def test_a_token_that_the_stolen_key_signed_is_refused(cluster):
     assert not browse(cluster, payment_pb2, "PaymentService/ListSessions", session)
 
 
+@pytest.mark.ci
 def test_a_receiver_can_discard_the_secret_from_a_stolen_backup_at_once(cluster, receiver, tmp_path):
     with Customer(cluster, "bob") as bob:
         assert bob.log_in()
@@ -294,6 +299,7 @@ def test_a_receiver_can_discard_the_secret_from_a_stolen_backup_at_once(cluster,
         verifier.verify("{}", forged)
 
 
+@pytest.mark.ci
 def test_apply_undoes_a_users_file_that_a_thief_sent_under_the_real_files_digest(cluster):
     config = cluster.handle.config
     users = sorted(parse_declared(config, config.users.read_text()), key=lambda user: user.name)
@@ -305,6 +311,7 @@ def test_apply_undoes_a_users_file_that_a_thief_sent_under_the_real_files_digest
     assert [change["name"] for change in cluster.report("apply")["changes"]] == ["eve"]
 
 
+@pytest.mark.ci
 def test_a_thief_who_cracked_passwords_from_a_backup_is_locked_out(cluster, take_over):
     thief = take_over("bob")
     use_spare = partial(browse, cluster, payment_pb2, "PaymentService/Login", user="dave", password="dave123")

@@ -73,7 +73,7 @@ def replicated(tmp_path_factory):
         yield cluster
 
 
-@pytest.fixture(scope="module", params=["on_sqlite", "replicated"])
+@pytest.fixture(scope="module", params=[pytest.param("on_sqlite", marks=pytest.mark.ci), "replicated"])
 def cluster(request):
     return request.getfixturevalue(request.param)
 
@@ -171,6 +171,7 @@ def test_a_follower_sends_the_transfers_that_a_killed_leader_has_left(replicated
     cluster.run("audit")
 
 
+@pytest.mark.ci
 def test_an_account_is_funded_once_and_only_from_the_file(on_sqlite):
     cluster, path = on_sqlite, on_sqlite.folder / "users.json"
     refused = cluster.run("user", "add", "frank", "--account", "HDFC=5", *BY_EVE, stdin=NEW_PASSWORD, expect=None)
@@ -219,6 +220,7 @@ def test_a_ledger_that_does_not_answer_stops_only_the_payments_of_its_bank(on_sq
     wait_until(lambda: not alice.balances().unavailable_banks, "the balance")
 
 
+@pytest.mark.ci
 def test_a_connector_that_cannot_be_loaded_is_reported_by_up_and_loads_from_the_folder(tmp_path):
     with RunningCluster(tmp_path, has_sbi=False) as cluster:
         cluster.set_ledger("HDFC", {"connector": "core:MemoryLedger", "options_file": "core.json"})

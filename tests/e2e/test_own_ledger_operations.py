@@ -108,6 +108,7 @@ def correct(cluster):
     return result
 
 
+@pytest.mark.ci
 def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster):
     cluster.shell("alice", "pay bob@ICICI 100 from HDFC", "authorize bob@ICICI 20 from HDFC")
     wait_until(
@@ -199,6 +200,7 @@ def test_a_node_stays_stopped_through_a_failover_and_its_successor_is_corrected(
         assert correct(cluster)["corrected_minor"] == {"@clearing": 3_000, "alice": -3_000}
 
 
+@pytest.mark.ci
 def test_people_see_no_balance_that_is_not_known_and_are_told_why(tmp_path, open_page):
     with start(tmp_path, is_web=True) as cluster:
         cluster.run("up")

@@ -163,6 +163,7 @@ def test_a_customer_opens_a_link_logs_in_and_pays_without_typing(cluster, open_p
     assert received(cluster, "shop", "coffee") == [25_000]
 
 
+@pytest.mark.ci
 def test_a_mandate_needs_the_passkey_and_no_second_login(cluster, log_in):
     page, terms = log_in(cluster, "alice"), MandateTerms(per_charge_minor=500, per_period_minor=900, period="day")
     page.goto(ask(cluster, "subscription", mandate=terms))
@@ -170,6 +171,7 @@ def test_a_mandate_needs_the_passkey_and_no_second_login(cluster, log_in):
     expect(page.get_by_role("heading", name="You paid ₹250.00 and allowed future charges")).to_be_visible()
 
 
+@pytest.mark.ci
 def test_a_stolen_session_or_a_bad_signature_pays_nothing_and_the_form_still_works(cluster, log_in):
     page, link = log_in(cluster, "alice"), ask(cluster, "stolen")
     form = {"csrf_token": page.locator("[name=csrf_token]").first.input_value(), "payment_id": "stolen"}
@@ -222,6 +224,7 @@ def test_a_gateway_that_is_killed_after_the_confirmation_pays_once(cluster, log_
     assert received(cluster, "shop", point) == [25_000]
 
 
+@pytest.mark.ci
 def test_a_browser_without_passkeys_or_at_an_ip_address_is_told_what_to_do(cluster, open_page):
     page = open_page(cluster, "", cluster.console_url.replace("localhost", "127.0.0.1"))
     button(page, "Log in with a passkey").click()
@@ -233,6 +236,7 @@ def test_a_browser_without_passkeys_or_at_an_ip_address_is_told_what_to_do(clust
     expect(page.locator(".passkey-problem")).to_contain_text("does not support passkeys")
 
 
+@pytest.mark.ci
 def test_the_shell_pays_with_an_api_key_that_the_passkey_has_confirmed(cluster, log_in):
     page = log_in(cluster, "alice", "/account/api-keys")
     page.get_by_label("Name").fill("shell")
@@ -245,6 +249,7 @@ def test_the_shell_pays_with_an_api_key_that_the_passkey_has_confirmed(cluster, 
     assert received(cluster, "bob", "shell") == [200]
 
 
+@pytest.mark.ci
 def test_a_merchant_confirms_a_new_webhook_endpoint_with_the_passkey(cluster, log_in):
     cluster.run("user", "set", "alice", "--merchant", "Alice", "--reason", "new shop")
     page = log_in(cluster, "alice", "/account/webhooks")
@@ -254,6 +259,7 @@ def test_a_merchant_confirms_a_new_webhook_endpoint_with_the_passkey(cluster, lo
     expect(page.locator(".secret")).to_contain_text("whsec_")
 
 
+@pytest.mark.ci
 def test_a_replaced_demo_password_does_not_take_effect_after_the_user_is_secured(cluster, open_page):
     add_first_passkey(cluster, open_page(cluster, "charlie", "/security"), "charlie")
     cluster.run("user", "passwd", "charlie", stdin=NEW_PASSWORD)
@@ -262,6 +268,7 @@ def test_a_replaced_demo_password_does_not_take_effect_after_the_user_is_secured
     assert "no password" in cluster.run("user", "ls", "charlie").stdout
 
 
+@pytest.mark.ci
 def test_staff_add_a_passkey_first_and_then_confirm_their_changes_with_it(cluster, open_page):
     page = open_page(cluster, "dave", "/users")
     expect(page.get_by_text("This cluster requires a passkey for staff")).to_be_visible()
@@ -340,6 +347,7 @@ def choose_password(page, password):
     button(page, "Set the password").click()
 
 
+@pytest.mark.ci
 def test_invited_users_choose_a_password_or_a_passkey_on_a_phone(cluster, log_in, open_page):
     page, links, sent = log_in(cluster, "dave", "/"), [], []
     for query in ("name=ivan", "name=heidi&role=operator"):
@@ -374,6 +382,7 @@ def test_invited_users_choose_a_password_or_a_passkey_on_a_phone(cluster, log_in
     assert not any(link.partition("#")[2] in request for link in links for request in sent)
 
 
+@pytest.mark.ci
 def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(cluster, log_in, open_page):
     with (cluster.folder / "cluster.yaml").open("a") as config:
         config.write("second_approver: true\n")

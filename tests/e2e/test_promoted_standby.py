@@ -9,7 +9,7 @@ from tests.support.running_cluster import RunningCluster
 from tests.support.scratch import scratch_directory
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 NODES = "gateway", "HDFC", "ICICI"
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.databases import alter
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 LOST = "01890a5d-ac96-774b-bcce-b302099a8057"
 HOLDS = {"ICICI": ("alice", "@HDFC/INR"), "HDFC": ("@ICICI/INR", "bob")}

@@ -54,6 +54,7 @@ def nobody_else_notices(cluster):
     assert cluster.report("audit")["is_clean"]
 
 
+@pytest.mark.ci
 def test_a_killed_recovery_is_repeated_from_the_newest_intact_backup(cluster):
     intact, damaged = (Path(cluster.report("backup", f"backups/{name}")["backup"]).name for name in ("old", "new"))
     (cluster.folder / "backups" / damaged / "state/HDFC.db").write_bytes(b"damaged")
@@ -76,6 +77,7 @@ def test_a_killed_recovery_is_repeated_from_the_newest_intact_backup(cluster):
     assert not list(cluster.folder.glob("state/*.from-backup"))
 
 
+@pytest.mark.ci
 def test_a_failed_rebuild_leaves_the_bank_stopped_so_that_its_database_can_be_moved_away(cluster):
     folder, backup = ClusterFolder(cluster.folder), Path(cluster.report("backup")["backup"])
     with nobody_else_notices(cluster):
@@ -89,6 +91,7 @@ def test_a_failed_rebuild_leaves_the_bank_stopped_so_that_its_database_can_be_mo
         cluster.run(*RECOVER)
 
 
+@pytest.mark.ci
 def test_recovering_a_healthy_bank_records_nothing(cluster):
     assert not cluster.report(*RECOVER)["was_readmitted"]
 
@@ -104,6 +107,7 @@ def test_a_bank_moves_to_postgresql_and_is_recovered_there(cluster, postgres):
     assert not (cluster.folder / "state/HDFC.db").exists()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("arguments", [["gateway"], ["AXIS"], ["HDFC", "--dry-run"], ["HDFC", "--rehearse"]])
 def test_bad_arguments_stop_nothing(cluster, arguments):
     pid = cluster.nodes()["HDFC"].pid

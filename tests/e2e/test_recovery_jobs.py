@@ -109,6 +109,7 @@ def cluster(tmp_path):
     cluster.stop(*cluster.children)
 
 
+@pytest.mark.ci
 def test_the_jobs_lose_no_payment_and_no_revocation_with_all_data_volumes(cluster):
     cluster.settings |= {"api": {"address": f"localhost:{reserve_port()}"}, "clients": ["till"]}
     cluster.export()

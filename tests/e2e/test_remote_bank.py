@@ -9,7 +9,7 @@ from tests.support.remote_bank import Host, move_sbi_elsewhere
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module")

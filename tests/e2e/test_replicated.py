@@ -39,6 +39,7 @@ def pay_once_all_are_ready(cluster):
     assert cluster.shell_json("alice", "pay bob@ICICI 1 from HDFC")["payment"]["state"] == "committed"
 
 
+@pytest.mark.ci
 def test_status_shows_one_leader_of_each_node_and_the_database(cluster):
     pay_once_all_are_ready(cluster)
     *replicas, postgres = json.loads(cluster.run("status", "-o", "json").stdout)["nodes"]
@@ -49,12 +50,14 @@ def test_status_shows_one_leader_of_each_node_and_the_database(cluster):
     assert psutil.Process(postgres["pid"]).name() == "postgres"
 
 
+@pytest.mark.ci
 def test_logs_of_a_node_are_those_of_all_its_replicas(cluster):
     for name, expected in ("gateway", {"gateway-1", "gateway-2"}), ("hdfc-2", {"HDFC-2"}):
         lines = cluster.run("logs", name, "-n", "9999", "-o", "json").stdout.splitlines()
         assert {json.loads(line)["node"] for line in lines} == expected
 
 
+@pytest.mark.ci
 async def test_both_clients_repeat_a_capture_and_a_refund_until_a_killed_leader_is_replaced(cluster):
     options = cluster.config.addresses["gateway"], cluster.config.folder.certs, "shell"
     cluster.shell("alice", "authorize bob@ICICI 5 from HDFC id reserved", "pay bob@ICICI 3 from HDFC id paid")
@@ -70,6 +73,7 @@ async def test_both_clients_repeat_a_capture_and_a_refund_until_a_killed_leader_
     pay_once_all_are_ready(cluster)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("node", ["HDFC", "gateway"])
 def test_restart_takes_the_leader_last_and_no_payment_fails(cluster, node):
     def pay_during_restart(_):
@@ -88,6 +92,7 @@ def test_restart_takes_the_leader_last_and_no_payment_fails(cluster, node):
     assert restart.returncode == 0
 
 
+@pytest.mark.ci
 def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster):
     """docs/how-to/accounts.md shows the rest of `cluster user` and `cluster account`."""
     # In this process, so that the nodes get no extra time from a command that exits and another that starts.
@@ -115,6 +120,7 @@ def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster)
     pay_once_all_are_ready(cluster)
 
 
+@pytest.mark.ci
 def test_without_the_database_nodes_are_unready_and_none_is_restarted(cluster):
     before = pids(cluster)
     cluster.run("chaos", "pause", "postgres", "--hold")
@@ -126,6 +132,7 @@ def test_without_the_database_nodes_are_unready_and_none_is_restarted(cluster):
     assert [name for name, pid in pids(cluster).items() if pid != before[name]] == ["postgres"]
 
 
+@pytest.mark.ci
 def test_down_stops_the_database_last_and_wipe_deletes_it(cluster):
     server = psutil.Process(pids(cluster)["postgres"])
     cluster.run("down")

@@ -7,7 +7,7 @@ import pytest
 import interbank
 from tests.support.running_cluster import RunningCluster
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.ci]
 RETIRE = "retire", "SBI", "--reason", "merged"
 TERMS = interbank.MandateTerms(per_charge_minor=100, per_period_minor=100, period="month")
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 RECOVER = "recover", "--reason", "the machine was lost", "--uncertain-access", "keep"
 

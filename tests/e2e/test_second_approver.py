@@ -15,7 +15,7 @@ from tests.support.pages import activate
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 HOSTILE = "<img src=x onerror=alert(1)> {{7*7}}"
 

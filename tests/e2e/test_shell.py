@@ -18,7 +18,7 @@ from orchestrator.config.ports import reserve_port
 from tests.support.running_cluster import DEADLINE_S
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def test_the_numbered_menu_works_in_a_pipe(cluster):

@@ -150,6 +150,7 @@ def test_a_customer_buys_on_a_phone_and_the_staff_refunds(cluster, shop, open_pa
     assert_finished(page)
 
 
+@pytest.mark.ci
 def test_a_double_click_makes_one_request(shop):
     order = f"/orders/{secrets.token_hex(16)}"
     with ThreadPoolExecutor() as pool:
@@ -157,11 +158,13 @@ def test_a_double_click_makes_one_request(shop):
     assert "/pay/" in link
 
 
+@pytest.mark.ci
 def test_an_order_is_not_paid_because_its_return_url_was_visited(shop, alice):
     _, link = shop.order()
     assert shop.status(alice.checkout(link).return_url) == "open"
 
 
+@pytest.mark.ci
 def test_a_dear_order_is_not_paid_by_replaying_the_return_url_of_a_cheap_one(shop, alice):
     (cheap, link), (dear, _) = shop.order("tea"), shop.order("pot")
     approve(alice, link)
@@ -171,6 +174,7 @@ def test_a_dear_order_is_not_paid_by_replaying_the_return_url_of_a_cheap_one(sho
     assert "₹499.00" in shop.call("GET", cheap).text
 
 
+@pytest.mark.ci
 def test_only_the_browser_that_placed_an_order_sees_or_cancels_it(shop, alice):
     order, link = shop.order()
     approve(alice, link)
@@ -181,12 +185,14 @@ def test_only_the_browser_that_placed_an_order_sees_or_cancels_it(shop, alice):
     assert shop.stored_status(order) == shop.status(order) == "paid"
 
 
+@pytest.mark.ci
 def test_a_webhook_completes_an_order_whose_customer_never_returns(shop, alice):
     order, link = shop.order()
     approve(alice, link)
     wait_until(lambda: shop.stored_status(order) == "paid", "the webhook has arrived")
 
 
+@pytest.mark.ci
 def test_a_webhook_completes_an_order_that_was_paid_while_the_shop_was_killed(shop, alice):
     order, link = shop.order()
     with shop.killed():
@@ -194,6 +200,7 @@ def test_a_webhook_completes_an_order_that_was_paid_while_the_shop_was_killed(sh
     wait_until(lambda: shop.stored_status(order) == "paid", "the webhook was sent again")
 
 
+@pytest.mark.ci
 def test_a_forged_webhook_is_refused(shop):
     order, _ = shop.order()
     data = {"status": "paid", "metadata": {"order": order.removeprefix("/orders/")}}
@@ -204,6 +211,7 @@ def test_a_forged_webhook_is_refused(shop):
         assert (response.status_code, shop.stored_status(order)) == (400, "open")
 
 
+@pytest.mark.ci
 def test_only_the_staff_refunds_and_only_once(shop, alice, spent):
     order, link = shop.order()
     assert shop.refund(order) == 409
@@ -217,6 +225,7 @@ def test_only_the_staff_refunds_and_only_once(shop, alice, spent):
     assert (spent(), shop.call("GET", order).text.count("Refund: ")) == (0, 1)
 
 
+@pytest.mark.ci
 def test_a_subscription_is_charged_once_a_month_until_its_customer_revokes_it(shop, alice, spent):
     order, link = shop.order("club")
     mandate_id = approve(alice, link).mandate_id
@@ -228,6 +237,7 @@ def test_a_subscription_is_charged_once_a_month_until_its_customer_revokes_it(sh
     assert spent() == CLUB_MINOR
 
 
+@pytest.mark.ci
 def test_a_member_in_an_older_database_keeps_the_calendar_month_and_is_not_charged_twice(
     cluster, shop, alice, spent
 ):
@@ -246,6 +256,7 @@ def test_a_member_in_an_older_database_keeps_the_calendar_month_and_is_not_charg
     assert re.findall(r"Charge for (\S+): (\w+)", shop.call("GET", order).text) == [(month, "committed")]
 
 
+@pytest.mark.ci
 def test_a_subscription_that_is_cancelled_at_the_shop_is_not_charged(shop, alice, spent):
     order, link = shop.order("club")
     mandate_id = approve(alice, link).mandate_id
@@ -254,6 +265,7 @@ def test_a_subscription_that_is_cancelled_at_the_shop_is_not_charged(shop, alice
     assert (alice.mandate(mandate_id).status, shop.charge(), spent()) == ("revoked", 303, 0)
 
 
+@pytest.mark.ci
 def test_a_declined_charge_is_tried_again_under_a_new_key(shop, alice, spent):
     order, link = shop.order("club")
     approve(alice, link)
@@ -266,6 +278,7 @@ def test_a_declined_charge_is_tried_again_under_a_new_key(shop, alice, spent):
     assert (outcomes, spent()) == (["declined (insufficient funds)", "committed"], CLUB_MINOR)
 
 
+@pytest.mark.ci
 def test_an_error_is_not_a_decline(cluster, shop, alice, spent):
     paid, link = shop.order()
     approve(alice, link)
@@ -283,6 +296,7 @@ def test_an_error_is_not_a_decline(cluster, shop, alice, spent):
     assert ("/pay/" in shop.call("GET", order).text, spent()) == (True, 0)
 
 
+@pytest.mark.ci
 def test_restarts_leave_one_key_with_the_least_scopes_and_one_endpoint(cluster, shop):
     with shop.killed(), logged_in(cluster, "shop") as merchant:
         key = merchant.create_api_key("another", "webhooks", password="shop123")
@@ -294,6 +308,7 @@ def test_restarts_leave_one_key_with_the_least_scopes_and_one_endpoint(cluster, 
     assert [(each["url"], each["enabled"]) for each in endpoints] == [(f"{shop.url}/webhooks", True)]
 
 
+@pytest.mark.ci
 def test_the_shop_starts_with_an_api_key_in_place_of_the_password(cluster, shop, alice):
     with logged_in(cluster, "shop") as merchant:
         new = merchant.create_api_key("own", ["requests", "refunds", "charge", "webhooks"], password="shop123")
@@ -307,6 +322,7 @@ def test_the_shop_starts_with_an_api_key_in_place_of_the_password(cluster, shop,
             shop.kill()
 
 
+@pytest.mark.ci
 def test_the_command_says_what_keeps_the_shop_from_starting(cluster, shop):
     def error(port=shop.port, **options):
         return cluster.run("shop", "--port", str(port), expect=1, **options).stderr

@@ -16,7 +16,7 @@ from tests.support.browser import assert_accessible, button
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 PHONE = {"viewport": {"width": 390, "height": 700}, "locale": "de-DE"}
 

@@ -125,6 +125,7 @@ def assert_whole(spans, method):
     return attributes(request)
 
 
+@pytest.mark.ci
 def test_a_payment_through_a_follower_is_one_trace_with_its_phases_in_order(clients, receiver):
     with current_span() as trace_id:
         result = clients[0].pay(PAYER, PAYEE, "1.00", "INR", memo="private words")
@@ -142,6 +143,7 @@ def test_a_payment_through_a_follower_is_one_trace_with_its_phases_in_order(clie
         assert not any(secret in body for secret in (b"private words", b"eyJ", b"alice"))
 
 
+@pytest.mark.ci
 def test_every_kind_that_a_customer_orders_is_traced(clients, receiver):
     alice, bob = clients
     paid = alice.pay(PAYER, PAYEE, "1.00", "INR").transaction_id
@@ -157,6 +159,7 @@ def test_every_kind_that_a_customer_orders_is_traced(clients, receiver):
         assert assert_whole(receiver.find(trace_id), method)["interbank.kind"] == kind
 
 
+@pytest.mark.ci
 def test_each_payment_of_a_batch_has_its_own_spans_in_the_callers_trace(clients, receiver):
     with current_span() as trace_id:
         results = clients[0].pay_many([PaymentOrder.create(PAYER, PAYEE, "1.00", "INR") for _ in range(3)])
@@ -164,6 +167,7 @@ def test_each_payment_of_a_batch_has_its_own_spans_in_the_callers_trace(clients,
     assert [len(receiver.requests_of(each.payment_id)) for each in results] == [1, 1, 1]
 
 
+@pytest.mark.ci
 async def test_concurrent_payments_of_the_async_client_stay_in_their_own_traces(cluster, follower, receiver):
     async def pay():
         with current_span() as trace_id:
@@ -175,6 +179,7 @@ async def test_concurrent_payments_of_the_async_client_stay_in_their_own_traces(
             assert assert_whole(receiver.find(trace_id), "Pay")["interbank.payment_id"] == payment_id
 
 
+@pytest.mark.ci
 def test_a_decline_has_no_posting_and_a_replay_has_no_phases(clients, receiver):
     with current_span() as declined:
         result = clients[0].pay(PAYER, "nobody@HDFC", "1.00", "INR")
@@ -190,6 +195,7 @@ def test_a_decline_has_no_posting_and_a_replay_has_no_phases(clients, receiver):
     assert attributes(request)["interbank.replayed"]
 
 
+@pytest.mark.ci
 def test_a_payment_that_the_caller_does_not_sample_is_not_traced(clients, receiver):
     with current_span(is_sampled=False):
         result = clients[0].pay(PAYER, PAYEE, "1.00", "INR")
@@ -199,6 +205,7 @@ def test_a_payment_that_the_caller_does_not_sample_is_not_traced(clients, receiv
     assert not receiver.requests_of(result.payment_id)
 
 
+@pytest.mark.ci
 def test_the_api_passes_on_a_traceparent_and_ignores_a_malformed_one(cluster, receiver):
     certs, trace_id = cluster.folder / "certs", secrets.token_hex(16)
     context = ssl.create_default_context(cafile=certs / "ca/ca.crt")
@@ -273,6 +280,7 @@ def test_a_collector_that_never_answers_harms_neither_payments_nor_the_shutdown(
     assert {each["reason_code"] for each in events if each["event"] == "terminated"} == {"exited"}
 
 
+@pytest.mark.ci
 def test_nodes_and_clients_do_not_import_opentelemetry():
     modules = "nodes.gateway.main, nodes.bank.main, interbank.client, interbank.async_client"
     program = f"import sys, {modules}; assert 'opentelemetry' not in sys.modules"

@@ -9,7 +9,7 @@ from orchestrator.chaos.harness import kinds
 from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
 from orchestrator.chaos.harness.workload import COMMITTED, History
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def test_a_worker_learns_an_outcome_though_its_session_ended_while_that_was_unknown(tmp_path):

@@ -28,7 +28,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 on_both_stores = pytest.mark.parametrize(
     "cluster", [pytest.param("sqlite", marks=pytest.mark.ci), "postgresql"], indirect=True
 )
-on_both_stores_outside_ci = pytest.mark.parametrize("cluster", ["sqlite", "postgresql"], indirect=True)
 on_postgresql = pytest.mark.parametrize("cluster", ["postgresql"], indirect=True)
 
 
@@ -188,7 +187,7 @@ def test_the_history_survives_the_loss_of_all_databases_with_only_the_commit_log
     assert re.search("HDFC's ledger was rebuilt from the gateway's decisions by eve, .*: case 12", report)
 
 
-@on_both_stores_outside_ci
+@on_both_stores
 def test_the_history_survives_the_recovery_of_every_bank(cluster):
     assert cluster.report("recover", *BY_EVE)["recovered"] == []
     for bank in BANKS:
@@ -197,7 +196,7 @@ def test_the_history_survives_the_recovery_of_every_bank(cluster):
     assert_unchanged(cluster, "recovery of a bank")
 
 
-@on_both_stores_outside_ci
+@on_both_stores
 def test_the_history_survives_the_recovery_of_the_gateway(cluster):
     cluster.lose_database("gateway")
     assert "cluster recover" in cluster.run("doctor", expect=None).stdout

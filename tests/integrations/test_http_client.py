@@ -35,7 +35,7 @@ http {{
 
 
 def with_cluster(test):
-    return pytest.mark.slow(pytest.mark.cluster(test))
+    return pytest.mark.slow(pytest.mark.ci(pytest.mark.cluster(test)))
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from tests.support.credentials import read_token, sign_token
 from tests.support.running_nodes import DEADLINE_S, read_lines
 from tests.support.timing import until, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def connect(nodes, kind=AsyncClient):

@@ -10,7 +10,7 @@ from tests.support.failpoints import held_at
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 
 def test_a_rebuild_can_be_interrupted_and_outlasts_a_restart_of_the_gateway(tmp_path):

@@ -31,6 +31,7 @@ def spawn_with_full_disk(nodes, name, point):
     return nodes.spawn(name, "--failpoints", str(path))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "at_startup", "in_flight"),
     [

@@ -13,7 +13,7 @@ from orchestrator.config.ports import reserve_port
 from tests.support.running_nodes import RunningNodes, read_lines
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 
 async def rebuild(nodes, name):

@@ -79,6 +79,7 @@ def log_events(nodes: RunningNodes, name: str, event: str) -> list[dict]:
     return [line for line in read_lines(nodes.folder / f"{name}.log") if line["event"] == event]
 
 
+@pytest.mark.ci
 def test_every_certificate_is_replaced_twice_under_load_and_no_payment_fails(nodes):
     with customers_of(nodes) as load:
         for _ in range(2):
@@ -138,6 +139,7 @@ def test_a_new_authority_takes_over_under_load_and_the_old_one_is_no_longer_trus
         assert rejected.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
+@pytest.mark.ci
 def test_unusable_files_change_nothing_and_are_reported_in_the_status(nodes):
     files = nodes.leafs["HDFC"]
     good = files.certificate.read_bytes()

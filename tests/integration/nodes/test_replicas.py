@@ -37,7 +37,7 @@ from tests.support.registry import cached_hash
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(180)]
 ORIGIN = "https://pay.example"
 REPLICAS = {"gateway": ("gateway-1", "gateway-2"), "HDFC": ("HDFC-1", "HDFC-2")}
 
@@ -127,7 +127,6 @@ def pay_until_decided(client, request):
     return outcomes[0]
 
 
-@pytest.mark.ci
 def test_a_follower_serves_calls_streams_and_errors_as_the_leader_does(nodes):
     _, follower = nodes.roles("gateway")
     with nodes.client(at=follower) as alice, ThreadPoolExecutor(20) as pool:
@@ -192,7 +191,6 @@ def test_a_logout_and_the_login_throttle_hold_at_the_other_replica(nodes):
         assert code_of(forwarded.stub.Login, guess) is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-@pytest.mark.ci
 def test_a_session_that_ends_while_its_payments_flow_through_a_follower_pays_no_more(nodes):
     leader, follower = nodes.roles("gateway")
     with nodes.client(at=leader) as owner, nodes.client(at=follower) as thief, ThreadPoolExecutor(16) as pool:
@@ -215,7 +213,6 @@ def test_a_session_that_ends_while_its_payments_flow_through_a_follower_pays_no_
         assert owner.balance("ICICI").posted_minor == before - paid.count(pb.OUTCOME_COMMITTED)
 
 
-@pytest.mark.ci
 def test_a_forwarded_payment_has_the_same_audit_record_and_one_line_in_the_request_logs(nodes):
     def lines(pattern, text):
         return [
@@ -236,7 +233,6 @@ def test_a_forwarded_payment_has_the_same_audit_record_and_one_line_in_the_reque
 
 
 @pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
-@pytest.mark.ci
 def test_the_api_can_do_no_more_in_a_batch_than_in_a_call_of_its_own(nodes, postgres, role):
     def as_if(files):
         return [("x-forwarded-client-cert", f'Cert="{quote(files.certificate.read_bytes())}"')]
@@ -275,7 +271,6 @@ def test_the_api_can_do_no_more_in_a_batch_than_in_a_call_of_its_own(nodes, post
     assert code_of(forward, "SBI") is grpc.StatusCode.PERMISSION_DENIED
 
 
-@pytest.mark.ci
 def test_only_the_api_itself_watches_any_user_at_either_replica(nodes):
     def watch(name, files, kind, metadata=()):
         stub = feed_pb2_grpc.FeedServiceStub(channels.enter_context(nodes.channel(name, files, kind)))
@@ -352,7 +347,6 @@ def test_a_follower_passes_on_the_challenge_of_a_passkey_and_its_answer(nodes):
             nodes.change_user("bob", follower, password_hash=cached_hash("bob123"), remove_passkeys=True)
 
 
-@pytest.mark.ci
 def test_only_a_replica_may_speak_for_another_certificate(nodes):
     thief = nodes.authority.leaf(nodes.authority.identity(PeerKind.CLIENT, "thief"))
     forged = ("x-forwarded-client-cert", f'Cert="{quote(nodes.client_files.certificate.read_bytes())}"')
@@ -367,7 +361,6 @@ def test_only_a_replica_may_speak_for_another_certificate(nodes):
             assert code_of(list, stream) in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE)
 
 
-@pytest.mark.ci
 def test_a_banks_key_speaks_for_the_operator_only_with_the_lease_and_never_for_the_gateway(nodes, postgres):
     def call(name, claimed, token):
         forged = [("x-forwarded-client-cert", f'Cert="{quote(claimed.certificate.read_bytes())}"')]
@@ -392,7 +385,6 @@ def test_a_banks_key_speaks_for_the_operator_only_with_the_lease_and_never_for_t
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-@pytest.mark.ci
 def test_a_payment_at_the_follower_outlives_the_leader(nodes, number):
     leader, follower = nodes.roles("gateway")
     with nodes.client(at=follower) as alice, ThreadPoolExecutor() as pool:

@@ -17,7 +17,7 @@ from tests.support.load import ROUTES, Load
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, read_lines
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(180)]
 OWED = {("ICICI", "HDFC"): 700, ("SBI", "HDFC"): 20, ("ICICI", "SBI"): 3}
 
 
