@@ -25,11 +25,11 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.supervisor.postmaster import find_programs
-from tests.compatibility.openapi import current_document
-from tests.e2e.test_webhooks import ENDPOINTS, Customer
 from tests.support.authenticator import Authenticator
 from tests.support.every_kind import authorization, write_history
+from tests.support.http_api import ENDPOINTS, Customer
 from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.openapi import current_document
 from tests.support.postgres import CLUSTER_ID, PASSWORD, Postgres
 from tests.support.running_cluster import ROOT, RunningCluster
 

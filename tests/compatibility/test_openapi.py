@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.compatibility import RELEASES
-from tests.compatibility.openapi import breaking_changes, current_document
+from tests.support.openapi import breaking_changes, current_document
 
 PAY = "paths", "/v1/payments", "post"
 REQUEST, PAYMENT = (("components", "schemas", name) for name in ("PaymentOrder", "Payment"))

@@ -6,9 +6,9 @@ import pytest
 
 from orchestrator.recovery.manifest import BackupError, Problem, open_backup
 from tests.compatibility import FROM_1_0, RECORDINGS, WRITTEN_BY_1_2
+from tests.compatibility.assertions import assert_has_chosen_password, assert_has_display_names, only_fields_of
 from tests.compatibility.recording import pay, read, restore, unpack_recovery_files
-from tests.compatibility.test_databases import assert_has_chosen_password, assert_has_display_names, only_fields_of
-from tests.e2e.test_webhooks import Customer
+from tests.support.http_api import Customer
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -14,7 +14,7 @@ from interbank.names import payment_id_from_key
 from nodes.common.warning_codes import WarningCode
 from tests.deployments.payer import Payer
 from tests.deployments.rig import NEW, ROOT
-from tests.deployments.test_systemd import DIRECTORY, GATEWAY, SAFEGUARDS, Site, lose_databases
+from tests.deployments.systemd_site import DIRECTORY, GATEWAY, SAFEGUARDS, Site, lose_databases
 from tests.support.timing import wait_until
 from tests.support.webhooks import recorded
 

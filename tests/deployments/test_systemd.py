@@ -5,63 +5,11 @@ import time
 
 import pytest
 
-from tests.deployments.guide import Guide
 from tests.deployments.payer import Payer
 from tests.deployments.rig import NEW, OLD
+from tests.deployments.systemd_site import DIRECTORY, GUIDE, SAFEGUARDS, Site, lose_databases
 
-DIRECTORY = "/srv/cluster"
-GATEWAY = "h2.test:20052"
-SAFEGUARDS = "second_approver: false\nrequire_staff_passkeys: false\n"
 THIEF = "./cluster user ls --file stolen/cluster.yaml"
-GUIDE = Guide(
-    "docs/how-to/systemd.md",
-    replace={"gateway.example.org": "h2.test", "banks.example.org": "h3.test", "10.0.0.6": "10.77.0.1"},
-)
-
-
-class Site:
-    """The guide's three hosts, and the client's."""
-
-    def __init__(self, rig):
-        self.hosts = self.operator, self.gateway, self.banks = [rig.host(number) for number in (1, 2, 3)]
-        self.outsider = rig.host(9, init="plain")
-        self.payer = Payer(self.outsider)
-
-    def run(self, script):
-        return self.operator.run(script, cwd=DIRECTORY)
-
-    def follow(self, heading, *blocks, **options):
-        return GUIDE.run(self.operator, heading, *blocks, cwd=DIRECTORY, **options)
-
-    def set_up_ssh(self):
-        key = self.operator.run("test -e .ssh/id_ed25519 || ssh-keygen -qN '' -f .ssh/id_ed25519; cat .ssh/*.pub")
-        for host in (self.gateway, self.banks):
-            host.write("/root/.ssh/authorized_keys", key)
-            host.run("systemctl enable --now ssh")
-            self.operator.run(f"ssh-keyscan {host.name} >> .ssh/known_hosts")
-
-    def create_cluster(self, release, settings=""):
-        """Remove any earlier cluster, and prepare a cluster directory with the guide's cluster.yaml."""
-        for host in self.hosts:
-            host.run(f"""
-                systemctl stop 'interbank-*'
-                rm -rf {DIRECTORY} /etc/interbank /var/lib/interbank* /etc/systemd/system/{{,*/}}interbank*
-            """)
-            host.install(release)
-        self.set_up_ssh()
-        self.operator.run(f"cluster init {DIRECTORY} && ln -sf /opt/interbank/cluster {DIRECTORY}")
-        (addresses,) = GUIDE.blocks("Install", "yaml")
-        self.operator.write(f"{DIRECTORY}/cluster.yaml", f"{addresses}\nallow_demo_passwords: true\n{settings}")
-        self.operator.write(f"{DIRECTORY}/users.json", self.run("jq 'del(.users[].accounts.SBI)' users.json"))
-
-    def start_paying(self, payer):
-        payer.trust(self.operator, f"{DIRECTORY}/certs")
-        payer.start(GATEWAY)
-        payer.wait_for_commit()
-
-    def wait_until_healthy(self):
-        self.payer.wait_for_commit()
-        self.operator.until("./cluster status", cwd=DIRECTORY)
 
 
 @pytest.fixture(scope="module")
@@ -71,11 +19,6 @@ def site(rig):
 
 def reaches_bank(host):
     return host.attempt("timeout 1 bash -c '< /dev/tcp/h3.test/20061'").returncode == 0
-
-
-def lose_databases(host):
-    host.run("systemctl kill --signal STOP 'interbank-*' && rm -r /var/lib/interbank/*")
-    host.run("systemctl kill --signal KILL 'interbank-*'")
 
 
 def test_a_new_installation_becomes_healthy_and_pays(site):

@@ -16,8 +16,7 @@ from playwright.sync_api import expect
 
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.ports import reserve_port
-from tests.e2e.test_passkeys import Device, look_at
-from tests.support.browser import assert_finished, button
+from tests.support.browser import Device, assert_finished, button, look_at
 from tests.support.running_cluster import RunningCluster, call
 from tests.support.tools import require_programs, skip_for_lack_of
 

@@ -13,7 +13,7 @@ import interbank
 from interbank.names import transaction_id_from_key
 from interbank.testing import Cluster
 from orchestrator.shell.checkout import render_event
-from tests.e2e.test_refunds import run_lines
+from tests.support.running_cluster import run_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 

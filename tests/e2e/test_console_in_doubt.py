@@ -13,8 +13,8 @@ from playwright.sync_api import expect
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.processes import describe_process
-from tests.e2e.test_recover import LOST, insert_holds
 from tests.support.browser import assert_finished, button, confirm, is_submission
+from tests.support.lost_holds import LOST, insert_holds
 from tests.support.pages import HOSTILE
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until

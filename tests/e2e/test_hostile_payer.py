@@ -12,7 +12,7 @@ import pytest
 
 from interbank import InvalidArgument, MandateTerms, NotFound
 from interbank.names import payment_id_from_key, transaction_id_from_key
-from tests.e2e.test_http_api import log_in, post, tls_context
+from tests.support.http_api import log_in, post, tls_context
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.ci]

@@ -5,7 +5,6 @@ import json
 import re
 import signal
 import socket
-import ssl
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -20,9 +19,9 @@ from pycamt.parser import Camt053Parser
 import interbank
 from interbank.names import payment_id_from_key
 from interbank.tls import TlsFiles
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.waiting import poll
 from tests.support.credentials import Authority
+from tests.support.http_api import certificate_of, log_in, post, tls_context
 from tests.support.payment_files import csv_file, pain001_file
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 
@@ -52,17 +51,6 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-def certificate_of(cluster, name):
-    return next((cluster.folder / "certs").glob(f"*/{name}.crt"))
-
-
-def tls_context(cluster, name="shell"):
-    context = ssl.create_default_context(cafile=ClusterFolder(cluster.folder).ca_certificate)
-    if name:
-        context.load_cert_chain(certificate := certificate_of(cluster, name), certificate.with_suffix(".key"))
-    return context
-
-
 @pytest.fixture(scope="module")
 def connect(cluster):
     def connect(user=None, certificate="shell"):
@@ -90,14 +78,6 @@ def bob(connect):
 @pytest.fixture(scope="module")
 def shop(connect):
     return connect("shop")
-
-
-def log_in(client, user, **more):
-    return client.post("/v1/sessions", json={"user": user, "password": f"{user}123", **more})
-
-
-def post(client, path, key=None, **body):
-    return client.post(f"/v1/{path}", json=body or None, headers={"Idempotency-Key": key or str(uuid4())})
 
 
 def pay(client, key=None, **changes):

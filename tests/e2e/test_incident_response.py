@@ -15,6 +15,7 @@ import httpx
 import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
+from interbank import MandateTerms
 from interbank.v1 import activation_pb2, admin_pb2, api_key_pb2, passkey_pb2, payment_pb2
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from orchestrator.chaos.harness.cluster import ClusterHandle
@@ -22,14 +23,13 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.users import parse_declared
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.ops.apply import _declare_user
-from tests.e2e.test_credentials import CODE, audited, call, dial
-from tests.e2e.test_docs import ROOT, Reader
-from tests.e2e.test_takeover import TERMS
-from tests.e2e.test_webhooks import Customer
 from tests.support import webhooks
 from tests.support.authenticator import Authenticator, read_challenge
 from tests.support.databases import connect
-from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.guides import Reader
+from tests.support.http_api import Customer
+from tests.support.raw_grpc import CODE, audited, call, dial
+from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster
 from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
@@ -112,7 +112,8 @@ class Thief:
         self.browse, self.device = partial(browse, cluster), Authenticator(cluster.console_url)
         password = cluster.passwords[user]
         with log_in(cluster, "shop") as shop, log_in(cluster, user) as victim:
-            url = shop.create_payment_request("shop@HDFC", "1", "INR", mandate=TERMS).url
+            terms = MandateTerms(per_charge_minor=90_000, per_period_minor=90_000, period="day")
+            url = shop.create_payment_request("shop@HDFC", "1", "INR", mandate=terms).url
             self.mandate_id = victim.approve(url, self.account, grants_mandate=True, password=password).mandate_id
 
         session = self.browse(payment_pb2, "PaymentService/Login", user=user, password=password).token

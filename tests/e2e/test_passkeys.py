@@ -3,23 +3,20 @@
 With SCREENSHOTS set to a folder, each page that is checked at a phone's width is also saved there.
 """
 
-import os
 from contextlib import contextmanager
-from pathlib import Path
 from subprocess import PIPE, STDOUT
 
 import pytest
 from playwright.sync_api import expect
 
 from interbank import MandateTerms, Unauthenticated
-from tests.support.browser import assert_finished, button, confirm
+from tests.support.browser import PHONE, Device, button, confirm, look_at
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import RunningCluster
 from tests.support.safeguards import decline_safeguards
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
-PHONE = {"width": 390, "height": 844}
 NEW_PASSWORD = "plover-quince-Xylem"
 CANCEL_ONCE = """() => {
   const credentials = navigator.credentials;
@@ -36,42 +33,6 @@ def cluster(tmp_path_factory):
         cluster.passkeys = {}
         cluster.run("up")
         yield cluster
-
-
-class Device:
-    """A virtual authenticator of a page. It starts with ``credentials``, as if they had been synchronized."""
-
-    def __init__(self, page, credentials=()):
-        self._browser = page.context.new_cdp_session(page)
-        self._browser.send("WebAuthn.enable")
-        self.replace(credentials)
-
-    def replace(self, credentials=()):
-        """Unplug the authenticator, if there is one, and plug another in."""
-        if hasattr(self, "_id"):
-            self._send("removeVirtualAuthenticator")
-        options = {"protocol": "ctap2", "transport": "usb", "hasResidentKey": True}
-        options |= {"hasUserVerification": True, "isUserVerified": True}
-        self._id = self._browser.send("WebAuthn.addVirtualAuthenticator", {"options": options})["authenticatorId"]
-        for credential in credentials:
-            self._send("addCredential", credential=credential)
-
-    @property
-    def credentials(self):
-        return self._send("getCredentials")["credentials"]
-
-    def misbehave(self, **bits):
-        self._send("setResponseOverrideBits", **bits)
-
-    def _send(self, method, **fields):
-        return self._browser.send(f"WebAuthn.{method}", {"authenticatorId": self._id, **fields})
-
-
-def look_at(page, name):
-    assert_finished(page)
-    page.set_viewport_size(PHONE)
-    if folder := os.environ.get("SCREENSHOTS"):
-        page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
 
 
 def add_first_passkey(cluster, page, user, password=""):

@@ -14,10 +14,10 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.users import read_users
 from orchestrator.shell.session import connect
 from orchestrator.supervisor.postmaster import find_programs
-from tests.e2e.test_docs import ROOT, Reader, code_blocks
+from tests.support.guides import Reader, code_blocks
 from tests.support.postgres import PASSWORD
 from tests.support.replicated import ReplicatedCluster
-from tests.support.running_cluster import RunningCluster
+from tests.support.running_cluster import ROOT, RunningCluster
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import interbank
-from tests.compatibility.openapi import current_document
+from tests.support.openapi import current_document
 from tests.support.running_cluster import environment
 from tests.support.running_nodes import ROOT
 from tests.support.tools import require_programs, skip_for_lack_of

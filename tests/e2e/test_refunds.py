@@ -1,23 +1,16 @@
 """Refunds and authorizations through the shell and the asyncio client. The guide tests the ordinary cases."""
 
 import asyncio
-import json
 from datetime import timedelta
 
 import pytest
 
 import interbank
 from interbank.names import payment_id_from_key, transaction_id_from_key
+from tests.support.running_cluster import run_lines
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
-
-
-def run_lines(cluster, user, *lines):
-    """Return the exit code, and the JSON result of each line."""
-    options = "-u", user, "-o", "json", "--keep-going"
-    done = cluster.run("shell", *options, stdin="\n".join(lines), password=f"{user}123", expect=None)
-    return done.returncode, [json.loads(line) for line in done.stdout.splitlines()[1:]]
 
 
 def test_a_payers_key_finds_nothing_for_the_payee_and_a_repeated_refund_returns_nothing_more(cluster):

@@ -19,7 +19,8 @@ from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.status import NEEDS_ATTENTION
-from tests.e2e.test_webhooks import ENDPOINTS, Customer, await_payments, receiver, verified  # noqa: F401
+from tests.support.http_api import ENDPOINTS, Customer, await_payments, verified
+from tests.support.http_api import receiver as receiver
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import call
 from tests.support.safeguards import decline_safeguards
@@ -27,7 +28,6 @@ from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
-# ruff: noqa: F811 - the imported fixture
 
 BALANCER = "api.example.org"
 

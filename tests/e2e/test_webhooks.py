@@ -4,56 +4,25 @@ import json
 import os
 import signal
 import socket
-import ssl
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from datetime import datetime
 
-import httpx
 import pytest
-from standardwebhooks import Webhook
 
 import interbank
 from orchestrator.config.paths import ClusterFolder
 from tests.support import webhooks
 from tests.support.databases import connect
+from tests.support.http_api import ENDPOINTS, Customer, await_payments, verified
+from tests.support.http_api import receiver as receiver
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
-
-ENDPOINTS = "/v1/webhook_endpoints"
-
-
-class Customer(httpx.Client):
-    def __init__(self, cluster, user, client="shell"):
-        certs = cluster.folder / "certs"
-        tls = ssl.create_default_context(cafile=certs / "ca/ca.crt")
-        tls.load_cert_chain(certs / f"client/{client}.crt", certs / f"client/{client}.key")
-        super().__init__(base_url=cluster.api_url, verify=tls, timeout=60, trust_env=False)
-        self.user = user
-
-    def log_in(self, **more):
-        with suppress(httpx.TransportError):
-            response = self.post("/v1/sessions", json={"user": self.user, "password": f"{self.user}123", **more})
-            self.headers["authorization"] = f"Bearer {response.json().get('token')}"
-            return response.is_success
-
-    def call(self, method, path, **body):
-        return self.request(method, path, json=body or None).raise_for_status().json()
-
-    def register(self, url, **members):
-        endpoint = self.call("POST", ENDPOINTS, url=url, **members)
-        return endpoint | {"path": f"{ENDPOINTS}/{endpoint['id']}"}
-
-    def attempts(self, endpoint, count):
-        """Return the endpoint's attempts, oldest first, once there are ``count``."""
-        path = f"/v1/webhook_attempts?endpoint={endpoint['id']}"
-        wait_until(lambda: len(self.call("GET", path)["data"]) >= count, f"{count} attempts")
-        return self.call("GET", path)["data"][::-1]
 
 
 @pytest.fixture(scope="module")
@@ -87,20 +56,6 @@ def bob(session):
     yield session
     for endpoint in session.call("GET", ENDPOINTS)["data"]:
         assert session.delete(f"{ENDPOINTS}/{endpoint['id']}").status_code == 204
-
-
-@pytest.fixture
-def receiver(tmp_path):
-    with webhooks.receiving(tmp_path / "requests") as receiver:
-        yield receiver
-
-
-def verified(endpoint, file):
-    return [Webhook(endpoint["secret"]).verify(each["body"], each["headers"]) for each in webhooks.recorded(file)]
-
-
-def await_payments(endpoint, file, ids):
-    wait_until(lambda: {each["data"].get("id") for each in verified(endpoint, file)} >= set(ids), "all events")
 
 
 def kill(cluster, name):

@@ -17,7 +17,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.ops.customers import CustomerClient, load_bank_tls
 from orchestrator.pki.connector import create_test_certificates
-from tests.e2e.test_webhooks import Customer
+from tests.support.http_api import Customer
 from tests.support.memory_ledger import MemoryLedger
 from tests.support.postgres import Postgres
 from tests.support.running_cluster import RunningCluster

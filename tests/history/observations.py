@@ -16,9 +16,9 @@ from interbank import ClientError, NewApiKey
 from interbank.names import payment_id_from_key
 from interbank.v1.operator_pb2 import PaymentTrace
 from nodes.core.models import Kind
-from tests.e2e.test_webhooks import ENDPOINTS
 from tests.history.cluster import Clients
 from tests.history.steps import FIRST_PASSWORD, HISTORY, SECOND_PASSWORD, count_decisions
+from tests.support.http_api import ENDPOINTS
 from tests.support.own_ledger import wait_for_outbox
 from tests.support.timing import wait_until
 

@@ -15,8 +15,8 @@ from interbank.names import payment_id_from_key, transaction_id_from_key
 from interbank.v1 import access_pb2, account_pb2, admin_pb2, payment_pb2
 from nodes.core.models import Kind, Reason
 from nodes.security.passwords import hash_password
-from tests.e2e.test_webhooks import await_payments
 from tests.history.cluster import Clients
+from tests.support.http_api import await_payments
 from tests.support.timing import wait_until
 
 Action = Callable[[Clients, str], Any]

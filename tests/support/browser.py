@@ -1,7 +1,9 @@
 """The system's Chromium, driven by Playwright, for the tests of the console."""
 
+import os
 import shutil
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -89,3 +91,42 @@ def confirm(page: Page, reason: str) -> None:
     """Send an operator's form."""
     page.get_by_label("Reason").fill(reason)
     button(page, "Confirm").click()
+
+
+PHONE = {"width": 390, "height": 844}
+
+
+class Device:
+    """A virtual authenticator of a page. It starts with ``credentials``, as if they had been synchronized."""
+
+    def __init__(self, page, credentials=()):
+        self._browser = page.context.new_cdp_session(page)
+        self._browser.send("WebAuthn.enable")
+        self.replace(credentials)
+
+    def replace(self, credentials=()):
+        """Unplug the authenticator, if there is one, and plug another in."""
+        if hasattr(self, "_id"):
+            self._send("removeVirtualAuthenticator")
+        options = {"protocol": "ctap2", "transport": "usb", "hasResidentKey": True}
+        options |= {"hasUserVerification": True, "isUserVerified": True}
+        self._id = self._browser.send("WebAuthn.addVirtualAuthenticator", {"options": options})["authenticatorId"]
+        for credential in credentials:
+            self._send("addCredential", credential=credential)
+
+    @property
+    def credentials(self):
+        return self._send("getCredentials")["credentials"]
+
+    def misbehave(self, **bits):
+        self._send("setResponseOverrideBits", **bits)
+
+    def _send(self, method, **fields):
+        return self._browser.send(f"WebAuthn.{method}", {"authenticatorId": self._id, **fields})
+
+
+def look_at(page, name):
+    assert_finished(page)
+    page.set_viewport_size(PHONE)
+    if folder := os.environ.get("SCREENSHOTS"):
+        page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)

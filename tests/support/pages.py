@@ -6,9 +6,11 @@ The console uses its real HTTP server, which checks the origin of a request and 
 import asyncio
 import copy
 from collections.abc import Callable, Iterator
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager, nullcontext, suppress
 from itertools import takewhile
+from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import httpx
 import lxml.html
@@ -16,6 +18,8 @@ from anyio.from_thread import BlockingPortal
 
 from interbank import ClientError, NotStarted, Unavailable
 from interbank.names import PeerKind
+from interbank.v1 import access_pb2, oidc_pb2
+from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.gateway import Gateway, Stubs
 from nodes.http_server.server import WebServer
 from orchestrator.config.cluster_yaml import ClusterConfig
@@ -227,3 +231,22 @@ def activate(url: str, password: str, code: str = "") -> Page:
     return Visitor(origin).post(
         "/activate/password", token=token, code=code, new_password=password, repeated=password
     )
+
+
+ALICE = {"user": "alice", "role": access_pb2.ROLE_CUSTOMER}
+
+
+class LoginStub:
+    """A gateway at which every login succeeds, as alice."""
+
+    def connect(self):
+        return nullcontext(SimpleNamespace(payments=self, oidc=self))
+
+    async def Login(self, _, **__):
+        return pb.LoginResponse(token=f"a.b.{uuid4()}", approval_token=f"a.b.{uuid4()}", **ALICE)
+
+    async def ListSessions(self, _, **__):
+        return pb.ListSessionsResponse(**ALICE)
+
+    async def ListProviders(self, _, **__):
+        return oidc_pb2.ListProvidersResponse()

@@ -163,3 +163,10 @@ class RunningCluster:
     def nodes(self) -> dict[str, Any]:
         """Return the status of every node by name."""
         return _handle(self.folder).nodes()
+
+
+def run_lines(cluster, user, *lines):
+    """Return the exit code, and the JSON result of each line."""
+    options = "-u", user, "-o", "json", "--keep-going"
+    done = cluster.run("shell", *options, stdin="\n".join(lines), password=f"{user}123", expect=None)
+    return done.returncode, [json.loads(line) for line in done.stdout.splitlines()[1:]]

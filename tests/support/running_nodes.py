@@ -18,6 +18,7 @@ from uuid import uuid4
 import grpc
 import uuid_utils
 
+from interbank import Client
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import admin_pb2, operator_pb2, operator_pb2_grpc, payment_pb2, payment_pb2_grpc
@@ -305,3 +306,8 @@ class UserClient:
         """Return a page of payments."""
         request = payment_pb2.ListPaymentsRequest(page_size=page_size, page_token=page_token)
         return self.stub.ListPayments(request, timeout=DEADLINE_S, metadata=self.metadata)
+
+
+def connect(nodes, kind=Client, **options):
+    ca, certificate, key, _ = nodes.client_files
+    return kind(nodes.addresses["gateway"], ca=str(ca), certificate=certificate, key=key.read_bytes(), **options)

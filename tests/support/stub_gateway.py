@@ -9,6 +9,8 @@ from contextlib import asynccontextmanager
 
 import grpc
 import pytest
+from google.rpc.error_details_pb2 import RetryInfo
+from google.rpc.status_pb2 import Status
 
 from interbank.names import PeerKind
 from interbank.tls import dial
@@ -170,3 +172,9 @@ async def tcp_proxy(port: int, *, delay_s: float = 0.0) -> AsyncIterator[TcpProx
     async with await asyncio.start_server(proxy.handle, "127.0.0.1", 0) as server:
         proxy.port = server.sockets[0].getsockname()[1]
         yield proxy
+
+
+def retry_delay_ms(error):
+    retry_info = RetryInfo()
+    Status.FromString(error.trailing_metadata()["grpc-status-details-bin"]).details[0].Unpack(retry_info)
+    return retry_info.retry_delay.ToMilliseconds()

@@ -28,8 +28,8 @@ from orchestrator.console import accounts as account_pages
 from orchestrator.ops import explain
 from orchestrator.portal.pages import load_templates
 from orchestrator.shell import rendering
-from tests.compatibility.openapi import current_document
 from tests.simulation.simulator import rules
+from tests.support.openapi import current_document
 from tests.support.stored_records import decision
 
 SEEN_BY_CUSTOMERS = TRAITS.keys() - kinds.HIDDEN - (kinds.FROM_BANK & kinds.TO_BANK)

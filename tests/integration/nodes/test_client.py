@@ -12,13 +12,9 @@ from itertools import islice
 import pytest
 
 from interbank import AsyncClient, Client, NotStarted, PaymentOrder, Unavailable
+from tests.support.running_nodes import connect
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
-
-
-def connect(nodes, kind=Client, **options):
-    ca, certificate, key, _ = nodes.client_files
-    return kind(nodes.addresses["gateway"], ca=str(ca), certificate=certificate, key=key.read_bytes(), **options)
 
 
 def request(amount="0.01", payee="bob@HDFC", **options):

@@ -11,8 +11,7 @@ import pytest
 from interbank import AsyncClient, InvalidArgument, PaymentOrder, statements_to_csv
 from interbank.names import PeerKind
 from interbank.v1 import feed_pb2, feed_pb2_grpc
-from tests.integration.nodes.test_client import connect
-from tests.support.running_nodes import BANKS, DEADLINE_S, UserClient
+from tests.support.running_nodes import BANKS, DEADLINE_S, UserClient, connect
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 

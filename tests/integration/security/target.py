@@ -268,3 +268,19 @@ def _result(call: Any) -> CallResult:
 
 def _bytes(request: Message | bytes) -> bytes:
     return request if isinstance(request, bytes) else request.SerializeToString()
+
+
+def vote_on(target, bank, prepare, *, keys=None):
+    """Send a prepare as the gateway, and then its abort; return the bank's vote, as (kind, reason)."""
+    abort = DecisionMessage(*prepare.transaction.key, prepare.epoch, commit=False)
+    requests = [
+        transact_request([prepare], keys=[target.token_key] if keys is None else keys),
+        transact_request(decisions=[abort], number=2),
+    ]
+    result = target.stream("BankService/Transact", requests, node=bank, files=target.leaf(PeerKind.GATEWAY))
+    responses = [bank_pb2.TransactResponse.FromString(response).votes for response in result.responses]
+    [vote] = [vote for votes in responses for vote in zip(votes.kinds, votes.reasons, strict=True)]
+    return vote
+
+
+NO = bank_pb2.VOTE_KIND_NO, payment_pb2.DECLINE_REASON_NOT_AUTHORIZED

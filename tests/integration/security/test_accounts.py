@@ -7,8 +7,7 @@ import pytest
 from interbank.names import PeerKind
 from interbank.v1 import account_pb2 as pb
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind
-from tests.integration.security.target import CODE
-from tests.integration.security.test_consent import NO, vote_on
+from tests.integration.security.target import CODE, NO, vote_on
 from tests.support.prepares import make_prepare
 
 pytestmark = pytest.mark.cluster

@@ -5,31 +5,15 @@ import time
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from interbank.names import PeerKind
 from interbank.v1 import bank_pb2, payment_pb2
-from nodes.core.models import DecisionMessage
-from tests.integration.security.target import transact_request
+from tests.integration.security.target import NO, vote_on
 from tests.support.prepares import altered, make_prepare
 
 pytestmark = pytest.mark.cluster
 HOUR_US = 3_600_000_000
 
 
-def vote_on(target, bank, prepare, *, keys=None):
-    """Send a prepare as the gateway, and then its abort; return the bank's vote, as (kind, reason)."""
-    abort = DecisionMessage(*prepare.transaction.key, prepare.epoch, commit=False)
-    requests = [
-        transact_request([prepare], keys=[target.token_key] if keys is None else keys),
-        transact_request(decisions=[abort], number=2),
-    ]
-    result = target.stream("BankService/Transact", requests, node=bank, files=target.leaf(PeerKind.GATEWAY))
-    responses = [bank_pb2.TransactResponse.FromString(response).votes for response in result.responses]
-    [vote] = [vote for votes in responses for vote in zip(votes.kinds, votes.reasons, strict=True)]
-    return vote
-
-
 YES = bank_pb2.VOTE_KIND_YES, payment_pb2.DECLINE_REASON_UNSPECIFIED
-NO = bank_pb2.VOTE_KIND_NO, payment_pb2.DECLINE_REASON_NOT_AUTHORIZED
 
 UNAUTHORIZED = [
     ("no token", lambda target: make_prepare()),

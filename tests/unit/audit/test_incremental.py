@@ -21,7 +21,7 @@ from tests.support.checkout import write_checkout_history
 from tests.support.databases import alter
 from tests.support.every_kind import authorization, new_id, payment, write_history
 from tests.support.in_process_cluster import BANKS, InProcessCluster
-from tests.unit.audit.test_independence import BUGS
+from tests.support.rule_bugs import BUGS
 
 
 def audit_now(cluster, since=None):

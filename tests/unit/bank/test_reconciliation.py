@@ -18,17 +18,11 @@ from nodes.core.models import Reason
 from nodes.rpc.errors import Unavailable
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
-from tests.unit.bank.test_own_ledger import (  # noqa: F401 - fixtures
-    authorization,
-    balances,
-    ledger,
-    node,
-    payment,
-    start,
-    until,
-)
-
-# ruff: noqa: F811 - the parameters are those fixtures
+from tests.support.own_ledger_node import authorization, balances, payment
+from tests.support.own_ledger_node import ledger as ledger
+from tests.support.own_ledger_node import node as node
+from tests.support.own_ledger_node import start as start
+from tests.support.timing import until
 
 
 async def correct(node, **options):

@@ -2,12 +2,9 @@
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache
-from pathlib import Path
 from uuid import UUID
 
 import pytest
-import xmlschema
 from lxml import etree
 from pycamt.parser import Camt053Parser
 
@@ -15,9 +12,8 @@ from interbank import InvalidArgument, Movement, NotFound, PaymentView, Statemen
 from interbank.feed import statements_from_proto
 from interbank.sanitize import validate_memo
 from interbank.v1.feed_pb2 import GetStatementsResponse
-from tests.support.tools import skip_for_lack_of
+from tests.support.camt053 import find, load_schemas
 
-SCHEMAS = Path(__file__).parents[3] / ".venv-schemas"
 START = datetime(2020, 3, 31, 18, 30, tzinfo=UTC)  # the first moment of April in India
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 IBAN = "DE89370400440532013000"
@@ -69,19 +65,6 @@ AMOUNTS = ["-123456.78", "0.05", "2.00", "-3.00", "4.00", "-6.00", "123456.78"]
 
 def documents(version="02"):
     return [statements_to_camt053([each], version) for each in STATEMENTS]
-
-
-def find(document, path):
-    root = etree.fromstring(document)
-    return [each.text for each in root.iterfind(f".//{path}", root.nsmap)]
-
-
-@cache
-def load_schemas(version):
-    path = next(SCHEMAS.glob(f"lib/*/site-packages/camt053/xsd/camt.053.001.{version}.xsd"), None)
-    if path is None:
-        skip_for_lack_of("the schemas: run `make .venv-schemas/.stamp`")
-    return etree.XMLSchema(file=str(path)), xmlschema.XMLSchema(path)
 
 
 def test_both_validators_accept_every_kind_name_and_currency(version):

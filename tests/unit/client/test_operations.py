@@ -9,7 +9,7 @@ import pytest
 from interbank import ApiKey, Balance, Client, Mandate, MandateTerms, PaymentOrder, PaymentRequestView, PaymentView
 from interbank.v1 import api_key_pb2, checkout_pb2, file_pb2
 from interbank.v1 import payment_pb2 as pb
-from tests.unit.client.test_retry import ACCOUNTS, ID, TLS
+from tests.support.client_samples import ACCOUNTS, ID, TLS
 
 MINUTE, LIMITS = timedelta(minutes=1), {"per_charge_minor": 1, "per_period_minor": 2}
 

@@ -19,7 +19,7 @@ from interbank import (
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.kinds import TRANSFERS
-from tests.unit.client.test_retry import ACCOUNTS, ID, TLS
+from tests.support.client_samples import ACCOUNTS, ID, TLS
 
 DONE = pb.RefundResponse(payment=pb.Payment(outcome=pb.OUTCOME_COMMITTED), replayed=True)
 KEY = {"payment_id": ID, "idempotency_key": "order-1"}

@@ -3,7 +3,6 @@
 import inspect
 import pickle
 from decimal import Decimal, localcontext
-from types import SimpleNamespace
 
 import pytest
 
@@ -28,12 +27,9 @@ from interbank import (
     retry,
 )
 from interbank.connection import BATCH_MAX, REQUEST_BYTES_MAX
-from interbank.names import Identity, PeerKind, payment_id_from_key
 from interbank.v1 import payment_pb2 as pb
+from tests.support.client_samples import ACCOUNTS, ID, TLS
 
-TLS = SimpleNamespace(identity=Identity("test", PeerKind.CLIENT))
-ACCOUNTS = "alice@ICICI", "bob@HDFC"
-ID = payment_id_from_key("order-1")
 PAID = PaymentResult(ID, "committed", "", replayed=False)
 
 

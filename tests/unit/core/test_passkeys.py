@@ -6,42 +6,21 @@ from itertools import permutations
 import pytest
 from msgspec.structs import replace
 
-from nodes.core.passkeys import Passkey
 from nodes.core.registry import (
     DeclaredUser,
     ProviderIdentity,
     RegistryError,
     User,
     check_user,
-    declaration_of,
     digest_password,
     merge,
-    new_user,
     reconcile,
     secure,
     stamp,
     user_rows,
 )
 from nodes.core.roles import Role
-
-
-def declared(password_hash="hash", role=Role.CUSTOMER):
-    return DeclaredUser("alice", role, password_hash)
-
-
-def created(at_us):
-    return stamp(
-        None, replace(new_user(declared(), "hash", "priya"), declared=declaration_of(declared())), "", at_us
-    )
-
-
-def changed(user, at_us, **fields):
-    return stamp(user, check_user(replace(user, **fields)), "priya", at_us)
-
-
-def added(user, name, at_us):
-    passkey = Passkey(name.encode(), "pay.example", name, at_us)
-    return changed(user, at_us, passkeys=(*user.passkeys, passkey), password_digest="")
+from tests.support.user_records import WITH_BOTH, WITH_PASSWORD, WITH_PHONE, added, changed, created, declared
 
 
 def renamed(user, at_us):
@@ -57,9 +36,6 @@ def ways_in(*records):
     return list(filter(None, found))
 
 
-WITH_PASSWORD = created(10)
-WITH_PHONE = added(WITH_PASSWORD, "phone", 20)
-WITH_BOTH = added(WITH_PHONE, "key", 30)
 WITHOUT_PHONE = changed(WITH_BOTH, 40, passkeys=WITH_BOTH.passkeys[1:])
 RESET = changed(WITH_BOTH, 40, passkeys=(), password_digest="new")
 SECURED = stamp(WITH_BOTH, secure(WITH_BOTH, 40), "priya", 40)

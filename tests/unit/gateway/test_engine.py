@@ -30,8 +30,8 @@ from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.batch import begin_epoch
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.wire.codec import contradiction_to_proto, head_to_proto, key_to_proto, votes_to_proto
+from tests.support.gateway.engine import make_engine, settle
 from tests.support.timing import run_ready_tasks
-from tests.unit.gateway.support import make_engine, settle
 
 AUTHORIZATION = Consent("a token", 0, 0)
 WITHIN_S = 60

@@ -14,9 +14,9 @@ from nodes.storage.errors import DatabaseError, LeaseLost
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.postgres import store as postgres_store
 from nodes.storage.postgres.read_pool import CONNECTIONS_MAX
+from tests.support.gateway.engine import make_engine, store_decisions
 from tests.support.stored_records import decision
 from tests.support.timing import run_ready_tasks, until
-from tests.unit.gateway.support import make_engine, store_decisions
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 from nodes.http_api import descriptions
 from nodes.http_api.main import create_app
 from nodes.http_api.schemas import OPEN_ENUMS
-from tests.compatibility.openapi import current_document
+from tests.support.openapi import current_document
 
 FASTAPI_DEFAULT = "Successful Response"
 

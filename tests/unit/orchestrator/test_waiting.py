@@ -12,7 +12,7 @@ from orchestrator import waiting
 from orchestrator.chaos.harness import cluster
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.waiting import Deadline, communicate, poll, while_shrinking
-from tests.unit.orchestrator.described import node
+from tests.support.described import node
 
 
 class Machine:

@@ -11,19 +11,10 @@ from msgspec.structs import replace
 from nodes.common.tasks import cancel_all
 from nodes.storage import database_at, webhooks
 from nodes.storage.errors import DatabaseError, DatabaseInUse, DatabaseUnavailable, LeaseLost, SchemaVersionError
-from nodes.storage.webhooks import Attempt, Delivery, Endpoint, WebhookStore, copy_webhooks
+from nodes.storage.webhooks import Endpoint, WebhookStore, copy_webhooks
+from tests.support.webhook_records import OTHER, SHOP, attempt, delivery
 
-SHOP = Endpoint("we_1", "alice", "https://shop.example/", "whsec_a", "start", 1.25, "café", ("a.b", "c.d"))
-OTHER = Endpoint("we_2", "alice", "https://other.example/", "whsec_b", "start", 2.0)
 BOBS = Endpoint("we_3", "bob", "https://bob.example/", "whsec_c", "start", 3.0)
-
-
-def delivery(number, due=10.0, endpoint=SHOP):
-    return Delivery(endpoint.id, f"evt_{number}", "a.b", f"pay{number}", b"\x00\xff12", due)
-
-
-def attempt(number, at=11.0, next_at=None, endpoint=SHOP):
-    return Attempt(endpoint.id, f"evt_{number}", "a.b", f"pay{number}", at, None, "timeout", 7, next_at)
 
 
 @pytest.fixture(params=["sqlite", "postgres"])

@@ -30,9 +30,9 @@ from nodes.rpc.errors import (
 from nodes.security import provider_client
 from tests.support.credentials import Authority, encode_part
 from tests.support.fake_provider import CLIENT_ID, fake_provider, public_jwk, rsa_key, sign
+from tests.support.gateway.administered import BANKS, entry, hash_cheaply
+from tests.support.gateway.enrolling import USERS
 from tests.support.registry import users_request
-from tests.unit.gateway.administered import BANKS, entry, hash_cheaply
-from tests.unit.gateway.enrolling import USERS
 
 DISCOVERY = "/.well-known/openid-configuration"
 CHUNKED = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"

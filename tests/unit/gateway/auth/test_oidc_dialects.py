@@ -14,7 +14,7 @@ from jwt.utils import base64url_decode, base64url_encode
 from interbank.v1 import admin_pb2
 from nodes.rpc.errors import FailedPrecondition, PermissionDenied, Unauthenticated, Unavailable
 from tests.support.fake_provider import CLIENT_ID, fake_provider, public_jwk, rsa_key
-from tests.unit.gateway.enrolling import CONSOLE
+from tests.support.gateway.enrolling import CONSOLE
 
 DISCOVERY = "/.well-known/openid-configuration"
 SECRET = "z/t+Z 9:%41&=~" + "x" * 300

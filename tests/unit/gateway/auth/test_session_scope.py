@@ -17,8 +17,8 @@ from nodes.rpc.errors import InvalidArgument, PermissionDenied, RpcError, Unauth
 from nodes.rpc.interceptors.access_control import AccessControlInterceptor, load_access_rules
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
-from tests.unit.gateway.administered import KEY
-from tests.unit.gateway.enrolling import CONSOLE, CONTEXT
+from tests.support.gateway.administered import KEY
+from tests.support.gateway.enrolling import CONSOLE, CONTEXT
 
 FOR_CUSTOMERS = [pb.SESSION_SCOPE_CUSTOMER, pb.SESSION_SCOPE_APPROVAL]
 OWN_SESSION = {"ListSessions", "Logout"}

@@ -27,11 +27,11 @@ from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.storage.gateway_changes import GatewayChanges, SessionChanges
+from tests.support.gateway.administered import KEY, SHELL, Administered, caller, entry, hash_cheaply
+from tests.support.gateway.engine import settle
+from tests.support.gateway.enrolling import CONSOLE
 from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import Clock, run_ready_tasks
-from tests.unit.gateway.administered import KEY, SHELL, Administered, caller, entry, hash_cheaply
-from tests.unit.gateway.enrolling import CONSOLE
-from tests.unit.gateway.support import settle
 
 ENDED = "this session has ended: log in again"
 THREADS = 2

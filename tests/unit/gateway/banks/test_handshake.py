@@ -15,7 +15,7 @@ from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import with_serial
 from nodes.wire.codec import head_to_proto, key_to_proto
-from tests.unit.gateway.support import store_decisions
+from tests.support.gateway.engine import store_decisions
 
 HEAD = ChainHead(3, 30, b"h" * 32)
 COMMITTED = AttemptKey(bytes(16), "alice", 1)

@@ -10,8 +10,8 @@ from nodes.core.models import Transaction
 from nodes.core.registry import User
 from nodes.core.roles import Role
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from tests.support.gateway.engine import ALICE
 from tests.support.logs import DENIAL, read_lines
-from tests.unit.gateway.support import ALICE
 
 PAYMENT = Transaction(bytes(range(16)), "alice", "ICICI", "bob", "HDFC", 100, "INR", "a secret memo")
 

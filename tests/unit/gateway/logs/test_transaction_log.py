@@ -19,10 +19,10 @@ from nodes.gateway.logs.transaction_log import TransactionLog
 from nodes.telemetry import archives
 from nodes.telemetry.archives import list_archives, list_logs, read_log
 from tests.support.archives import archive_now
+from tests.support.gateway.engine import make_engine, store_decisions
 from tests.support.processes import file_size_limit
 from tests.support.statuses import codes_from
 from tests.support.timing import until
-from tests.unit.gateway.support import make_engine, store_decisions
 
 
 @pytest.fixture

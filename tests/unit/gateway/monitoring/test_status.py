@@ -8,8 +8,8 @@ from interbank.v1 import operator_pb2 as pb
 from nodes.core.clocks import Verdict
 from nodes.gateway.monitoring.balance_monitor import BalanceCheck
 from nodes.gateway.monitoring.status import GatewayStatusReporter
+from tests.support.gateway.engine import make_engine
 from tests.support.statuses import codes_from
-from tests.unit.gateway.support import make_engine
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.payments import PaymentService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import InvalidArgument
-from tests.unit.gateway.support import ALICE, store_decisions
+from tests.support.gateway.engine import ALICE, store_decisions
 
 LOG = [
     ("bob@SBI", "alice@HDFC", Kind.PAYMENT, Reason.NONE),

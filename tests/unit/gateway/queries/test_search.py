@@ -10,7 +10,7 @@ from nodes.gateway.services.operator import OperatorService
 from nodes.rpc.context import set_caller
 from nodes.storage.search import reader, tree
 from tests.support.every_kind import opening
-from tests.unit.gateway.support import OPERATOR
+from tests.support.gateway.engine import OPERATOR
 
 LOG = [
     ("alice", "HDFC", "bob", "SBI", Reason.INSUFFICIENT_FUNDS),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.gateway.services.calling import Services
+from tests.support.gateway.calling import Services
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ from uuid import uuid4
 
 from interbank.v1 import bank_pb2
 from nodes.core.models import Kind, Reason
-from tests.unit.gateway.services.calling import payment, refusal
-from tests.unit.gateway.support import OPERATOR
+from tests.support.gateway.calling import payment, refusal
+from tests.support.gateway.engine import OPERATOR
 
 WHY = {"actor": "root", "memo": "why"}
 DEPOSIT = {"kind": Kind.DEPOSIT, "account": "bob@HDFC", "amount_minor": 5, "currency": "INR", **WHY}

@@ -11,11 +11,10 @@ from nodes.core.roles import Role
 from nodes.gateway.actions.revocations import Revoker
 from nodes.rpc.errors import NotFound, Unauthenticated
 from tests.support.authenticator import Authenticator
-from tests.unit.gateway.administered import entry, hash_cheaply
-from tests.unit.gateway.enrolling import CONSOLE
-from tests.unit.gateway.services.calling import refusal
-from tests.unit.gateway.services.test_passkeys import ORIGIN, Passkeys
-from tests.unit.gateway.support import OPERATOR
+from tests.support.gateway.administered import entry, hash_cheaply
+from tests.support.gateway.calling import ORIGIN, Passkeys, refusal
+from tests.support.gateway.engine import OPERATOR
+from tests.support.gateway.enrolling import CONSOLE
 
 PASSWORD = "seven green kettles"
 WHY = {"actor": "olga", "reason": "why"}

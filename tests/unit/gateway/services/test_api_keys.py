@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from nodes.rpc.errors import Unauthenticated
-from tests.unit.gateway.services.calling import payment, refusal
+from tests.support.gateway.calling import payment, refusal
 
 
 async def create_key(services, **fields):

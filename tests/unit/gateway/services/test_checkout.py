@@ -12,8 +12,8 @@ from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Reason
 from nodes.core.roles import Role
 from nodes.storage.search.reader import search_requests
-from tests.unit.gateway.services.calling import approval, payment, refusal
-from tests.unit.gateway.services.test_takeover import TERMS
+from tests.support.gateway.calling import approval, payment, refusal
+from tests.support.gateway.switch import TERMS
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from functools import partial
 from uuid import uuid4
 
 from nodes.core.models import Kind
-from tests.unit.gateway.services.calling import payment, refusal
-from tests.unit.gateway.support import OPERATOR
+from tests.support.gateway.calling import payment, refusal
+from tests.support.gateway.engine import OPERATOR
 
 
 async def test_a_currency_is_accepted_in_either_case_even_in_a_repeat_and_in_no_other_spelling(services):

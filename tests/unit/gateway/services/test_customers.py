@@ -23,10 +23,10 @@ from nodes.rpc.errors import (
     Unauthenticated,
 )
 from orchestrator.recovery.access import LaterChanges, carry_over
+from tests.support.gateway.administered import entry, hash_cheaply
+from tests.support.gateway.engine import store_decisions
+from tests.support.gateway.enrolling import USERS
 from tests.support.registry import users_request
-from tests.unit.gateway.administered import entry, hash_cheaply
-from tests.unit.gateway.enrolling import USERS
-from tests.unit.gateway.support import store_decisions
 
 
 def payment(payer, payee, **fields):

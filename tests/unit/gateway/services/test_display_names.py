@@ -11,7 +11,7 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.registry_change import erase_display_names
 from nodes.storage.registry_tables import RegistryWrites
-from tests.unit.gateway.enrolling import USERS
+from tests.support.gateway.enrolling import USERS
 
 NAME = "Anna Quillfeather"
 

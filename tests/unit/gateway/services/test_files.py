@@ -12,8 +12,8 @@ from nodes.core.registry import Bank
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.services.files import find_duplicate
 from nodes.rpc.errors import RpcError
-from tests.unit.gateway.administered import BANKS, entry
-from tests.unit.gateway.services.calling import payment
+from tests.support.gateway.administered import BANKS, entry
+from tests.support.gateway.calling import payment
 
 HOUR_US = 3600 * 10**6
 

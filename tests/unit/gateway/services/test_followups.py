@@ -8,7 +8,7 @@ import pytest
 
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.models import Reason
-from tests.unit.gateway.services.calling import payment, refusal
+from tests.support.gateway.calling import payment, refusal
 
 
 @pytest.mark.parametrize("method", ["Refund", "Capture", "Void"])

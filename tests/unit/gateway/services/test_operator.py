@@ -17,8 +17,8 @@ from nodes.gateway.services.operator import OperatorService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from nodes.wire.codec import key_to_proto, votes_to_proto
+from tests.support.gateway.engine import ALICE, OPERATOR, settle
 from tests.support.timing import run_ready_tasks
-from tests.unit.gateway.support import ALICE, OPERATOR, settle
 
 PAYMENT = Transaction(bytes(range(16)), "alice", "HDFC", "bob", "SBI", 5, "INR", "")
 ACCOUNTS = {"HDFC": ("alice", "@SBI/INR"), "SBI": ("@HDFC/INR", "bob")}

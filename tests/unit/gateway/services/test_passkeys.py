@@ -10,7 +10,6 @@ from interbank.v1 import admin_pb2, api_key_pb2, checkout_pb2, payment_pb2
 from nodes.core.passkeys import PASSKEYS_MAX
 from nodes.core.roles import Role
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
-from nodes.gateway.auth.passkeys import PasskeyRequired
 from nodes.gateway.auth.session_scope import SessionScope
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import (
@@ -23,66 +22,21 @@ from nodes.rpc.errors import (
 )
 from nodes.security.webauthn import CEREMONY_S
 from tests.support.authenticator import PRESENT, Authenticator
-from tests.unit.gateway.administered import ORIGINS, entry, hash_cheaply
-from tests.unit.gateway.enrolling import CONSOLE, CONTEXT
-from tests.unit.gateway.services.calling import Services, approval, payment
-from tests.unit.gateway.services.test_takeover import TERMS
+from tests.support.gateway.administered import entry, hash_cheaply
+from tests.support.gateway.calling import (
+    IP_ADDRESS,
+    ORIGIN,
+    OTHER_HOST,
+    OTHER_PORT,
+    Passkeys,
+    approval,
+    payment,
+)
+from tests.support.gateway.enrolling import CONSOLE, CONTEXT
+from tests.support.gateway.switch import TERMS
 
-ORIGIN, OTHER_PORT, OTHER_HOST, IP_ADDRESS = ORIGINS
 COMMITTED = payment_pb2.OUTCOME_COMMITTED
 NEW_HASH = hash_cheaply("new")
-
-
-class Passkeys(Services):
-    """Also answers the gateway's passkey challenges."""
-
-    async def challenge(self, session, method, **fields) -> str:
-        with pytest.raises(PasskeyRequired) as refusal:
-            await self.call(session, method, **fields)
-        return refusal.value.details[0].options
-
-    async def confirm(self, session, device, method, **fields):
-        return await self.call(
-            session, method, device.sign(await self.challenge(session, method, **fields)), **fields
-        )
-
-    async def add_first(self, user="alice", password=""):
-        """Return the user's new session and the device."""
-        session, device = await self.log_in(user, CONSOLE), Authenticator(ORIGIN)
-        fields = {"origin": ORIGIN, "name": "Phone", "password": password or f"{user}123"}
-        begun = await self.call(session, "BeginPasskeyRegistration", **fields)
-        added = await self.call(session, "AddPasskey", device.create(begun.options), name="Phone")
-        return self.as_token(added.login.token), device
-
-    async def log_in_to_add(self, provider):
-        """Return a new session of the provider's user with the subject "subject", and the passkey's options."""
-        request = self.enrolling.provider.log_in(provider, await self.enrolling.begin(provider), "subject")
-        request.passkey_origin = ORIGIN
-        set_caller(CONSOLE)
-        done = await self.enrolling.oidc.CompleteLogin(request, CONTEXT)
-        return self.as_token(done.login.token), done.passkey_options
-
-    async def add_first_at(self, provider):
-        (session, options), device = await self.log_in_to_add(provider), Authenticator(ORIGIN)
-        added = await self.call(session, "AddPasskey", device.create(options), name="Phone")
-        return self.as_token(added.login.token), device
-
-    async def add_further(self, session, known, origin=ORIGIN):
-        device = Authenticator(origin)
-        begun = await self.confirm(session, known, "BeginPasskeyRegistration", origin=origin, name="Key")
-        added = await self.call(session, "AddPasskey", device.create(begun.options), name="Key")
-        return added.passkey.id, device
-
-    async def login_options(self):
-        return (await self.call(CONSOLE, "BeginPasskeyLogin", origin=ORIGIN)).challenge.options
-
-    async def log_in_with(self, device, **fields):
-        done = await self.call(CONSOLE, "CompletePasskeyLogin", device.sign(await self.login_options()), **fields)
-        return self.as_token(done.login.token)
-
-    @property
-    def decisions(self):
-        return self.gateway.engine.coordinator.last_sequence
 
 
 @pytest.fixture

@@ -32,8 +32,8 @@ from nodes.rpc.errors import (
     Unauthenticated,
     Unavailable,
 )
+from tests.support.gateway.engine import ALICE, settle
 from tests.support.timing import run_ready_tasks
-from tests.unit.gateway.support import ALICE, settle
 
 WINDOW = 8
 OVER_HALF = WINDOW // 2 + 1

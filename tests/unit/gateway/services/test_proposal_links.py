@@ -5,8 +5,8 @@ import pytest
 from nodes.common.clock import clock
 from nodes.core.roles import Role
 from nodes.gateway.services.proposals import AwaitingApproval
-from tests.unit.gateway.services.test_proposals import AS_DAVE, KNOWN_HASH
-from tests.unit.gateway.services.test_proposals import desk as desk  # noqa: PLC0414
+from tests.support.gateway.desk import AS_DAVE, KNOWN_HASH
+from tests.support.gateway.desk import desk as desk
 
 INVITE_BOB = {"name": "bob", "invite": True, "idempotency_key": "form", **AS_DAVE}
 

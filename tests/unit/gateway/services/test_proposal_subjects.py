@@ -6,9 +6,9 @@ import pytest
 
 from interbank.v1 import proposal_pb2 as pb
 from nodes.core.models import Kind, Reason, VoteKind
-from tests.unit.gateway.services.test_proposals import AS_DAVE, DEPOSIT
-from tests.unit.gateway.services.test_proposals import desk as desk  # noqa: PLC0414
-from tests.unit.gateway.support import OPERATOR
+from tests.support.gateway.desk import AS_DAVE, DEPOSIT
+from tests.support.gateway.desk import desk as desk
+from tests.support.gateway.engine import OPERATOR
 
 
 def form(kind=Kind.DEPOSIT, **fields):

@@ -31,10 +31,10 @@ from nodes.gateway.services.payments import PaymentService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import DataLoss, FailedPrecondition, NotFound, PermissionDenied
 from tests.support import checkout, every_kind
+from tests.support.gateway.administered import caller, entry
+from tests.support.gateway.engine import OPERATOR, store_decisions
+from tests.support.gateway.enrolling import CONTEXT
 from tests.support.payment_files import csv_file
-from tests.unit.gateway.administered import caller, entry
-from tests.unit.gateway.enrolling import CONTEXT
-from tests.unit.gateway.support import OPERATOR, store_decisions
 
 new_id = every_kind.new_id
 IBAN = "DE89370400440532013000"

@@ -15,9 +15,9 @@ from nodes.gateway.batch import Voted, close_window
 from nodes.rpc.errors import NotFound, PermissionDenied, Unauthenticated
 from orchestrator.recovery.access import keep_retired
 from orchestrator.recovery.rules import RecoveryError
+from tests.support.gateway.administered import BANKS
+from tests.support.gateway.engine import settle
 from tests.support.registry import banks_request
-from tests.unit.gateway.administered import BANKS
-from tests.unit.gateway.support import settle
 
 
 @pytest.fixture

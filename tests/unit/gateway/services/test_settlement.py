@@ -18,8 +18,8 @@ from nodes.gateway.actions.window_schedule import close_windows, next_close_us, 
 from nodes.gateway.batch import close_window
 from nodes.gateway.services.settlement import SettlementService
 from nodes.rpc.errors import Unavailable
+from tests.support.gateway.engine import settle
 from tests.support.timing import run_ready_tasks
-from tests.unit.gateway.support import settle
 
 DAY_US = 86_400_000_000
 CLOSE = pb.CloseWindowRequest(number=1, actor="priya")

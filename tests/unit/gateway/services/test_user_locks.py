@@ -12,10 +12,11 @@ from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.models import Reason
 from nodes.core.registry import lock, reconcile, secure, set_disabled, stamp
 from nodes.rpc.errors import InvalidArgument, NotFound, Unauthenticated
-from tests.unit.core.test_passkeys import WITH_BOTH
-from tests.unit.gateway.auth.test_api_keys import Keys
-from tests.unit.gateway.services.test_proposals import AS_DAVE, desk  # noqa: F401
-from tests.unit.gateway.services.test_takeover import Switch
+from tests.support.gateway.api_keys import Keys
+from tests.support.gateway.desk import AS_DAVE
+from tests.support.gateway.desk import desk as desk
+from tests.support.gateway.switch import Switch
+from tests.support.user_records import WITH_BOTH
 
 SECURE = {"name": "alice", "reason": "theft", "idempotency_key": "form"}
 
@@ -56,7 +57,7 @@ class Customer:
 
 
 @pytest.fixture
-async def alice(desk):  # noqa: F811
+async def alice(desk):
     return await Customer().set_up(desk)
 
 

@@ -10,7 +10,7 @@ from orchestrator.chaos.failpoints import FAILPOINTS, Crash, get_failpoint, inje
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
-from tests.unit.orchestrator.described import node
+from tests.support.described import node
 
 ROOT = Path(__file__).parents[4]
 

@@ -14,8 +14,8 @@ from orchestrator.chaos import nemesis
 from orchestrator.chaos.harness.workload import History
 from orchestrator.chaos.nemesis import KINDS, LINK_KINDS, NODE_KINDS, FaultStep, Nemesis, Schedule
 from orchestrator.output.errors import CommandError
+from tests.support.described import node
 from tests.support.timing import wait_until
-from tests.unit.orchestrator.described import node
 
 BANKS = ("HDFC", "SBI")
 

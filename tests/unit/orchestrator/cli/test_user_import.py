@@ -18,8 +18,8 @@ from nodes.storage import database_at
 from orchestrator.cli.users import user
 from orchestrator.config.lock import LockHeld, file_lock
 from orchestrator.ops import admin_client, user_import, users
+from tests.support.gateway.administered import Administered
 from tests.support.registry import cached_hash
-from tests.unit.gateway.administered import Administered
 
 CONFIG = "gateway: {address: localhost:1000}\n"
 CONFIG += "banks: {HDFC: {address: localhost:1001}, ICICI: {address: localhost:1002}}\n"

@@ -21,7 +21,7 @@ from orchestrator.ops import doctor as checks
 from orchestrator.ops.doctor import run_checks
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.key_file import save_keys
-from tests.unit.orchestrator.described import node
+from tests.support.described import node
 
 HASH = hash_password("a long one")
 

@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops.drift import check_drift
-from tests.unit.orchestrator.described import node
+from tests.support.described import node
 
 UP = {"gateway": "localhost:1000", "HDFC": "localhost:1001", "SBI": "localhost:1002"}
 RESTART = "run `cluster down` and then `cluster up` to apply cluster.yaml"

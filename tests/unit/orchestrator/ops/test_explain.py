@@ -5,11 +5,10 @@ import os
 from pathlib import Path
 
 import pytest
-from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank import OutboxItem, OutboxState, PaymentOrder
-from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
-from nodes.core.models import Kind, Outcome, Reason
+from interbank.v1 import bank_pb2
+from nodes.core.models import Outcome, Reason
 from orchestrator.ops.explain import (
     Evidence,
     Step,
@@ -20,37 +19,9 @@ from orchestrator.ops.explain import (
     read_node_events,
 )
 from orchestrator.supervisor.events import EventRecorder
+from tests.support.payment_traces import HELD, ID, POSTED, bank, trace
 
-ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 REQUEST = PaymentOrder(ID, "alice@ICICI", "bob@HDFC", 100_000, "INR")
-HELD, POSTED, ABORTED = (
-    bank_pb2.TRANSACTION_STATE_PREPARED,
-    bank_pb2.TRANSACTION_STATE_COMMITTED,
-    bank_pb2.TRANSACTION_STATE_ABORTED,
-)
-
-
-def trace(outcome, reason=Reason.NONE, resolution=""):
-    payment = payment_pb2.Payment(
-        payment_id=ID,
-        payer_account="alice@ICICI",
-        payee_account="bob@HDFC",
-        amount_minor=100_000,
-        currency="INR",
-        kind=Kind.PAYMENT,
-        outcome=outcome,
-        reason=reason,
-        created_at=Timestamp(seconds=10),
-    )
-    if outcome != Outcome.PENDING:
-        payment.decided_at.CopyFrom(Timestamp(seconds=12))
-    return operator_pb2.PaymentTrace(payment=payment, epoch=3, resolution=resolution)
-
-
-def bank(name, state, reason=Reason.NONE, at_us=11_000_000, epoch=3):
-    key = bank_pb2.TransactionKey(epoch=epoch)
-    known = bank_pb2.BankTransaction(key=key, state=state, reason=reason, at_us=at_us)
-    return operator_pb2.BankTrace(bank=name, transactions=[known])
 
 
 def item(state, reason=""):

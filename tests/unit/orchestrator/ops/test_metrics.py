@@ -20,8 +20,8 @@ from orchestrator.ops.status import status_rows
 from orchestrator.supervisor.control import SupervisorTimeout
 from orchestrator.supervisor.health_check import _status_from_proto
 from orchestrator.supervisor.node_status import Health
+from tests.support.described import node, stopped
 from tests.support.tools import require_programs
-from tests.unit.orchestrator.described import node, stopped
 
 ALERTS = Path(deploy.__file__).with_name("alerts.yaml")
 RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]

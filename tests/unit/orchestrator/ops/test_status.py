@@ -25,7 +25,7 @@ from orchestrator.ops.status import (
 from orchestrator.supervisor.health_check import _status_from_proto
 from orchestrator.supervisor.node_status import Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec
-from tests.unit.orchestrator.described import node, stopped
+from tests.support.described import node, stopped
 
 NOW = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC)
 

@@ -5,7 +5,7 @@ import pytest
 from nodes.core.models import Outcome
 from orchestrator.ops.explain import Evidence, Step, TimelineEvent
 from orchestrator.portal.diagram import make_diagram
-from tests.unit.orchestrator.ops.test_explain import HELD, POSTED, bank, trace
+from tests.support.payment_traces import HELD, POSTED, bank, trace
 
 CRASHED, RESTARTED, PAUSED, RESUMED = Step.CRASHED, Step.RESTARTED, Step.PAUSED, Step.RESUMED
 READY = Step.READY

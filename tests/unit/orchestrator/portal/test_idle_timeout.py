@@ -3,17 +3,13 @@
 import asyncio
 import re
 import time
-from contextlib import nullcontext
 from types import SimpleNamespace
-from uuid import uuid4
 
 import httpx
 import pytest
 from fastapi import APIRouter, Request
 
 from interbank.names import PeerKind
-from interbank.v1 import access_pb2, oidc_pb2
-from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock as process_clock
 from orchestrator.config.cluster_yaml import OperatorConfig
 from orchestrator.portal import sessions
@@ -21,25 +17,11 @@ from orchestrator.portal.app import CUSTOMER_SCREENS, Screens, create_app
 from orchestrator.portal.pages import live
 from orchestrator.portal.state import Console
 from tests.support.credentials import Authority
+from tests.support.pages import LoginStub
 
 CONFIG = SimpleNamespace(operator=OperatorConfig(), operator_name="test")
 TIMEOUT_S = 900
 CONSOLE, APPROVAL = "/activity", f"/pay/{'a' * 43}/activity"
-ALICE = {"user": "alice", "role": access_pb2.ROLE_CUSTOMER}
-
-
-class Gateway:
-    def connect(self):
-        return nullcontext(SimpleNamespace(payments=self, oidc=self))
-
-    async def Login(self, _, **__):
-        return pb.LoginResponse(token=f"a.b.{uuid4()}", approval_token=f"a.b.{uuid4()}", **ALICE)
-
-    async def ListSessions(self, _, **__):
-        return pb.ListSessionsResponse(**ALICE)
-
-    async def ListProviders(self, _, **__):
-        return oidc_pb2.ListProvidersResponse()
 
 
 @pytest.fixture
@@ -66,7 +48,7 @@ def start_replica(tmp_path, clock):
 
     def start(cookies=None, timeout_s=TIMEOUT_S):
         sessions._sessions.clear()
-        console = Console(CONFIG, server, Gateway(), [], False, timeout_s)
+        console = Console(CONFIG, server, LoginStub(), [], False, timeout_s)
         app = create_app(console, asyncio.Event(), [Screens(CUSTOMER_SCREENS.package, [router]), CUSTOMER_SCREENS])
         return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost", cookies=cookies)
 

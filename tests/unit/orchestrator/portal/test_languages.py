@@ -23,8 +23,8 @@ from orchestrator.portal.i18n import ENGLISH, _, current_locale, negotiate
 from orchestrator.portal.pages import live, load_templates, page
 from orchestrator.portal.state import Console
 from tests.support.credentials import Authority
+from tests.support.pages import ALICE, LoginStub
 from tests.support.translations import catalogue_problems, unmarked_text
-from tests.unit.orchestrator.portal.test_idle_timeout import ALICE, Gateway
 
 LINKS = {"help_url": "mailto:a@x.org", "imprint_url": "https://x.org/i", "privacy_url": "https://x.org/p?a&b"}
 LOGIN = {"user": "alice", "password": "alice123"}
@@ -66,7 +66,7 @@ def config(tmp_path):
 def browser(tmp_path, config):
     server = SimpleNamespace(tls=Authority(tmp_path).tls(PeerKind.CLIENT, "console"))
     screens = [Screens(CUSTOMER_SCREENS.package, [router]), CUSTOMER_SCREENS]
-    app = create_app(Console(config, server, Gateway(), [], False, 900), asyncio.Event(), screens)
+    app = create_app(Console(config, server, LoginStub(), [], False, 900), asyncio.Event(), screens)
     transport = httpx.ASGITransport(app, raise_app_exceptions=False)
     headers = {"accept": "text/html", "accept-language": "de-DE,de;q=0.9"}
     return httpx.AsyncClient(transport=transport, base_url="http://localhost", headers=headers)

@@ -2,13 +2,8 @@
 
 import pytest
 
-from orchestrator.proxy.faults import HEALTHY, Fault, FaultKind, Impairment, combine
-
-
-def fault(text, **amounts):
-    """Return the fault of a text such as ``cut HDFC->gateway``."""
-    kind, direction = text.split()
-    return Fault("f1", FaultKind(kind), *direction.split("->"), **amounts)
+from orchestrator.proxy.faults import HEALTHY, Impairment, combine
+from tests.support.proxy_faults import fault
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import pytest
 from orchestrator.config.ports import reserve_port
 from orchestrator.proxy.addresses import Link
 from orchestrator.proxy.relay import Relay
+from tests.support.proxy_faults import fault
 from tests.support.timing import until
-from tests.unit.orchestrator.proxy.test_faults import fault
 
 DEADLINE_S = 10.0
 NEVER_S = 1e9

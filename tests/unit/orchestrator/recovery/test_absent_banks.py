@@ -19,14 +19,13 @@ from orchestrator.output.errors import CommandError
 from orchestrator.recovery.access import AccessChoice, keep_retired
 from orchestrator.recovery.backup import audit_copy
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster, rehearse
+from tests.support.backups import back_up, pay, read_rows, restore_and_audit, restore_backup, save_as
+from tests.support.backups import folder as folder
+from tests.support.backups import run_banks as run_banks
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, close, settle, write_history
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import declare_in_file, open_store
-from tests.unit.orchestrator.recovery.test_backup import folder, pay, restore_backup, run_banks
-from tests.unit.orchestrator.recovery.test_synthetic_backups import back_up, read_rows, restore_and_audit, save
-
-__all__ = ["folder", "run_banks"]
 
 
 def declare(folder):
@@ -83,7 +82,7 @@ def test_an_absent_bank_hides_no_finding_at_another_bank(folder):
 
 
 def test_backups_stay_incremental_during_and_after_absences(folder):
-    save(folder, "0")
+    save_as(folder, "0")
     for number, (bank, checked) in enumerate([("HDFC", 1), ("HDFC", 1), ("ICICI", 3)], 1):
         pay(folder)
         with absent(folder, bank):
@@ -92,14 +91,14 @@ def test_backups_stay_incremental_during_and_after_absences(folder):
     assert audit(ClusterFolder(folder.root / "backups/3")).exit_code == 9
     result = back_up(folder, "4")
     assert (result.warnings, result.report.checked[0]) == ({}, 3)
-    assert read_rows(folder.root / "backups/4") == read_rows(save(folder, "full"))
+    assert read_rows(folder.root / "backups/4") == read_rows(save_as(folder, "full"))
 
 
 def test_a_retired_bank_is_no_gap_in_an_audit_or_a_backup(folder):
     declare(folder)
     option = f"--checkpoint={folder.root / 'audited.json'}"
     assert audit(folder, option).exit_code == 0
-    save(folder, "monday")
+    save_as(folder, "monday")
     settle(cluster := InProcessCluster(folder.state), close(cluster))
     cluster.stop()
     folder.database("HDFC").unlink()
@@ -108,7 +107,7 @@ def test_a_retired_bank_is_no_gap_in_an_audit_or_a_backup(folder):
         asyncio.run(keep_retired(store, ["HDFC"], "eve"))
     folder.config.write_text(f"{folder.config.read_text()}retired_banks: [HDFC]\n")
     assert [audit(folder).exit_code, audit(folder, option).exit_code, audit(folder, option).exit_code] == [0, 0, 0]
-    wednesday = save(folder, "wednesday", since="tuesday")
+    wednesday = save_as(folder, "wednesday", since="tuesday")
     assert not ClusterFolder(wednesday).database("HDFC").exists()
     assert restore_and_audit(folder, wednesday) == restore_and_audit(folder, wednesday.with_name("tuesday")) == 2
 
@@ -119,7 +118,7 @@ def test_a_backup_without_a_bank_brings_back_a_history_of_every_kind(folder, has
     lose_databases(folder)
     InProcessCluster(folder.state).stop()
     if has_older_copy:
-        save(folder, "monday")
+        save_as(folder, "monday")
     history = write_history(folder.state)
     declare(folder)
     with absent(folder, "HDFC"):
@@ -138,7 +137,7 @@ def test_a_backup_without_a_bank_brings_back_a_history_of_every_kind(folder, has
 @pytest.mark.parametrize("lie", ["balance", "checkpoint", "opening"])
 def test_a_running_bank_that_lies_raises_an_alarm_but_does_not_prevent_a_backup(folder, run_banks, lie):
     declare(folder)
-    monday = save(folder, "monday")
+    monday = save_as(folder, "monday")
     pay(folder)
     if lie == "balance":
         alter(folder.database("HDFC"), "UPDATE account SET posted = posted + 1 WHERE name = 'alice'")
@@ -173,7 +172,7 @@ def test_a_bank_that_posts_a_payment_between_other_banks_is_blamed(folder):
 
 def test_a_bank_that_voted_for_an_overdraft_does_not_prevent_the_restore_of_the_others(folder, run_banks):
     declare(folder)
-    monday = save(folder, "monday")
+    monday = save_as(folder, "monday")
     cluster = InProcessCluster(folder.state)
     [account] = complete(cluster.banks["HDFC"].store.load_accounts(["alice"]))
     cluster.banks["HDFC"].participant.ledger.accounts["alice"] = replace(account, posted=5000)

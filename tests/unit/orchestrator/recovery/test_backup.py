@@ -3,8 +3,7 @@
 import os
 import shutil
 import signal
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
@@ -18,7 +17,6 @@ from nodes.common.errors import ConfigError
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import Contradiction, Reason
 from nodes.core.records import StoredPassword
-from nodes.storage import database_at
 from nodes.storage.errors import SchemaVersionError
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.registry_tables import RegistryWrites
@@ -26,17 +24,16 @@ from orchestrator.cli.backup import restore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import file_lock
 from orchestrator.config.paths import MANIFEST, ClusterFolder
-from orchestrator.ops.audit import Contents, read_stopped
+from orchestrator.ops.audit import Contents
 from orchestrator.output.errors import CommandError
-from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.pki.hmac_keys import write_hmac_key
-from orchestrator.pki.key_file import save_keys
 from orchestrator.recovery import backup as backup_module
 from orchestrator.recovery import restore as restore_module
-from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.backup import take_backup
 from orchestrator.recovery.manifest import Backup, write_manifest
 from orchestrator.supervisor.preflight import require_databases
+from tests.support.backups import CONFIG, at_gateway, pay, restore_backup, save, saved_keys
+from tests.support.backups import folder as folder
+from tests.support.backups import run_banks as run_banks
 from tests.support.checkout import (
     assert_checkout_behaves_like,
     charge,
@@ -44,55 +41,9 @@ from tests.support.checkout import (
     reason_of,
     write_checkout_history,
 )
-from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, write_history
-from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
-
-CONFIG = "banks:\n" + "".join(
-    f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
-)
-
-
-restore_backup = partial(restore_module.restore_backup, actor="priya", choice=AccessChoice.KEEP)
-
-
-@pytest.fixture
-def folder(tmp_path):
-    """Create a stopped cluster in which one payment was made."""
-    folder = ClusterFolder(tmp_path / "cluster")
-    folder.state.mkdir(parents=True)
-    folder.config.write_text(CONFIG)
-    (folder.root / "users.json").write_text('{"users": []}')
-    list(ensure_certificates(load_config(folder.config)))
-    write_hmac_key(folder, folder.commit_log_key, COMMIT_LOG_KEY)
-    pay(folder)
-    return folder
-
-
-def pay(folder):
-    cluster = InProcessCluster(folder.state)
-    cluster.pay()
-    cluster.stop()
-
-
-def at_gateway(folder, call):
-    """Return the result of a call on the gateway's store."""
-    store = complete(database_at(folder.database("gateway")).open_gateway())
-    try:
-        return complete(call(store))
-    finally:
-        complete(store.close())
-
-
-def save(folder):
-    into = folder.root / "saved"
-    return into, take_backup(load_config(folder.config), into).report
-
-
-def saved_keys(folder):
-    save_keys(load_config(folder.config), path := folder.root.with_name("keys"))
-    return path
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 
 def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
@@ -400,27 +351,6 @@ def test_damage_stops_a_backup_even_if_the_copy_would_not_show_it(folder, node, 
     with pytest.raises(CommandError, match=f"no backup was made.*{finding}"):
         save(folder)
     assert not list(folder.root.glob("*saved*"))
-
-
-@pytest.fixture
-def run_banks(folder, monkeypatch):
-    """Return a function that makes the cluster seem to run, with the banks' records passed through ``change``."""
-
-    def run(change):
-        @contextmanager
-        def read_running(_, since, *, include_passwords, skipped):
-            assert include_passwords
-            banks = {bank: folder.database(bank) for bank in BANKS}
-            with read_stopped(folder.database("gateway"), banks, since) as (gateway, ledgers):
-                yield (
-                    replace(gateway, absent=skipped),
-                    [bank for bank in change(ledgers) if bank.name not in skipped],
-                )
-
-        monkeypatch.setattr(backup_module, "is_responding", lambda _: True)
-        monkeypatch.setattr(backup_module, "read_running", read_running)
-
-    return run
 
 
 def test_a_backup_of_a_running_cluster_has_every_bank_or_fails(folder, run_banks):

@@ -9,12 +9,14 @@ from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import MANIFEST
 from orchestrator.recovery import backup as backup_module
-from tests.unit.orchestrator.recovery.test_migrate import CONFIG, database, folder, migrate  # noqa: F401 - fixtures
-from tests.unit.storage.test_webhooks import OTHER, SHOP, attempt, delivery
+from tests.support.migration import CONFIG
+from tests.support.migration import database as database
+from tests.support.migration import folder as folder
+from tests.support.migration import migrate as migrate
+from tests.support.webhook_records import OTHER, SHOP, attempt, delivery
 
 pytestmark = pytest.mark.slow
 
-# ruff: noqa: F811 - the imported fixtures
 
 API = "api:\n  address: localhost:9004\n"
 

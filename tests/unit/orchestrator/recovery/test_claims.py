@@ -10,10 +10,10 @@ from nodes.gateway.banks.head_proofs import HeadProofs
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.replay import Heads
 from orchestrator.recovery.rules import RecoveryError
+from tests.support.commit_logs import Logged
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import OPENING_MINOR, complete
 from tests.support.recovery import declare_accounts, open_store, recover_files
-from tests.unit.orchestrator.recovery.test_commit_log import Logged
 
 UNKNOWN = ChainHead(99, 99, bytes(32))
 INVENTED = Transaction(bytes(16), "alice", "SBI", "bob", "SBI", 1, "INR", "")

@@ -11,10 +11,8 @@ import pytest
 from interbank import Outbox, PaymentOrder, new_payment_id
 from orchestrator.config.lock import file_lock
 from orchestrator.output.errors import CommandError
-from tests.unit.orchestrator.recovery.test_backup import folder, pay
-from tests.unit.orchestrator.recovery.test_synthetic_backups import back_up, restore_and_audit
-
-__all__ = ["folder"]
+from tests.support.backups import back_up, pay, restore_and_audit
+from tests.support.backups import folder as folder
 
 
 def refuse(monkeypatch, share, module, name, code):

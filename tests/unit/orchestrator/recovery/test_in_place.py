@@ -19,11 +19,12 @@ from orchestrator.pki.revocation import known_revocations, record_trust, resolve
 from orchestrator.recovery import in_place, replay
 from orchestrator.supervisor.planner import node_command
 from tests.support.in_process_cluster import complete
-from tests.unit.orchestrator.recovery.test_recover import original, site  # noqa: F401 - fixtures
+from tests.support.recovery_site import original as original
+from tests.support.recovery_site import site as site
 
 
 @pytest.fixture
-def lost(site):  # noqa: F811
+def lost(site):
     site.suffer(gateway="lost")
     return site
 
@@ -72,7 +73,7 @@ def test_an_old_export_is_refused_with_the_revocations_that_it_lacks(lost):
     assert not run_job(lost)
 
 
-def test_deleting_the_logs_revocations_does_not_hide_that_the_export_is_old(site):  # noqa: F811
+def test_deleting_the_logs_revocations_does_not_hide_that_the_export_is_old(site):
     folder = site.folder
     revoked = {resolve_identity(load_config(folder.config), "shell"): 1}
     record = encode_trust_record(load_hmac_key(folder.commit_log_key), folder.ca_certificate.read_bytes(), revoked)
@@ -99,7 +100,7 @@ def test_a_replicas_report_must_be_authentic_and_recent(lost, monkeypatch):
     assert not run_job(lost, "--replicas", 2, "--replica-head", report)
 
 
-def test_a_mounted_log_of_another_replica_supplies_the_later_commits(site):  # noqa: F811
+def test_a_mounted_log_of_another_replica_supplies_the_later_commits(site):
     behind = (site.root / "commit-log/gateway").rename(site.root / "behind")
     site.pay()
     before = site.contents()

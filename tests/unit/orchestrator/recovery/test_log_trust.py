@@ -24,10 +24,10 @@ from orchestrator.ops import audit
 from orchestrator.ops.audit_commit_log import check_commit_log
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.recovery.replay import Heads, examine_logs, next_timeline
+from tests.support.commit_logs import Logged, full_disk, put_back
 from tests.support.credentials import COMMIT_LOG_KEY as KEY
 from tests.support.recovery import log_location
 from tests.support.timing import wait_until
-from tests.unit.orchestrator.recovery.test_commit_log import Logged, full_disk, put_back
 
 OTHER_KEY = bytes(32)
 EMPTY = LogPosition()

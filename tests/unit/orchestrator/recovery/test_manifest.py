@@ -10,21 +10,14 @@ from msgspec import json
 from orchestrator.config.paths import MANIFEST
 from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.recovery.manifest import BackupError, Problem, find_backups, open_backup
+from tests.support.backups import flip_a_byte, read_files, restore_and_audit, restore_backup, save_as
+from tests.support.backups import folder as folder
 from tests.support.in_process_cluster import InProcessCluster
-from tests.unit.orchestrator.recovery.test_backup import folder, restore_backup
-from tests.unit.orchestrator.recovery.test_synthetic_backups import (
-    flip_a_byte,
-    read_files,
-    restore_and_audit,
-    save,
-)
-
-__all__ = ["folder"]
 
 
 @pytest.fixture
 def backup(folder):
-    return save(folder, "monday")
+    return save_as(folder, "monday")
 
 
 def problem_of(call, *arguments, **options):
@@ -95,7 +88,7 @@ def test_planted_files_reach_neither_a_restore_nor_the_next_backup(folder, backu
     assert [shutil.copy(wal, backup / "state") for wal in state.glob("*-wal")]
     running.stop()
     (backup / "state/api.db").write_text("planted")
-    assert restore_and_audit(folder, save(folder, "tuesday", since="monday")) == 1
+    assert restore_and_audit(folder, save_as(folder, "tuesday", since="monday")) == 1
     assert restore_and_audit(folder, backup) == 1
     assert not folder.database("api").exists()
 

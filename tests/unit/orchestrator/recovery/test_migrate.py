@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from dataclasses import replace
 
 import pytest
 from msgspec.structs import replace as replace_fields
@@ -11,45 +10,15 @@ from nodes.storage import database_at
 from nodes.storage.copy import copy_node
 from nodes.storage.errors import TamperDetected
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.pki.certificates import ensure_certificates
 from tests.support.every_kind import write_history
-from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.in_process_cluster import BANKS
+from tests.support.migration import CONFIG
+from tests.support.migration import database as database
+from tests.support.migration import folder as folder
+from tests.support.migration import migrate as migrate
 from tests.support.postgres import PASSWORD
 
 pytestmark = pytest.mark.slow
-
-CONFIG = """\
-banks:
-  HDFC:
-    address: localhost:9001  # a comment
-  ICICI: {address: 'localhost:9002'}
-  SBI: {address: 'localhost:9003'}
-"""
-
-
-@pytest.fixture
-def folder(tmp_path):
-    """Return a stopped cluster on SQLite, in which ICICI has paid HDFC."""
-    folder = ClusterFolder(tmp_path)
-    folder.config.write_text(CONFIG)
-    (tmp_path / "users.json").write_text('{"users": []}')
-    list(ensure_certificates(load_config(folder.config)))
-    folder.state.mkdir()
-    cluster = InProcessCluster(folder.state)
-    cluster.pay(payer_bank="ICICI", payee_bank="HDFC")
-    cluster.stop()
-    return folder
-
-
-@pytest.fixture
-def database(postgres, folder):
-    return replace(postgres.create_database("migrated"), cluster_id=folder.read_cluster_id())
-
-
-@pytest.fixture
-def migrate(run, database):
-    return lambda node: run("migrate", node, "--to", database.url, "--password-file", str(database.password_file))
 
 
 def edit(path, old, new):

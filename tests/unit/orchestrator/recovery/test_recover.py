@@ -1,10 +1,8 @@
 """One command recovers whatever was lost, from a backup and the commit log, and can always be repeated."""
 
-import asyncio
 import json
 import os
 import shutil
-from contextlib import aclosing, contextmanager
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -20,131 +18,26 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite import SqliteDatabase, reader
-from nodes.storage.webhooks import Endpoint, WebhookStore
+from nodes.storage.webhooks import WebhookStore
 from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import cluster_lock, file_lock
-from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError
-from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.pki.key_file import save_keys
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity
 from orchestrator.recovery.access import AccessChoice
-from orchestrator.recovery.backup import take_backup
 from orchestrator.recovery.keys import find_keys
-from orchestrator.recovery.recover import RecoveryOptions, recover_cluster, rehearse
+from orchestrator.recovery.recover import rehearse
 from orchestrator.recovery.restore import restore_backup
 from tests.support.databases import alter
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 from tests.support.recovery import log_location, logging_commits, open_store
+from tests.support.recovery_site import NODES, Site, flip
+from tests.support.recovery_site import original as original
+from tests.support.recovery_site import site as site
 from tests.support.registry import seed_registry
 
-NODES = ["gateway", *BANKS]
 KEEP = AccessChoice.KEEP
-
-
-class Site:
-    """A cluster's directory, whose nodes run in this process."""
-
-    def __init__(self, root):
-        self.root, self.folder = root, ClusterFolder(root)
-        self.paths = {node: self.folder.database(node) for node in NODES}
-
-    @contextmanager
-    def running(self):
-        self.nodes = nodes = InProcessCluster(self.folder.state)
-        with logging_commits(
-            nodes.gateway.store, log_location(self.root), find_keys(self.folder, None).commit_log
-        ) as self.log:
-            yield nodes
-            nodes.stop()
-
-    def pay(self, copy_as=""):
-        with self.running() as nodes:
-            nodes.pay(3), nodes.pay(5, payer_bank="SBI")
-        if copy_as:
-            shutil.copytree(self.folder.state, self.root / copy_as)
-
-    def back_up(self, name):
-        take_backup(load_config(self.folder.config), path := self.root / "backups" / name)
-        return path
-
-    def suffer(self, **faults):
-        for node, fault in faults.items():
-            if fault == "lost":
-                self.paths[node].unlink()
-            elif fault == "flipped":
-                flip(self.paths[node])
-            else:
-                shutil.copy(self.root / fault / f"{node}.db", self.paths[node])
-
-    def lose(self, *directories):
-        for name in directories:
-            shutil.rmtree(self.root / name)
-
-    def recover(self, run=recover_cluster, **options):
-        return run(self.folder, RecoveryOptions(actor="eve", reason="disk lost", **options))
-
-    def contents(self):
-        """Return the decisions and the balances, after a full audit."""
-        assert self.nodes.audit().findings == []
-        with open_store(self.paths["gateway"]) as store:
-            found = {"gateway": complete(store.read_decisions(0, 99))}
-        for bank in BANKS:
-            with open_store(self.paths[bank]) as store:
-                found[bank] = {account.name: account.posted for account in complete(store.read_accounts("", 99))}
-        return found
-
-    def files(self):
-        return {
-            path: path.read_bytes() for path in self.root.rglob("*") if path.is_file() and path.suffix != ".lock"
-        }
-
-    def assert_refused(self, message, **options):
-        before = self.files()
-        with pytest.raises(CommandError, match=message):
-            self.recover(**options)
-        assert self.files() == before
-
-    def webhooks(self, call):
-        async def run():
-            async with aclosing(WebhookStore(self.folder.database("api"))) as store:
-                return await call(store)
-
-        return asyncio.run(run())
-
-
-def flip(path):
-    data = bytearray(path.read_bytes())
-    data[-100] ^= 1
-    path.write_bytes(data)
-
-
-@pytest.fixture(scope="module")
-def original(tmp_path_factory):
-    """Make a copy of state/ called `early`, then a backup, and then a copy called `late`."""
-    site = Site(tmp_path_factory.mktemp("original"))
-    init_folder(site.root)
-    list(ensure_certificates(config := load_config(site.folder.config)))
-    save_keys(config, site.root / "keys")
-    accounts = dict.fromkeys(BANKS, OPENING_MINOR)
-    users = [replace(user, accounts=accounts) for user in read_users(config) if user.name in ("alice", "bob")]
-    with site.running() as nodes:
-        complete(seed_registry(nodes.gateway.store, users, map(Bank, BANKS), nodes.gateway.chain))
-    site.webhooks(
-        lambda store: store.add_endpoint(Endpoint("we_1", "bob", "https://shop.example", "old", "", 1.0))
-    )
-    site.pay("early"), site.pay(), site.back_up("first"), site.pay("late")
-    return site
-
-
-@pytest.fixture
-def site(original, tmp_path):
-    site = Site(shutil.copytree(original.root, tmp_path / "site"))
-    site.pay()
-    site.before = site.contents()
-    return site
 
 
 @pytest.mark.parametrize("has_backup", [True, False], ids=["a backup", "no backup"])

@@ -9,19 +9,17 @@ from orchestrator.cli.backup import restore
 from orchestrator.output.errors import CommandError
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
+from tests.support.backups import folder as folder
+from tests.support.backups import read_files, restore_backup, save_as
 from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
 from tests.support.recovery import declare_in_file, log_location, logging_commits
-from tests.unit.orchestrator.recovery.test_backup import folder, restore_backup
-from tests.unit.orchestrator.recovery.test_synthetic_backups import read_files, save
-
-__all__ = ["folder"]
 
 
 @pytest.fixture
 def backup(folder):
     """Return a backup that lacks two payments and a decline."""
     declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
-    backup, cluster = save(folder, "monday"), InProcessCluster(folder.state)
+    backup, cluster = save_as(folder, "monday"), InProcessCluster(folder.state)
     with logging_commits(cluster.gateway.store, log_location(folder.root)):
         cluster.pay(), cluster.pay(10**6), cluster.pay(), cluster.stop()
     return backup
@@ -53,7 +51,7 @@ def test_losing_the_databases_right_after_a_restore_does_not_bring_back_what_it_
     folder, backup, has_later_backup
 ):
     if has_later_backup:
-        save(folder, "tuesday", since="monday")
+        save_as(folder, "tuesday", since="monday")
     restore_backup(folder, backup)
     shutil.rmtree(folder.state)
     with pytest.raises(CommandError, match="abandoned"):

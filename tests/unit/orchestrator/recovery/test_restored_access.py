@@ -22,16 +22,15 @@ from orchestrator.output.errors import CommandError
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.recovery.access import AccessChoice, ChoiceNeeded, review_uncertain_access
 from orchestrator.recovery.restore import restore_backup
+from tests.support.backups import folder as folder
+from tests.support.backups import pay, save, saved_keys
 from tests.support.checkout import charge, grant, reason_of
 from tests.support.databases import alter
-from tests.support.in_process_cluster import InProcessCluster
+from tests.support.gateway.administered import Administered, entry, hash_cheaply
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.recovery import log_location, logging_commits, rebuild_gateway
 from tests.support.registry import banks_request
 from tests.support.timing import wait_until
-from tests.unit.gateway.administered import Administered, entry, hash_cheaply
-from tests.unit.orchestrator.recovery.test_backup import BANKS, folder, pay, save, saved_keys  # noqa: F401 - a fixture
-
-# ruff: noqa: F811 - the imported fixture
 
 FILE = [entry("alice"), entry("bob"), entry("carol"), entry("dave", Role.OPERATOR)]
 NEW = "violet ladder tuesday"

@@ -27,71 +27,33 @@ from orchestrator.ops.audit import audit_stopped
 from orchestrator.output.errors import CommandError
 from orchestrator.recovery import backup as backup_module
 from orchestrator.recovery import restore as restore_module
-from orchestrator.recovery.backup import audit_copy, take_backup
 from orchestrator.supervisor.preflight import require_databases
+from tests.support.backups import (
+    CONFIG,
+    at_gateway,
+    back_up,
+    flip_a_byte,
+    pay,
+    read_files,
+    read_rows,
+    restore_and_audit,
+    restore_backup,
+    save_as,
+)
+from tests.support.backups import folder as folder
 from tests.support.checkout import charge, grant
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, close, new_id, payment, settle, write_history
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import rebuild_bank
-from tests.unit.orchestrator.recovery.test_backup import (
-    CONFIG,
-    at_gateway,
-    folder,
-    pay,
-    restore_backup,
-)
-
-__all__ = ["folder"]
-
-
-def back_up(folder, name, **options):
-    return take_backup(load_config(folder.config), folder.root / "backups" / name, **options)
-
-
-def save(folder, name, since=None):
-    backups = folder.root / "backups"
-    result = back_up(folder, name, from_scratch=not since)
-    assert (result.previous, result.warnings) == (since and backups / since, {})
-    return backups / name
 
 
 @pytest.fixture
 def backups(folder):
     """Return two backups. The second has one more payment, and is built on the first."""
-    monday = save(folder, "monday")
+    monday = save_as(folder, "monday")
     pay(folder)
-    return monday, save(folder, "tuesday", since="monday")
-
-
-def read_files(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.suffix != ".lock"}
-
-
-def flip_a_byte(path):
-    content = bytearray(path.read_bytes())
-    content[len(content) // 2] ^= 1
-    path.write_bytes(content)
-
-
-def restore_and_audit(folder, backup):
-    """Restore a backup, require that a full audit passes, and return the number of decisions."""
-    restore_backup(folder, backup)
-    report = audit_copy(folder, BANKS)
-    assert report.findings == []
-    return report.decisions
-
-
-def read_rows(backup):
-    assert audit_copy(ClusterFolder(backup), BANKS).findings == []
-    rows = {}
-    for node in ("gateway", *BANKS):
-        with closing(apsw.Connection(str(ClusterFolder(backup).database(node)))) as database:
-            for (table,) in database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall():
-                # These tables depend on how a database was written. The audit has checked the holds.
-                if table not in ("hold_batch", "search_secret"):
-                    rows[node, table] = sorted(database.execute(f"SELECT * FROM {table}"), key=str)
-    return rows
+    return monday, save_as(folder, "tuesday", since="monday")
 
 
 def test_a_series_of_backups_ends_with_the_rows_of_a_backup_from_scratch(folder):
@@ -108,7 +70,7 @@ def test_a_series_of_backups_ends_with_the_rows_of_a_backup_from_scratch(folder)
     window = close(cluster)
     cluster.stop()
     set_passwords(alice="stolen", bob="old")
-    save(folder, "0")
+    save_as(folder, "0")
     steps = [
         lambda cluster: cluster.submit(refund_of(paid, new_id(), 60)),
         lambda _: None,
@@ -123,9 +85,9 @@ def test_a_series_of_backups_ends_with_the_rows_of_a_backup_from_scratch(folder)
             at_gateway(
                 folder, lambda store: store.commit(GatewayChanges(rows=[RowChange("password", deleted=["alice"])]))
             )
-        last = save(folder, str(number), since=str(number - 1))
+        last = save_as(folder, str(number), since=str(number - 1))
     rows = read_rows(last)
-    assert rows == read_rows(save(folder, "full"))
+    assert rows == read_rows(save_as(folder, "full"))
     assert [row[:2] for row in rows["gateway", "password"]] == [("bob", "new")]
 
 
@@ -133,9 +95,9 @@ def test_a_history_of_every_kind_appended_to_a_backup_behaves_like_the_original(
     for path in folder.state.glob("*.db"):
         path.unlink()
     InProcessCluster(folder.state).stop()
-    save(folder, "empty")
+    save_as(folder, "empty")
     history = write_history(folder.state)
-    backup = save(folder, "history", since="empty")
+    backup = save_as(folder, "history", since="empty")
     pay(folder)
     restore_backup(folder, backup)
     assert_behaves_like(history, folder.state)
@@ -144,9 +106,9 @@ def test_a_history_of_every_kind_appended_to_a_backup_behaves_like_the_original(
 def test_an_erased_password_hash_is_not_left_in_the_free_pages_of_the_next_backup(folder):
     passwords = {f"user{number}": StoredPassword(f"erased hash {number}" * 5) for number in range(300)}
     at_gateway(folder, lambda store: store.commit(GatewayChanges(registry=RegistryWrites(passwords=passwords))))
-    assert b"erased hash" in (save(folder, "monday") / "state/gateway.db").read_bytes()
+    assert b"erased hash" in (save_as(folder, "monday") / "state/gateway.db").read_bytes()
     at_gateway(folder, lambda store: store.commit(GatewayChanges(rows=[RowChange("password", is_cleared=True)])))
-    assert b"erased hash" not in (save(folder, "tuesday", since="monday") / "state/gateway.db").read_bytes()
+    assert b"erased hash" not in (save_as(folder, "tuesday", since="monday") / "state/gateway.db").read_bytes()
 
 
 def test_a_backup_is_restored_without_its_predecessor_and_without_an_audit(folder, backups, tmp_path, monkeypatch):
@@ -158,14 +120,14 @@ def test_a_backup_is_restored_without_its_predecessor_and_without_an_audit(folde
 def test_only_a_backup_from_scratch_reads_the_old_records(folder, backups):
     alter(folder.database("gateway"), "UPDATE decision SET amount_minor = 1 WHERE sequence = 1")
     with pytest.raises(CommandError, match="were altered"):
-        save(folder, "wednesday")
-    assert restore_and_audit(folder, save(folder, "wednesday", since="tuesday")) == 2
+        save_as(folder, "wednesday")
+    assert restore_and_audit(folder, save_as(folder, "wednesday", since="tuesday")) == 2
 
 
 @pytest.mark.parametrize("name", ["state/HDFC.db", "backup-checkpoint.json", MANIFEST])
 @pytest.mark.parametrize("damage", [flip_a_byte, lambda path: path.unlink()], ids=["changed", "missing"])
 def test_a_damaged_previous_backup_is_reported_and_not_inherited(folder, damage, name):
-    damage(save(folder, "monday") / name)
+    damage(save_as(folder, "monday") / name)
     result = back_up(folder, "tuesday")
     assert (result.previous, list(result.warnings)) == (None, ["previous_backup_unusable"])
     assert restore_and_audit(folder, folder.root / "backups/tuesday") == 1
@@ -175,7 +137,7 @@ def test_a_backup_after_a_restore_reads_everything_and_says_why(folder, backups)
     restore_backup(folder, backups[0])
     pay(folder)
     assert list(back_up(folder, "wednesday").warnings) == ["previous_backup_unusable", "history_replaced"]
-    assert restore_and_audit(folder, save(folder, "thursday", since="wednesday")) == 2
+    assert restore_and_audit(folder, save_as(folder, "thursday", since="wednesday")) == 2
 
 
 def test_a_backup_after_the_recovery_of_a_bank_raises_no_alarm(folder, backups):
@@ -232,17 +194,17 @@ def test_a_bank_that_repeats_an_old_abort_cannot_produce_a_backup_that_fails_to_
     cluster = InProcessCluster(folder.state)
     cluster.pay(10**6)
     cluster.stop()
-    save(folder, "monday")
+    save_as(folder, "monday")
     honest = folder.database("HDFC").read_bytes()
     # A running bank does not show its schema.
     with patch("nodes.storage.sqlite.reader.check_schema", return_value=[]):
         report_abort_again(2)
         with pytest.raises(CommandError, match="recorded more than one outcome for it in epoch"):
-            save(folder, "tuesday", since="monday")
+            save_as(folder, "tuesday", since="monday")
         folder.database("HDFC").write_bytes(honest)
         report_abort_again(1)
         with pytest.raises(CommandError, match=r"no backup was made.*HDFC"):
-            save(folder, "tuesday", since="monday")
+            save_as(folder, "tuesday", since="monday")
 
 
 def test_an_interrupted_backup_leaves_the_other_backups_as_they_were(folder, backups, monkeypatch):
@@ -273,7 +235,7 @@ def test_a_backup_stays_valid_when_an_auditor_reads_it(folder, backups):
 
 def test_a_cluster_does_not_start_in_a_backup(folder):
     with pytest.raises(CommandError, match="is a backup"):
-        require_databases(load_config(save(folder, "monday") / "cluster.yaml"))
+        require_databases(load_config(save_as(folder, "monday") / "cluster.yaml"))
 
 
 def test_the_previous_backup_may_be_in_another_directory(folder, backups, tmp_path):
@@ -304,5 +266,7 @@ def test_the_checkpoint_of_an_audit_advances_only_while_audits_pass(folder, monk
 
 def test_a_manifest_is_not_taken_for_a_checkpoint(folder, monkeypatch):
     monkeypatch.chdir(folder.root)
-    result = CliRunner().invoke(audit_command, ["--files", "--checkpoint", str(save(folder, "monday") / MANIFEST)])
+    result = CliRunner().invoke(
+        audit_command, ["--files", "--checkpoint", str(save_as(folder, "monday") / MANIFEST)]
+    )
     assert "backup.json is not a valid audit checkpoint" in str(result.exception)

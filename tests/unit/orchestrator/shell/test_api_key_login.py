@@ -7,8 +7,8 @@ from interbank.api_key_format import api_key_id, new_api_key
 from orchestrator.output.errors import CommandError
 from orchestrator.shell.parser import ParseError, parse, parse_user
 from orchestrator.shell.repl import _CommandHistory
+from tests.support.shell import SessionDriver
 from tests.support.timing import wait_until
-from tests.unit.orchestrator.shell.test_session import Shell
 
 KEY, OTHER_KEY, BOBS_KEY = new_api_key("alice"), new_api_key("alice"), new_api_key("bob")
 PAY = "pay bob@HDFC 1 from ICICI"
@@ -20,7 +20,7 @@ def open_shell(tmp_path, closed_at_end):
 
     def open_shell(*answers):
         remaining = iter(answers)
-        shell = closed_at_end(Shell(tmp_path, prompt=lambda _: next(remaining)))
+        shell = closed_at_end(SessionDriver(tmp_path, prompt=lambda _: next(remaining)))
         shell.gateway.api_keys = {KEY, OTHER_KEY, BOBS_KEY}
         return shell
 

@@ -9,8 +9,7 @@ from interbank import Checkout, Mandate, MandateTerms, OutcomeUnknown, Page
 from interbank.v1 import checkout_pb2 as pb
 from orchestrator.shell.parser import AskedMandate, CreateRequest, ListRequests, ParseError, parse
 from orchestrator.shell.session import Passwords
-from tests.unit.orchestrator.shell.test_commands import PAY, Shell
-from tests.unit.orchestrator.shell.test_refunds import view
+from tests.support.shell import PAY, Shell, view
 
 TERMS = MandateTerms(per_charge_minor=20_000, per_period_minor=90_000, period="month")
 APPROVE = "approve https://pay.example/pay/secret from ICICI"

@@ -2,21 +2,14 @@
 
 import json
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import pytest
 
-from interbank import Balance, Balances, NotStarted, OutcomeUnknown, TransactionResult
+from interbank import Balance, Balances, NotStarted, OutcomeUnknown
 from orchestrator.shell.parser import Authorize, FollowUp, ParseError, Pay, complete, parse
 from orchestrator.shell.rendering import render_balances, render_history
-from tests.unit.orchestrator.shell.test_commands import Shell
-
-
-def view(kind, payer="alice@ICICI", payee="bob@HDFC", amount_minor=500, outcome="committed", **more):
-    now, direction = datetime.now(UTC), "outgoing" if payer.startswith("alice") else "incoming"
-    reason = "already_voided" if outcome == "declined" else ""
-    fields = "id", payer, payee, amount_minor, "INR", "", outcome, reason, direction, now, now, kind
-    return TransactionResult(*fields, transaction_id="txn_id", **more)
+from tests.support.shell import Shell, view
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ from interbank import InvalidArgument, Outbox, OutcomeUnknown
 from orchestrator.shell import commands, unfinished
 from orchestrator.shell.commands import Interpreter
 from orchestrator.shell.session import Passwords, ShellSession
+from tests.support.fake_gateway import FakeGateway
+from tests.support.shell import view
 from tests.support.timing import wait_until
-from tests.unit.orchestrator.shell.fake_gateway import FakeGateway
-from tests.unit.orchestrator.shell.test_refunds import view
 
 PAY = "pay bob@HDFC 77 from ICICI"
 OTHER = "pay bob@HDFC 1 from ICICI"

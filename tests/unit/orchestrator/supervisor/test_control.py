@@ -16,7 +16,7 @@ from orchestrator import waiting
 from orchestrator.supervisor import control
 from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout, send_command
 from orchestrator.supervisor.control_server import serve_control_socket
-from tests.unit.orchestrator.described import node
+from tests.support.described import node
 
 
 @pytest.fixture

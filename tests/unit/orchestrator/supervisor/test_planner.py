@@ -8,7 +8,7 @@ from interbank.deadlines import deadlines
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.planner import addable_banks, make_plan
-from tests.unit.orchestrator.described import node
+from tests.support.described import node
 
 BANKS = "banks:\n  HDFC: {address: localhost:1001}\n  SBI: {address: localhost:1002}\n"
 

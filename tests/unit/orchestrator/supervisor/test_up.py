@@ -18,9 +18,9 @@ from orchestrator.proxy.addresses import split_address
 from orchestrator.supervisor import control, up
 from orchestrator.supervisor.control import PROGRAM_CHANGED, SupervisorNotRunning, is_responding, wait_for_nodes
 from orchestrator.supervisor.up import bring_up, is_settled, join_or_start, prepare, refresh, restart_nodes
+from tests.support.described import node
 from tests.support.fake_cluster import TIMEOUT_S
 from tests.support.timing import wait_until
-from tests.unit.orchestrator.described import node
 
 pytestmark = pytest.mark.cluster
 

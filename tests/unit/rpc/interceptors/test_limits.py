@@ -4,8 +4,6 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from google.rpc.error_details_pb2 import RetryInfo
-from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from interbank.names import Identity, PeerKind
@@ -13,13 +11,7 @@ from nodes.rpc.context import Caller, Principal
 from nodes.rpc.errors import ResourceExhausted
 from nodes.rpc.interceptors.limits import ConcurrencyLimit, Limits, LimitsInterceptor, admit_items
 from tests.support.credentials import CLUSTER
-from tests.support.stub_gateway import CODE, StubGateway, exchange, fails, login, open_stream
-
-
-def retry_delay_ms(error):
-    retry_info = RetryInfo()
-    Status.FromString(error.trailing_metadata()["grpc-status-details-bin"]).details[0].Unpack(retry_info)
-    return retry_info.retry_delay.ToMilliseconds()
+from tests.support.stub_gateway import CODE, StubGateway, exchange, fails, login, open_stream, retry_delay_ms
 
 
 async def test_a_client_over_its_concurrency_limit_is_rejected_and_others_are_not(tmp_path):

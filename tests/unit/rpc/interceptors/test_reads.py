@@ -23,10 +23,9 @@ from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.interceptors.reads import is_read
 from nodes.rpc.server import ServiceRegistry
 from tests.support.databases import make_gateway_store
-from tests.support.stub_gateway import CODE, StubGateway, fails, pay
+from tests.support.gateway.engine import make_engine
+from tests.support.stub_gateway import CODE, StubGateway, fails, pay, retry_delay_ms
 from tests.support.timing import until
-from tests.unit.gateway.support import make_engine
-from tests.unit.rpc.interceptors.test_limits import retry_delay_ms
 
 
 class Gateway:

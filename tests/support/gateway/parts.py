@@ -8,10 +8,10 @@ from nodes.core.coordinator import Request
 from nodes.core.models import Decision, Outcome, Reason, Vote, VoteKind
 from nodes.core.registry import Bank
 from nodes.wire.codec import votes_to_proto
+from tests.support.gateway.administered import entry
+from tests.support.gateway.engine import store_decisions
 from tests.support.registry import seed_registry
 from tests.support.timing import run_ready_tasks
-from tests.unit.gateway.administered import entry
-from tests.unit.gateway.support import store_decisions
 
 
 class FakeConnection:

@@ -21,9 +21,9 @@ from nodes.rpc.context import Caller, set_caller
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
+from tests.support.gateway.engine import OPERATOR, make_engine, settle
 from tests.support.registry import ACTOR, banks_request, users_request
 from tests.support.timing import Clock
-from tests.unit.gateway.support import OPERATOR, make_engine, settle
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 SHELL = "thumbprint-of-shell"

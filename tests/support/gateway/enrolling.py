@@ -10,8 +10,8 @@ from nodes.gateway.services.customers import CustomerService
 from nodes.gateway.services.oidc import OidcService
 from nodes.rpc.context import Caller, Principal, set_caller
 from tests.support.fake_provider import CLIENT_ID, FakeProvider
+from tests.support.gateway.administered import BANKS, Administered, entry
 from tests.support.registry import banks_request, users_request
-from tests.unit.gateway.administered import BANKS, Administered, entry
 
 CONSOLE = Caller(Identity("payments.local", PeerKind.CLIENT, "console"), "thumbprint", None)
 CONTEXT = SimpleNamespace(peer=lambda: "ipv4:127.0.0.1:1")

@@ -16,6 +16,7 @@ from interbank.v1 import (
     passkey_pb2,
     payment_pb2,
 )
+from nodes.gateway.auth.passkeys import PasskeyRequired
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.activation import ActivationService
 from nodes.gateway.services.api_keys import ApiKeyService
@@ -23,9 +24,11 @@ from nodes.gateway.services.files import FileService
 from nodes.gateway.services.passkeys import PasskeyService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import RpcError
-from tests.unit.gateway.enrolling import CONTEXT
-from tests.unit.gateway.services.test_takeover import Switch
-from tests.unit.gateway.support import settle
+from tests.support.authenticator import Authenticator
+from tests.support.gateway.administered import ORIGINS
+from tests.support.gateway.engine import settle
+from tests.support.gateway.enrolling import CONSOLE, CONTEXT
+from tests.support.gateway.switch import Switch
 
 
 def payment(payer="alice", payee="bob", **changes):
@@ -88,3 +91,58 @@ class Services(Switch):
         """Start a transaction, by default under a new payment ID, and return it."""
         response = await self.call(session, method, **{"payment_id": str(uuid4())} | fields)
         return getattr(response, "payment", response)
+
+
+ORIGIN, OTHER_PORT, OTHER_HOST, IP_ADDRESS = ORIGINS
+
+
+class Passkeys(Services):
+    """Also answers the gateway's passkey challenges."""
+
+    async def challenge(self, session, method, **fields) -> str:
+        with pytest.raises(PasskeyRequired) as refusal:
+            await self.call(session, method, **fields)
+        return refusal.value.details[0].options
+
+    async def confirm(self, session, device, method, **fields):
+        return await self.call(
+            session, method, device.sign(await self.challenge(session, method, **fields)), **fields
+        )
+
+    async def add_first(self, user="alice", password=""):
+        """Return the user's new session and the device."""
+        session, device = await self.log_in(user, CONSOLE), Authenticator(ORIGIN)
+        fields = {"origin": ORIGIN, "name": "Phone", "password": password or f"{user}123"}
+        begun = await self.call(session, "BeginPasskeyRegistration", **fields)
+        added = await self.call(session, "AddPasskey", device.create(begun.options), name="Phone")
+        return self.as_token(added.login.token), device
+
+    async def log_in_to_add(self, provider):
+        """Return a new session of the provider's user with the subject "subject", and the passkey's options."""
+        request = self.enrolling.provider.log_in(provider, await self.enrolling.begin(provider), "subject")
+        request.passkey_origin = ORIGIN
+        set_caller(CONSOLE)
+        done = await self.enrolling.oidc.CompleteLogin(request, CONTEXT)
+        return self.as_token(done.login.token), done.passkey_options
+
+    async def add_first_at(self, provider):
+        (session, options), device = await self.log_in_to_add(provider), Authenticator(ORIGIN)
+        added = await self.call(session, "AddPasskey", device.create(options), name="Phone")
+        return self.as_token(added.login.token), device
+
+    async def add_further(self, session, known, origin=ORIGIN):
+        device = Authenticator(origin)
+        begun = await self.confirm(session, known, "BeginPasskeyRegistration", origin=origin, name="Key")
+        added = await self.call(session, "AddPasskey", device.create(begun.options), name="Key")
+        return added.passkey.id, device
+
+    async def login_options(self):
+        return (await self.call(CONSOLE, "BeginPasskeyLogin", origin=ORIGIN)).challenge.options
+
+    async def log_in_with(self, device, **fields):
+        done = await self.call(CONSOLE, "CompletePasskeyLogin", device.sign(await self.login_options()), **fields)
+        return self.as_token(done.login.token)
+
+    @property
+    def decisions(self):
+        return self.gateway.engine.coordinator.last_sequence

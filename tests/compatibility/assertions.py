@@ -1,0 +1,28 @@
+"""Comparisons of a restored cluster with what its release recorded."""
+
+import pytest
+
+from interbank import Client, Unauthenticated
+
+
+def only_fields_of(recorded, value):
+    """Return ``value`` without the fields that were added since ``recorded``."""
+    if isinstance(recorded, dict) and isinstance(value, dict):
+        return {name: only_fields_of(recorded[name], value[name]) for name in recorded if name in value}
+    if isinstance(recorded, list) and isinstance(value, list) and len(recorded) == len(value):
+        return list(map(only_fields_of, recorded, value))
+    return value
+
+
+def assert_has_chosen_password(cluster):
+    """Check the password with which charlie replaced the one in users.json under release 1.0."""
+    with Client(f"localhost:{cluster.gateway_port}", certs=cluster.folder / "certs", name="shell") as charlie:
+        charlie.login("charlie", "plum orbit lantern")
+        with pytest.raises(Unauthenticated):
+            charlie.login("charlie", "charlie123")
+
+
+def assert_has_display_names(alice, *, is_whole=True):
+    assert alice.look_up_payee("bob@HDFC").name == "Bob M."
+    if is_whole:
+        assert alice.look_up_payee("frank@HDFC").name == "Frank Ö."

@@ -1,0 +1,129 @@
+"""A stopped cluster with one payment, and ways to take, damage and restore its backups."""
+
+from contextlib import closing, contextmanager
+from functools import partial
+
+import apsw
+import pytest
+from msgspec.structs import replace
+
+from nodes.storage import database_at
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.audit import read_stopped
+from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.pki.hmac_keys import write_hmac_key
+from orchestrator.pki.key_file import save_keys
+from orchestrator.recovery import backup as backup_module
+from orchestrator.recovery import restore as restore_module
+from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.backup import audit_copy, take_backup
+from tests.support.credentials import COMMIT_LOG_KEY
+from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+
+CONFIG = "banks:\n" + "".join(
+    f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
+)
+
+
+restore_backup = partial(restore_module.restore_backup, actor="priya", choice=AccessChoice.KEEP)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """Create a stopped cluster in which one payment was made."""
+    folder = ClusterFolder(tmp_path / "cluster")
+    folder.state.mkdir(parents=True)
+    folder.config.write_text(CONFIG)
+    (folder.root / "users.json").write_text('{"users": []}')
+    list(ensure_certificates(load_config(folder.config)))
+    write_hmac_key(folder, folder.commit_log_key, COMMIT_LOG_KEY)
+    pay(folder)
+    return folder
+
+
+def pay(folder):
+    cluster = InProcessCluster(folder.state)
+    cluster.pay()
+    cluster.stop()
+
+
+def at_gateway(folder, call):
+    """Return the result of a call on the gateway's store."""
+    store = complete(database_at(folder.database("gateway")).open_gateway())
+    try:
+        return complete(call(store))
+    finally:
+        complete(store.close())
+
+
+def save(folder):
+    into = folder.root / "saved"
+    return into, take_backup(load_config(folder.config), into).report
+
+
+def saved_keys(folder):
+    save_keys(load_config(folder.config), path := folder.root.with_name("keys"))
+    return path
+
+
+@pytest.fixture
+def run_banks(folder, monkeypatch):
+    """Return a function that makes the cluster seem to run, with the banks' records passed through ``change``."""
+
+    def run(change):
+        @contextmanager
+        def read_running(_, since, *, include_passwords, skipped):
+            assert include_passwords
+            banks = {bank: folder.database(bank) for bank in BANKS}
+            with read_stopped(folder.database("gateway"), banks, since) as (gateway, ledgers):
+                yield (
+                    replace(gateway, absent=skipped),
+                    [bank for bank in change(ledgers) if bank.name not in skipped],
+                )
+
+        monkeypatch.setattr(backup_module, "is_responding", lambda _: True)
+        monkeypatch.setattr(backup_module, "read_running", read_running)
+
+    return run
+
+
+def back_up(folder, name, **options):
+    return take_backup(load_config(folder.config), folder.root / "backups" / name, **options)
+
+
+def save_as(folder, name, since=None):
+    backups = folder.root / "backups"
+    result = back_up(folder, name, from_scratch=not since)
+    assert (result.previous, result.warnings) == (since and backups / since, {})
+    return backups / name
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.suffix != ".lock"}
+
+
+def flip_a_byte(path):
+    content = bytearray(path.read_bytes())
+    content[len(content) // 2] ^= 1
+    path.write_bytes(content)
+
+
+def restore_and_audit(folder, backup):
+    """Restore a backup, require that a full audit passes, and return the number of decisions."""
+    restore_backup(folder, backup)
+    report = audit_copy(folder, BANKS)
+    assert report.findings == []
+    return report.decisions
+
+
+def read_rows(backup):
+    assert audit_copy(ClusterFolder(backup), BANKS).findings == []
+    rows = {}
+    for node in ("gateway", *BANKS):
+        with closing(apsw.Connection(str(ClusterFolder(backup).database(node)))) as database:
+            for (table,) in database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall():
+                # These tables depend on how a database was written. The audit has checked the holds.
+                if table not in ("hold_batch", "search_secret"):
+                    rows[node, table] = sorted(database.execute(f"SELECT * FROM {table}"), key=str)
+    return rows

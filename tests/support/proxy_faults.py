@@ -1,0 +1,9 @@
+"""A short notation for the faults of the proxy."""
+
+from orchestrator.proxy.faults import Fault, FaultKind
+
+
+def fault(text, **amounts):
+    """Return the fault of a text such as ``cut HDFC->gateway``."""
+    kind, direction = text.split()
+    return Fault("f1", FaultKind(kind), *direction.split("->"), **amounts)
