@@ -268,6 +268,8 @@ CLEARED = TRANSFERS - ACCOUNT_OPERATIONS
 """The kinds that change what the payer's bank owes the payee's bank, when those are different banks."""
 CUSTOMER_TRANSFERS = TRANSFERS - FROM_BANK - TO_BANK
 """The kinds that move money between two customers. Settlement windows count only these kinds."""
+BALANCE_CHANGES = TRANSFERS - (FROM_BANK & TO_BANK)
+"""The kinds that change a customer's balance. A settlement only pays for transfers that have already done so."""
 NEW_DEBITS = (CUSTOMER_TRANSFERS | RESERVATIONS) - ENDINGS
 """The kinds that claim a customer's unreserved money for another customer.
 

@@ -26,6 +26,7 @@ from interbank.names import (
 )
 from interbank.sanitize import escape_formula
 from interbank.v1 import operator_pb2
+from nodes.core.kinds import BALANCE_CHANGES
 from nodes.core.models import Kind, Outcome
 from nodes.http_server.problems import invalid_request
 from orchestrator.ops.explain import describe_request_state
@@ -39,7 +40,7 @@ from orchestrator.portal.state import Console, CurrentConsole
 _PAGE_SIZE = 25
 _EXPORT_PAGE_SIZE, _EXPORT_PAGES_MAX = 500, 20
 _CSV_HEADER = "time payment_id initiator kind outcome reason payer payee amount currency end_to_end_id memo"
-_CSV_HEADER += " transaction_id original_transaction_id request_id mandate_id request_state"
+_CSV_HEADER += " transaction_id original_transaction_id request_id mandate_id request_state stated_amount"
 _Number = Annotated[int, BeforeValidator(lambda text: text or 0), Field(ge=0, lt=2**63)]
 _Text = Annotated[str, BeforeValidator(str.strip)]
 
@@ -119,20 +120,27 @@ async def export_payments(
 
 
 def _to_csv(rows: Iterable[operator_pb2.FoundPayment], zone: ZoneInfo, rest: str) -> str:
-    """Return decisions as CSV (RFC 4180). ``rest`` is the path of the export that continues it, if any."""
+    """Return decisions as CSV (RFC 4180). ``rest`` is the path of the export that continues it, if any.
+
+    People sum the column ``amount``, so it contains only money that moved. ``stated_amount`` is set in every row.
+    """
     writer = csv.writer(text := io.StringIO())
     writer.writerow(_CSV_HEADER.split())
     for row in rows:
         it = row.payment
         at = it.decided_at.ToDatetime(UTC).astimezone(zone).isoformat(timespec="seconds")
         state = KINDS[it.kind], OUTCOMES[it.outcome], REASONS[it.reason] if it.reason else ""
-        amount = format_amount(it.amount_minor, it.currency).replace(",", ""), it.currency
+        has_moved = int(it.outcome) == Outcome.COMMITTED and int(it.kind) in BALANCE_CHANGES
+        moved, stated = (
+            format_amount(minor, it.currency).replace(",", "")
+            for minor in (it.amount_minor if has_moved else 0, it.amount_minor)
+        )
         payer = "" if KINDS[it.kind] in WITHOUT_PAYER else it.payer_account
-        cells = at, it.payment_id, row.initiator, *state, payer, it.payee_account, *amount
+        cells = at, it.payment_id, row.initiator, *state, payer, it.payee_account, moved, it.currency
         ids = it.transaction_id, it.original_transaction_id, it.request_id, it.mandate_id or it.original_mandate_id
         request_state = describe_request_state(row.payment_request) if row.HasField("payment_request") else ""
         writer.writerow(
-            map(escape_formula, (*cells, it.end_to_end_id, it.memo or it.description, *ids, request_state))
+            map(escape_formula, (*cells, it.end_to_end_id, it.memo or it.description, *ids, request_state, stated))
         )
     if rest:
         writer.writerow([f"Truncated: older payments may match. Continue at {rest}"])
