@@ -184,7 +184,7 @@ class FailedPrecondition(Rejected):
 
 
 class IdempotencyConflict(FailedPrecondition):
-    """The idempotency key was already used for a different payment. Use a new key for a new payment."""
+    """The idempotency key was already used for a different request. Use a new key for a new request."""
 
 
 class SnapshotExpired(ClientError):
@@ -223,7 +223,7 @@ _ERRORS: dict[grpc.StatusCode, type[ClientError]] = {
     grpc.StatusCode.NOT_FOUND: NotFound,
     grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
     grpc.StatusCode.RESOURCE_EXHAUSTED: ResourceExhausted,
-    grpc.StatusCode.FAILED_PRECONDITION: IdempotencyConflict,
+    grpc.StatusCode.FAILED_PRECONDITION: FailedPrecondition,
     grpc.StatusCode.ABORTED: SnapshotExpired,
     grpc.StatusCode.OUT_OF_RANGE: InvalidArgument,
     grpc.StatusCode.UNAVAILABLE: NotStarted,
@@ -249,14 +249,15 @@ def from_rpc_error(error: grpc.RpcError, peer: str = GATEWAY, address: str = "")
         return DeadlineExceeded(f"{peer} did not respond in time{at}")
     if code is grpc.StatusCode.CANCELLED and message in ("", code.name):  # a local cancellation has a message
         return Cancelled(f"{peer} dropped the call")
+    reason = info.reason if (info := unpack_detail(error, ErrorInfo)) else ""
     converted = _from_status(
         code,
         message if peer == GATEWAY else f"{peer} reports: {message}",
         [(each.field, each.description) for each in bad_request.field_violations] if bad_request else [],
         retry_info.retry_delay.ToMilliseconds() / 1000 if retry_info else None,
+        reason,
     )
-    if info := unpack_detail(error, ErrorInfo):
-        converted.reason = info.reason
+    converted.reason = reason
     return converted
 
 
@@ -276,7 +277,11 @@ def from_pay_error(error: pb.PayError) -> ClientError:
 
 
 def _from_status(
-    code: grpc.StatusCode, message: str, violations: Sequence[tuple[str, str]], retry_after_s: float | None
+    code: grpc.StatusCode,
+    message: str,
+    violations: Sequence[tuple[str, str]],
+    retry_after_s: float | None,
+    reason: str = "",
 ) -> ClientError:
     kind = _ERRORS.get(code)
     if kind is None:
@@ -285,6 +290,8 @@ def _from_status(
         return kind(message, retry_after_s)
     if kind is PermissionDenied and any(field == CERTIFICATE_FIELD for field, _ in violations):
         return TlsError(message)
+    if kind is FailedPrecondition and violations and not reason:  # The violation names the field that differs.
+        return IdempotencyConflict(message, violations)
     return kind(message, violations) if issubclass(kind, Rejected) else kind(message)
 
 

@@ -6,14 +6,13 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Path
 from pydantic import Field
 
-from interbank import FailedPrecondition, api_keys
+from interbank import api_keys
 from interbank.deadlines import deadlines
 from interbank.v1 import api_key_pb2 as pb
 from nodes.core.api_keys import LIFETIME_S_MAX
 from nodes.http_api.caller import CurrentCaller
 from nodes.http_api.openapi import API_KEY_ONLY, CONFLICT, SESSION_ONLY
 from nodes.http_api.schemas import Amount, JsonRoute, Minor, Page, Resource, StrictModel, open_enum
-from nodes.http_server.problems import Problem
 
 router = APIRouter(prefix="/v1", tags=["API keys"], route_class=JsonRoute)
 
@@ -128,11 +127,8 @@ async def create_api_key(caller: CurrentCaller, body: ApiKeyRequest) -> ApiKeyWi
     expires_in = timedelta(seconds=body.expires_in) if body.expires_in else None
     limit_minor = int(body.daily_limit_minor or 0)
     message = api_keys.creation_request(body.password, body.name, body.scopes, limit_minor, expires_in)
-    try:
-        with caller.connect() as gateway:
-            new = await gateway.api_keys.CreateApiKey(message, metadata=caller.metadata, timeout=deadlines.login_s)
-    except FailedPrecondition as error:
-        raise Problem(409, "too_many_api_keys", error.message) from None
+    with caller.connect() as gateway:
+        new = await gateway.api_keys.CreateApiKey(message, metadata=caller.metadata, timeout=deadlines.login_s)
     return ApiKeyWithSecret(**dict(_to_resource(new.api_key)), secret=new.secret)
 
 

@@ -40,12 +40,17 @@ _CLIENT_ERRORS: dict[type[errors.ClientError], tuple[int, str]] = {
     errors.PermissionDenied: (403, "permission_denied"),
     errors.TlsError: (403, "certificate_rejected"),
     errors.NotFound: (404, "not_found"),
-    errors.FailedPrecondition: (422, "idempotency_conflict"),
+    errors.IdempotencyConflict: (422, "idempotency_conflict"),
+    errors.FailedPrecondition: (422, "failed_precondition"),
     errors.ResourceExhausted: (429, "rate_limited"),
     errors.DeadlineExceeded: (504, "timeout"),
+    errors.DataLoss: (503, "data_loss"),
+    errors.Internal: (503, "internal"),
     errors.ClientError: (503, "unavailable"),
 }
 """The HTTP status and error code for each class of client error. The first matching class applies."""
+_PRECONDITIONS = {"TOO_MANY_API_KEYS": (409, "too_many_api_keys"), "ENDPOINT_UNTRUSTED": (409, "account_secured")}
+"""The status and code of a failed precondition, by reason. Any other reason is its own code, in lower case."""
 
 
 class Problem(Exception):
@@ -143,6 +148,8 @@ def _from_client_error(error: errors.ClientError) -> Problem:
         # TLS uses the wrong clock, so this process rejects the gateway's certificate. The caller's is fine.
         return Problem(503, "unavailable", f"the server cannot reach the gateway, because its clock is {offset}")
     status, code = next(found for kind, found in _CLIENT_ERRORS.items() if isinstance(error, kind))
+    if isinstance(error, errors.FailedPrecondition) and error.reason:
+        status, code = _PRECONDITIONS.get(error.reason, (status, error.reason.lower()))
     headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
     if error.retry_after_s:
         headers["Retry-After"] = str(math.ceil(error.retry_after_s))

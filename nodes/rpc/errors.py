@@ -156,3 +156,11 @@ class DataLoss(RpcError):
 def invalid_fields(*violations: FieldViolation) -> InvalidArgument:
     """Return the error for a request with invalid fields, each given as (field, description)."""
     return InvalidArgument("; ".join(f"{field}: {description}" for field, description in violations), violations)
+
+
+def idempotency_conflict(field: str, message: str) -> FailedPrecondition:
+    """Return the error for an idempotency key that a different request has used.
+
+    Clients recognize it as a `FailedPrecondition` that has a violation and no ``reason``.
+    """
+    return FailedPrecondition(message, [(field, message)])

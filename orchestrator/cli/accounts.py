@@ -226,14 +226,14 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
     """Repeat a request, under one id, until the gateway has decided it. Report the outcome and exit."""
     from tenacity import Retrying
 
-    from interbank import ClientError, FailedPrecondition, retry
+    from interbank import ClientError, IdempotencyConflict, retry
     from interbank.models import new_payment_id
 
     request.payment_id = request.payment_id or new_payment_id()
     transaction_id = transaction_id_from_key(request.payment_id, BY_OPERATOR)
     try:
         response = Retrying(**retry.policy(_RETRY_FOR_S))(call, request)
-    except FailedPrecondition as error:
+    except IdempotencyConflict as error:
         raise CommandError(
             f"this --id was used for a different request: `cluster payment show {transaction_id}` shows it"
         ) from error

@@ -27,12 +27,12 @@ from nodes.core.validation import ProtocolError, ValidationError, format_payment
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
     DataLoss,
-    FailedPrecondition,
     InvalidArgument,
     NotFound,
     ResourceExhausted,
     RpcError,
     Unavailable,
+    idempotency_conflict,
     invalid_fields,
 )
 from nodes.wire.codec import keys_from_proto
@@ -161,7 +161,7 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
                 else "look up that payment before you pay again with a new key"
             )
             message = f"this is already the idempotency key of another payment: {field}{DIFFERS}; {advice}"
-            return FailedPrecondition(message, [(field, message)])
+            return idempotency_conflict(field, message)
         case BankUnknown(bank, field):
             message = f"there is no bank {bank[:40]!r}"
             return NotFound(message, [(field, message)])

@@ -65,7 +65,7 @@ def test_an_error_names_the_node_that_was_called(code, message):
         (CODE.PERMISSION_DENIED, PermissionDenied),
         (CODE.UNAUTHENTICATED, Unauthenticated),
         (CODE.RESOURCE_EXHAUSTED, ResourceExhausted),
-        (CODE.FAILED_PRECONDITION, IdempotencyConflict),
+        (CODE.FAILED_PRECONDITION, client.FailedPrecondition),
         (CODE.ABORTED, SnapshotExpired),
         (CODE.OUT_OF_RANGE, InvalidArgument),
         (CODE.UNIMPLEMENTED, Internal),
