@@ -5,9 +5,9 @@ it. That includes error messages. See docs/reference/personal-data.md.
 """
 
 import unicodedata
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 
-from nodes.core.merchants import validate_merchant_name
+from nodes.core.merchants import MerchantNames, validate_merchant_name
 from nodes.core.models import Record
 from nodes.core.registry import RegistryError, User
 
@@ -40,18 +40,13 @@ def parse_display_name(text: str) -> str:
     return name
 
 
-def refuse_merchant_names(names: Mapping[str, str], users: Iterable[User]) -> None:
+def refuse_merchant_names(names: Mapping[str, str], merchants: MerchantNames) -> None:
     """Raise `RegistryError` if one of ``names``, which are keyed by user, is another user's merchant name."""
-    merchants = {_fold(user.merchant.name): user.name for user in users if user.merchant}
     for user, text in names.items():
-        if text and merchants.get(_fold(text), user) != user:
+        if (holders := merchants.holders(text)) and user not in holders:
             raise RegistryError(
                 f"the display name given for {user} is the name of a merchant: add a middle name or an initial"
             )
-
-
-def _fold(name: str) -> str:
-    return "".join(filter(str.isalnum, unicodedata.normalize("NFKD", name).casefold()))
 
 
 def has_left(user: User, retired_banks: Collection[str]) -> bool:

@@ -9,12 +9,12 @@ Unicode's property Default_Ignorable_Code_Point; RFC 5892, appendix A, and The U
 
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
 
 from idna import valid_contextj
 
-from nodes.core.registry import Merchant
+from nodes.core.registry import Merchant, RegistryError
 
 NAME_MAX = 64
 """The maximum length of a merchant's name, in Unicode code points."""
@@ -32,6 +32,13 @@ _JOINER_BEFORE_VIRAMA = re.compile(r"[\u09b0\u09f0]\u200d\u09cd|\u0cb0\u200d\u0c
 
 These are the full form of the letter ra in Bengali and Kannada, and touching letters in Sinhala.
 """
+_KANA_VOICING_MARKS = "\u3099\u309a"
+_LOOKALIKES = str.maketrans(
+    "авсԁенһіјкӏморԛѕтԝхуαβεηικμνορτχυζıɑɡ0",
+    "abcdehhijklmopqstwxyabehikmnoptxyziago",
+)
+"""Maps Cyrillic, Greek and other characters to the Latin letters that they resemble in lower or upper case."""
+_CAPITAL_I = re.compile("[I\u0399\u0406\u04c0]")
 _URL = re.compile(
     r"(?P<scheme>https?)://(?P<host>[a-z0-9.-]{1,253}|\[[0-9a-f:]{2,39}\])(:(?P<port>[0-9]{1,5}))?([/?#].*)?",
     re.ASCII | re.IGNORECASE,
@@ -79,6 +86,60 @@ def validate_merchant_name(name: str) -> str:
     if name != " ".join(name.split()):
         raise ValueError("must use single spaces between words, and must not start or end with a space")
     return name
+
+
+class MerchantNames:
+    """Finds merchants by name, ignoring case, spacing, punctuation, accents and common look-alike letters.
+
+    ``merchants`` maps each user name to the user's registration, if any.
+    """
+
+    def __init__(self, merchants: Mapping[str, Merchant | None]) -> None:
+        self._names = {user: merchant.name for user, merchant in merchants.items() if merchant}
+        self._holders: dict[str, set[str]] = {}
+        for user, name in self._names.items():
+            for skeleton in _skeletons(name):
+                self._holders.setdefault(skeleton, set()).add(user)
+
+    def holders(self, name: str) -> set[str]:
+        """Return the users whose merchant name a payer could mistake for ``name``."""
+        return {user for skeleton in _skeletons(name) for user in self._holders.get(skeleton, ())}
+
+    def require_unique(self, users: Iterable[str]) -> None:
+        """Raise `RegistryError` if one of the merchants in ``users`` shares its name with another merchant."""
+        for user in users:
+            if other := min(self.holders(self._names[user]) - {user}, default=""):
+                raise RegistryError(
+                    f"{user} cannot have the merchant name {self._names[user]!r}, because payers could mistake it"
+                    f" for {self._names[other]!r}, the merchant name of {other}: choose another name, or first"
+                    f" change or remove the merchant name of {other}"
+                )
+
+
+def takes_new_name(old: Merchant | None, new: Merchant | None) -> bool:
+    """Return whether a change registers or renames a merchant.
+
+    Only such a change needs a unique name, so merchants who have shared a name since release 2.0.0 keep working.
+    """
+    return new is not None and (old is None or old.name != new.name)
+
+
+def _skeletons(name: str) -> set[str]:
+    """Return the forms in which a name is compared. A capital I may stand for an i, or imitate a small L."""
+    name = unicodedata.normalize("NFKD", name)
+    return {_letters(form.casefold()).translate(_LOOKALIKES) for form in (name, _CAPITAL_I.sub("l", name))}
+
+
+def _letters(name: str) -> str:
+    """Return the letters and digits of a name, and the marks that its script spells with, such as vowel signs."""
+    kept = ""
+    for character in name:
+        is_own_mark = (
+            kept and unicodedata.category(character)[0] == "M" and _script(character) == _script(kept[-1])
+        )
+        if character.isalnum() or is_own_mark or character in _KANA_VOICING_MARKS:
+            kept += character
+    return kept
 
 
 def _shapes_letters(name: str, index: int) -> bool:

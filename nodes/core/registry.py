@@ -124,6 +124,18 @@ class Declaration(Record, frozen=True):
     merchant: Merchant | None = None
 
 
+class Fingerprint(Record, frozen=True):
+    """Identifies a request by a hash of its idempotency key, and an HMAC of its content under that key.
+
+    The key itself is not stored, so the HMAC does not help anyone to guess a display name that was erased.
+    """
+
+    key: str
+    request: str
+    is_partial: bool = False
+    """Whether the request has only locked the user, while the rest of it waits for a second approver."""
+
+
 class User(Record, frozen=True):
     """A user's record as of one change to the registry.
 
@@ -155,7 +167,8 @@ class User(Record, frozen=True):
 
     Fields that never changed are omitted.
     """
-    idempotency_key: str = ""
+    fingerprint: Fingerprint | None = None
+    """Identifies the last request with which an operator changed the user, if it had an idempotency key."""
     merchant: Merchant | None = None
     api_keys: tuple[ApiKey, ...] = ()
     identity: ProviderIdentity | None = None

@@ -186,8 +186,9 @@ class _MerchantSchema(_Schema):
     """
 
     name: Annotated[str, AfterValidator(validate_merchant_name)]
-    """The name of the merchant as payers see it, such as `"Example Shop"`. Names do not have to be unique, so the
-    approval page also shows the merchant's account. This key is required.
+    """The name of the merchant as payers see it, such as `"Example Shop"`. A new name must differ from every
+    other merchant's name in more than case, spacing, punctuation, accents or look-alike letters.
+    This key is required.
 
     The name is one line of up to 64 Unicode code points in any script, with single spaces between words. It must
     not contain control, bidirectional or invisible characters. A zero-width joiner or non-joiner is accepted where

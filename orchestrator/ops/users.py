@@ -17,6 +17,8 @@ from interbank import OutcomeUnknown, Unavailable, retry
 from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2, checkout_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
+from nodes.core.merchants import MerchantNames, takes_new_name
+from nodes.core.registry import RegistryError
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.lock import cluster_lock
@@ -28,6 +30,7 @@ from orchestrator.supervisor.control import is_responding
 from orchestrator.waiting import Deadline
 
 _LOCK_TIMEOUT_S = 60.0
+INVITED = "invited"
 LINK_EXPIRED = "link expired"
 _RETRY_FOR_S = 15.0
 """Longer than a takeover or a restart of the gateway."""
@@ -72,7 +75,7 @@ def describe_status(listed: admin_pb2.User) -> str:
         return "enabled"
     if not listed.HasField("link_expires_at"):
         return "no password"
-    return "invited" if listed.link_expires_at.ToDatetime(UTC) > datetime.now(UTC) else LINK_EXPIRED
+    return INVITED if listed.link_expires_at.ToDatetime(UTC) > datetime.now(UTC) else LINK_EXPIRED
 
 
 def has_passkey(config: ClusterConfig, name: str) -> bool:
@@ -214,6 +217,12 @@ def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *
                 f"{path.name} already contains this merchant setting for {name}, so the gateway would see no"
                 " change and keep its current setting: run `cluster up`, and repeat the command"
             )
+        merchants = {other.name: other.merchant for other in users}
+        if takes_new_name(merchants.get(name), user.merchant):
+            try:
+                MerchantNames(merchants | {name: user.merchant}).require_unique([name])
+            except RegistryError as error:
+                raise CommandError(str(error)) from None
         content = msgspec.json.format(msgspec.json.encode(file), indent=2) + b"\n"
         before = path.stat()
         atomic_write(path, content, mode=stat.S_IMODE(before.st_mode))

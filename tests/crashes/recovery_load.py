@@ -338,7 +338,9 @@ class _EnabledUser(Access):
         self.name = load.add_user(clients)
 
     def withdraw(self, clients: Clients) -> None:
-        request = admin_pb2.ChangeUserRequest(name=self.name, is_disabled=True, idempotency_key="disable")
+        request = admin_pb2.ChangeUserRequest(
+            name=self.name, is_disabled=True, idempotency_key=f"disable {self.name}"
+        )
         request.actor, request.reason = _ACTOR_AND_REASON
         clients.operator.change_user(request)
 

@@ -66,7 +66,9 @@ class Merchant(google.protobuf.message.Message):
     NAME_FIELD_NUMBER: builtins.int
     ORIGINS_FIELD_NUMBER: builtins.int
     name: builtins.str
-    """The merchant's display name, which payers see: one line of up to 64 visible characters."""
+    """The merchant's display name, which payers see: one line of up to 64 visible characters. A name that looks like
+    the name of another merchant is refused with `FAILED_PRECONDITION`.
+    """
     @property
     def origins(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Up to 16 web origins to which payers may be sent back after a checkout. Write each origin as a browser does,
@@ -693,9 +695,7 @@ class AddUserRequest(google.protobuf.message.Message):
     reason: builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
     idempotency_key: builtins.str
-    """An optional idempotency key of up to 64 printable ASCII characters. If the most recent change to the user had
-    the same key, the user's record is not changed again.
-    """
+    """An optional idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value."""
     subject: builtins.str
     """For an operator or an auditor, the value that identifies the user at the OpenID Connect provider for staff.
     Set either this field or `password_hash`.
@@ -822,9 +822,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
     reason: builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
     idempotency_key: builtins.str
-    """An optional idempotency key of up to 64 printable ASCII characters. If the most recent change to the user had
-    the same key, the user's record is not changed again.
-    """
+    """An optional idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value."""
     remove_per_payment_limit: builtins.bool
     """If true, removes the user's limit on the amount of a single payment."""
     remove_per_day_limit: builtins.bool
@@ -968,9 +966,7 @@ class SecureUserRequest(google.protobuf.message.Message):
     reason: builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
     idempotency_key: builtins.str
-    """An optional idempotency key of up to 64 printable ASCII characters. If the most recent change to the user had
-    the same key, the user's record is not changed again.
-    """
+    """An optional idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value."""
     def __init__(
         self,
         *,

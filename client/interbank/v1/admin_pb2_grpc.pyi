@@ -207,6 +207,11 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
     are recorded in the gateway's hash chain and audit log. Every call is safe to retry.
 
+    An `idempotency_key` belongs permanently to the first request that succeeds with it. A repeat of that request
+    returns the user's current record, and does not make the change again. Any other request with that key fails
+    with `FAILED_PRECONDITION`, even if it concerns another user or method. Only `actor` and `operator_password` may
+    differ in a repeat.
+
     At the web console, a change that can grant access requires fresh authentication, and fails with
     `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
     have logged in through the OpenID Connect provider within the last five minutes. If the cluster has a provider
@@ -462,6 +467,11 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
     are recorded in the gateway's hash chain and audit log. Every call is safe to retry.
+
+    An `idempotency_key` belongs permanently to the first request that succeeds with it. A repeat of that request
+    returns the user's current record, and does not make the change again. Any other request with that key fails
+    with `FAILED_PRECONDITION`, even if it concerns another user or method. Only `actor` and `operator_password` may
+    differ in a repeat.
 
     At the web console, a change that can grant access requires fresh authentication, and fails with
     `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or

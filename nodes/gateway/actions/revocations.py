@@ -27,6 +27,7 @@ from nodes.gateway.codecs import admin as codec
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.mandates import describe_mandates
 from nodes.gateway.queries.views import describe_payments
+from nodes.gateway.registry.idempotency import check_key
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable
@@ -47,15 +48,15 @@ async def lock_user(
     Call this in an engine query. Raises `RpcError` if the request is invalid or the user does not exist.
     """
     name, why = codec.parse_name(request.name), (request.actor, codec.parse_reason(request.reason))
-    codec.check_field("idempotency_key", codec.is_key(request.idempotency_key), codec.KEY_RULE)
+    use = await check_key(request, state)
     if (old := (await state.store.registry.load_users([name])).get(name)) is None:
         raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")
-    # With the request's own key, the approved request would be mistaken for a repeat, and would erase nothing.
-    key = request.idempotency_key and f"lock {request.idempotency_key}"
-    if key and old.is_disabled and old.idempotency_key == key:
+    # Unless the lock is marked as partial, the approved request would be mistaken for a repeat, and erase nothing.
+    fingerprint = use.fingerprint and replace(use.fingerprint, is_partial=True)
+    if fingerprint and old.is_disabled and old.fingerprint == fingerprint:
         return old
     authenticator.require_current(caller)
-    new = replace(lock(old, clock.now_us()), idempotency_key=key)
+    new = replace(lock(old, clock.now_us()), fingerprint=fingerprint)
     return (await registry.commit_users(state, caller, why, [(old, new)], {}))[0]
 
 

@@ -263,7 +263,6 @@ def _describe_common_fields(
     if merchant := codec.merchant_from_proto(request):
         yield "Merchant name", merchant.name
         yield "Merchant sites", f"Payers can be sent back to {', '.join(merchant.origins) or 'no site'}"
-    codec.check_field("idempotency_key", codec.is_key(request.idempotency_key), codec.KEY_RULE)
     yield "Reason", codec.parse_reason(request.reason)
 
 

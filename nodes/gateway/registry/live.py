@@ -11,9 +11,11 @@ from interbank.names import is_user_name
 from nodes.common.clock import clock
 from nodes.common.errors import RECOVER_GATEWAY
 from nodes.core.display_names import has_left, refuse_merchant_names
+from nodes.core.merchants import MerchantNames, takes_new_name
 from nodes.core.providers import STAFF, Provider
 from nodes.core.registry import (
     Bank,
+    Merchant,
     RegistryChange,
     RegistryError,
     StoredPassword,
@@ -128,7 +130,7 @@ class LiveRegistry:
 
         ``changed`` contains the old and the new record of each user. ``why`` contains the actor and the reason.
         ``display_names`` contains new names for some of these users, where an empty name erases the old one. The
-        name of a user who has left is always erased. Raises `RegistryError` if a display name is not allowed.
+        name of a user who has left is always erased. Raises `RegistryError` if `check_names` refuses a name.
         """
         now_us = clock.now_us()
         users = [stamp(old, new, why[0], now_us) for old, new in changed]
@@ -136,8 +138,7 @@ class LiveRegistry:
         if refused := next(filter(display_names.get, departed), None):
             raise RegistryError(f"{refused} is disabled or has left, and therefore cannot have a display name")
         rows = await changed_display_names(state.store, {**display_names, **departed}, now_us)
-        if named := {row.user: row.text for row in rows if row.text}:
-            refuse_merchant_names(named, await state.store.registry.read_merchants())
+        await check_names(state, changed_merchants(changed), {row.user: row.text for row in rows if row.text})
         notes = {row.user: "display name set" if row.text else "display name erased" for row in rows}
         # Logged first, so that no change is in force without a line in the audit log.
         for (old, _), user in zip(changed, users, strict=True):
@@ -161,6 +162,25 @@ class LiveRegistry:
             setting = describe_second_approver(is_required=change.second_approver)
             self.audit.record(caller, "change_second_approver", change=setting, actor=change.actor)
         await store_registry_change(state.store, state.chain, replace(change, at_us=clock.now_us()))
+
+
+def changed_merchants(changed: Sequence[tuple[User | None, User]]) -> dict[str, Merchant | None]:
+    """Return the new merchant registration of each user whose old and new records differ in it."""
+    return {new.name: new.merchant for old, new in changed if new.merchant != (old and old.merchant)}
+
+
+async def check_names(
+    state: GatewayState, merchants: Mapping[str, Merchant | None], display_names: Mapping[str, str] = {}
+) -> None:
+    """Raise `RegistryError` if a change would show a user to payers under the name of another merchant.
+
+    Both mappings contain new values by user. A disabled merchant keeps its name, because it can still be paid.
+    """
+    if any(merchants.values()) or display_names:
+        stored = {user.name: user.merchant for user in await state.store.registry.read_merchants()}
+        names = MerchantNames({**stored, **merchants})
+        names.require_unique(user for user, new in merchants.items() if takes_new_name(stored.get(user), new))
+        refuse_merchant_names(display_names, names)
 
 
 def describe_second_approver(*, is_required: bool) -> str:

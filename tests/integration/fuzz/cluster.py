@@ -139,9 +139,11 @@ BANKS = ("HDFC", "ICICI")
 AUDITOR, OPERATOR_USER = "eve", "dave"
 _ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITOR, OPERATOR_USER: Role.OPERATOR}
 PASSWORD_HASH = hash_password("alice123")
-_MERCHANT = Merchant("Shop", ("https://shop.example",))
+_ORIGINS = ("https://shop.example",)
 USERS = [
-    DeclaredUser(name, role, PASSWORD_HASH, dict.fromkeys(BANKS, OPENING_BALANCES[name]), merchant=_MERCHANT)
+    DeclaredUser(
+        name, role, PASSWORD_HASH, dict.fromkeys(BANKS, OPENING_BALANCES[name]), merchant=Merchant(name, _ORIGINS)
+    )
     if role is Role.CUSTOMER
     else DeclaredUser(name, role, PASSWORD_HASH)
     for name, role in _ROLES.items()

@@ -165,7 +165,7 @@ def gateway(tmp_path_factory):
         del cluster.users["charlie"]
         cluster.users["priya"] = declare("priya", Role.OPERATOR)
         for name in ("alice", "bob"):
-            cluster.declare(name, accounts={"HDFC": 1000}, merchant=Merchant("Shop"))
+            cluster.declare(name, accounts={"HDFC": 1000}, merchant=Merchant(name))
         cluster.spawn("gateway", f"--console-origin={ORIGIN}", "--require-staff-passkeys")
         cluster.start("HDFC")
         cluster.wait_ready("gateway")

@@ -53,7 +53,7 @@ class Services(Switch):
     async def start(self):
         self.consents, merchant = [], {"merchant": {"name": "Shop"}, "accounts": [{"bank": "HDFC"}]}
         await self.enrolling.declare(staff=None)
-        await self.gateway.change("alice", **merchant)
+        await self.gateway.change("alice", **merchant | {"merchant": {"name": "Attic"}})
         await self.gateway.add("bob", **merchant)
         await self.connect()
         return self

@@ -32,7 +32,15 @@ from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome, Reason
 from nodes.core.outbox import Outbox
 from nodes.core.records import GATEWAY, Recovery, RegisteredFile, StoredPassword
-from nodes.core.registry import Bank, DeclaredUser, Merchant, ProviderIdentity, RegistryChange, new_user
+from nodes.core.registry import (
+    Bank,
+    DeclaredUser,
+    Fingerprint,
+    Merchant,
+    ProviderIdentity,
+    RegistryChange,
+    new_user,
+)
 from nodes.core.roles import Role
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
@@ -1141,6 +1149,14 @@ async def test_a_copy_of_the_registry_has_all_records_no_notes_and_only_pending_
     assert (await registry.load_users(["alice"]), (await registry.newest_banks()).entry) == ({"alice": newest}, 2)
     assert (await registry.find_ibans(["DE1"]), await registry.find_ibans(["DE2"])) == ([], ["alice"])
     assert (await registry.count_pending(), await registry.note("a")) == ({"HDFC": 1, "SBI": 1}, "")
+
+
+async def test_an_idempotency_key_is_found_in_the_record_that_it_wrote(gateway):
+    alice, bob = (
+        replace(user(name), fingerprint=Fingerprint(key, "a1")) for name, key in (("alice", "a1"), ("bob", "a12"))
+    )
+    await change_registry(gateway.store, [alice, bob], {})
+    assert await gateway.store.registry.find_key_uses("a1") == [alice]
 
 
 async def test_display_names_and_their_erasures_reach_a_lagging_log_and_a_copy(gateway, new_database, start):

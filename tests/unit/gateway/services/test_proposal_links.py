@@ -40,11 +40,10 @@ async def test_the_proposer_gets_the_link_the_approver_the_code_and_others_nothi
     assert not await opens(desk, fields["name"], token, "")
 
 
-@pytest.mark.parametrize("key", ["form", "another"])
-async def test_swapping_roles_in_a_second_proposal_gives_nobody_a_matching_pair(desk, key):
+async def test_swapping_roles_in_a_second_proposal_gives_nobody_a_matching_pair(desk):
     first = await desk.accept(await desk.propose("ChangeUser", **INVITE_BOB))
     [first_token], [] = await gather_secrets(desk, desk.dave)
-    again = INVITE_BOB | {"idempotency_key": key, "operator_password": "olga123"}
+    again = INVITE_BOB | {"idempotency_key": "another", "operator_password": "olga123"}
     with pytest.raises(AwaitingApproval) as raised:
         await desk.call(desk.olga, "ChangeUser", **again)
     second = (await desk.call(desk.dave, "AcceptProposal", id=raised.value.details[0].id)).proposal

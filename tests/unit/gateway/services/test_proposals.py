@@ -441,3 +441,63 @@ async def test_a_display_name_needs_approval_is_not_logged_and_survives_a_lock(d
     assert "Quillfeather" not in str(desk.gateway.audit.mock_calls)
     await desk.gateway.change("bob", is_disabled=True)
     assert await name_of_bob() == ""
+
+
+async def test_a_merchant_name_is_checked_when_it_is_proposed_and_again_when_it_is_accepted(desk):
+    fields = {"name": "bob", "merchant": {"name": "Kiosk"}, **AS_DAVE}
+    proposal = await desk.propose("ChangeUser", **fields)
+    await desk.gateway.add("kiosk", merchant={"name": "KIOSK"})
+    assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_REFUSED
+    with pytest.raises(FailedPrecondition):
+        await desk.call(desk.dave, "ChangeUser", **fields)
+    assert await desk.states() == [pb.PROPOSAL_STATE_REFUSED]
+
+
+# -- idempotency keys -----------------------------------------------------------
+
+KEYED = [
+    ("AddUser", {"name": "frank", "role": Role.CUSTOMER, "invite": True, **AS_DAVE}),
+    ("ChangeUser", {"name": "bob", "limits": {"per_day_minor": 900}, **AS_DAVE}),
+    ("ChangeUser", {"name": "bob", "limits": {"per_day_minor": 1}, **AS_DAVE}),
+    ("ChangeUser", {"name": "bob", "remove_per_day_limit": True, **AS_DAVE}),  # This changes nothing.
+    ("ChangeUser", {"name": "eve", "role": Role.CUSTOMER, **AS_DAVE}),
+    ("SecureUser", {"name": "bob", "reason": "why"}),
+]
+
+
+def test_every_method_with_a_key_is_tested_below_or_derives_a_transaction_id_from_it():
+    fields = {name: {*method.input_type.fields_by_name} for name, method in METHODS.items()}
+    keyed = {name for name in fields if "idempotency_key" in fields[name]}
+    assert {name for name in keyed if not fields[name] & {"payment_id", "request_id"}} == {*dict(KEYED)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("second_approver", [True, False])
+@pytest.mark.parametrize(("method", "fields"), KEYED)
+async def test_a_key_belongs_to_one_request_even_after_other_changes_and_a_restart(
+    desk, method, fields, second_approver
+):
+    await desk.require(second_approver=second_approver)
+    if second_approver:
+        proposal = await desk.propose(method, idempotency_key="k", **fields)
+        assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_DONE
+    else:
+        await desk.call(desk.dave, method, idempotency_key="k", **fields)
+    await desk.gateway.change(fields["name"], limits={"per_day_minor": 7}, idempotency_key="later")
+    await desk.enrolling.start()
+    await desk.open()
+    before = await desk.gateway.users()
+    for other_method, other in [*KEYED, ("ChangeUser", {"name": "bob", "is_disabled": True, "reason": "why"})]:
+        if other != fields:
+            with pytest.raises(FailedPrecondition) as raised:
+                await desk.call(desk.dave, other_method, idempotency_key="k", **other)
+            assert [*dict(raised.value.violations)] == ["idempotency_key"]
+    assert (await desk.call(desk.dave, method, idempotency_key="k", **fields)).user == before[fields["name"]]
+    assert (await desk.gateway.users(), await desk.states()) == (before, [])
+
+
+async def test_of_two_waiting_proposals_with_one_key_only_the_first_is_done(desk):
+    proposals = [await desk.propose(method, idempotency_key="k", **fields) for method, fields in KEYED[:2]]
+    proposals += [await desk.propose("ChangeAccount", **DEPOSIT | {"amount_minor": minor}) for minor in (1, 2)]
+    states = [(await desk.accept(proposal)).state for proposal in proposals]
+    assert states == [pb.PROPOSAL_STATE_DONE, pb.PROPOSAL_STATE_REFUSED] * 2

@@ -20,7 +20,7 @@ from tests.support.timing import Clock
 async def switch(enrolling):
     switch, merchant = Switch(enrolling), {"merchant": {"name": "Shop"}, "accounts": [{"bank": "HDFC"}]}
     await enrolling.declare(staff=None)
-    await switch.gateway.change("alice", **merchant)
+    await switch.gateway.change("alice", **merchant | {"merchant": {"name": "Attic"}})
     await switch.gateway.add("bob", **merchant)
     await switch.connect()
     return switch
@@ -161,7 +161,7 @@ async def test_a_user_who_logs_in_at_a_provider_is_disabled_until_an_operator_en
         ("ChangeUser", {"name": "dave", "subject": ""}),
         ("ChangeUser", {"name": "alice", "is_disabled": False}),
         ("ChangeUser", {"name": "alice", "remove_per_day_limit": True}),
-        ("ChangeUser", {"name": "alice", "merchant": {"name": "Shop", "origins": ["https://thief.example"]}}),
+        ("ChangeUser", {"name": "alice", "merchant": {"name": "Attic", "origins": ["https://thief.example"]}}),
         ("ChangeUser", {"name": "bob", "accounts": [{"bank": "ICICI"}]}),
     ],
 )

@@ -12,6 +12,7 @@ from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.models import Reason
 from nodes.core.registry import lock, reconcile, secure, set_disabled, stamp
 from nodes.rpc.errors import InvalidArgument, NotFound, Unauthenticated
+from tests.support.gateway.administered import hash_cheaply
 from tests.support.gateway.api_keys import Keys
 from tests.support.gateway.desk import AS_DAVE
 from tests.support.gateway.desk import desk as desk
@@ -138,3 +139,11 @@ def test_a_restored_record_keeps_a_later_lock_and_only_an_erasure_is_final():
         assert not restored.is_enabled
         enabled = stamp(restored, set_disabled(restored, False), "olga", 70)
         assert (enabled.passkeys, enabled.status_of(key, 70)) == expected
+
+
+async def test_a_late_repeat_of_an_approved_erasure_spares_what_the_user_has_created_since(alice):
+    await alice.desk.accept(await alice.desk.propose("SecureUser", **SECURE))
+    await alice.gateway.change("alice", is_disabled=False, password_hash=hash_cheaply("alice123"))
+    await alice.set_up(alice.desk)
+    await alice.desk.call(alice.desk.dave, "SecureUser", **SECURE)
+    assert await alice.what_works() == {"session", "password", "key", "mandate"}

@@ -78,6 +78,13 @@ def test_a_refused_change_leaves_the_file_alone(users, command, password, error)
     assert (result.exit_code != 0, users.read_bytes()) == (True, before)
 
 
+def test_the_name_of_another_merchant_is_not_written_to_the_file(users):
+    assert invoke(users, "set alice --merchant Shop").exit_code == 0
+    before = users.read_bytes()
+    assert "alice" in str(invoke(users, "add frank --merchant SHOP").exception)
+    assert users.read_bytes() == before
+
+
 def test_a_merchant_is_added_changed_listed_and_removed(users):
     for command, merchant in (
         ("add frank --merchant Shop", {"name": "Shop", "origins": []}),

@@ -1,0 +1,64 @@
+"""Recognizes a repeated request to add, change or secure a user, and refuses any other reuse of its key.
+
+All operators, users and methods share one space of keys. A key is stored in the user record that its request
+wrote. Those records are never deleted, so a key survives everything that the change itself survives.
+"""
+
+import hmac
+from hashlib import sha256
+from typing import NamedTuple
+
+from google.protobuf.json_format import MessageToDict
+from msgspec import json
+
+from interbank.names import fold_user
+from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, SecureUserRequest
+from nodes.core.registry import Fingerprint, User
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.codecs.admin import KEY_RULE, check_field, is_key
+from nodes.rpc.errors import idempotency_conflict
+
+KeyedRequest = AddUserRequest | ChangeUserRequest | SecureUserRequest
+
+
+class KeyUse(NamedTuple):
+    """What the registry knows about a request's idempotency key."""
+
+    fingerprint: Fingerprint | None
+    """The value to store with the request's change, or None if the request has no key."""
+    earlier: User | None
+    """The record that the same request wrote earlier, or None if the request is not a repeat."""
+
+    def is_superseded(self, user: User) -> bool:
+        """Return whether the request is a repeat, and the user's credentials have changed since it first ran.
+
+        Such a repeat must not revoke the sessions and mandates that were created with the new credentials.
+        """
+        return self.earlier is not None and self.earlier.credential_digest != user.credential_digest
+
+
+async def check_key(request: KeyedRequest, state: GatewayState) -> KeyUse:
+    """Look up a request's idempotency key. Call this in the engine query that makes the change.
+
+    Raises `InvalidArgument` if the key is malformed, and `FailedPrecondition` if a different request has used it.
+    """
+    check_field("idempotency_key", is_key(request.idempotency_key), KEY_RULE)
+    if not request.idempotency_key:
+        return KeyUse(None, None)
+    fingerprint = _fingerprint(request)
+    records = await state.store.registry.find_key_uses(fingerprint.key)
+    if any(user.fingerprint and user.fingerprint.request != fingerprint.request for user in records):
+        raise idempotency_conflict(
+            "idempotency_key",
+            "this idempotency key was already used for a different request, so nothing was changed:"
+            " use a new key, or reload the form",
+        )
+    return KeyUse(fingerprint, next((user for user in records if user.fingerprint == fingerprint), None))
+
+
+def _fingerprint(request: KeyedRequest) -> Fingerprint:
+    # As with a transaction, a different person may repeat an operator's request.
+    fields = MessageToDict(request, preserving_proto_field_name=True)
+    fields |= {"name": fold_user(request.name), "actor": "", "operator_password": ""}
+    key, content = request.idempotency_key.encode(), json.encode([request.DESCRIPTOR.name, fields], order="sorted")
+    return Fingerprint(sha256(key).hexdigest()[:32], hmac.new(key, content, sha256).hexdigest()[:32])
