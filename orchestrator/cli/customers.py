@@ -126,11 +126,13 @@ def customer_enrol(
     if file and (name, subject, display_name) == (None, None, None):
         customers = _read_customers(file, ["name", "subject"], encoding, allows_names=True)
     elif name and subject is not None and not file:
-        customers = [{"name": name, "subject": subject, "display_name": display_name or ""}]
+        customers = {1: {"name": name, "subject": subject, "display_name": display_name or ""}}
     else:
         raise click.UsageError("give either NAME and --subject, or --csv")
     with _connect(**options) as gateway:
-        _print(gateway.enrol(customers, reason or "cluster customer enrol"), output)
+        if file:
+            _refuse_other_people(file, customers, gateway.customers())
+        _print(gateway.enrol([*customers.values()], reason or "cluster customer enrol"), output)
 
 
 @customer.command("relink")
@@ -181,7 +183,7 @@ def customer_relink(
       cluster customer relink --csv moved.csv --reason "moved to the new provider"
     """
     if file and (name, old_subject, subject) == (None, None, None):
-        customers = _read_customers(file, ["name", "old_subject", "subject"], encoding)
+        customers = [*_read_customers(file, ["name", "old_subject", "subject"], encoding).values()]
     elif name and old_subject is not None and subject is not None and not file:
         customers = [{"name": name, "old_subject": old_subject, "subject": subject}]
     else:
@@ -237,8 +239,8 @@ def _connect(*, folder: Path, bank: str | None, gateway: str | None) -> "Custome
 
 def _read_customers(
     file: Path, columns: list[str], encoding: str, *, allows_names: bool = False
-) -> list[dict[str, str]]:
-    """Return each line by column: a name, and then subjects. All are checked before any is sent."""
+) -> dict[int, dict[str, str]]:
+    """Map each line number to its name and subjects, by column. All are checked before any is sent."""
     from nodes.core.display_names import parse_display_name
 
     content = file.read_bytes()
@@ -253,7 +255,7 @@ def _read_customers(
         skipinitialspace=True,
     )
     filled_rows = filter(any, ([cell.strip() for cell in row] for row in rows))
-    customers = []
+    customers, first_lines = {}, dict[tuple[str, str], int]()
     try:
         header = [fold_column_name(cell) for cell in next(filled_rows, [])]
         optional = ["displayname"] if allows_names and "displayname" in header else []
@@ -270,12 +272,32 @@ def _read_customers(
                 raise ValueError(f"must have a name and {wanted} of {IDENTIFIER_RULE}")
             if _ROUNDED_NUMBER.fullmatch(subject := cells["subject"]):
                 raise ValueError(f"a spreadsheet has rounded the subject to {subject}; format its column as text")
-            customers.append(dict(zip(columns, [normalize_user(name), *subjects], strict=True)))
+            fields = customers[rows.line_num] = dict(zip(columns, [normalize_user(name), *subjects], strict=True))
+            for column in ("name", "subject"):
+                if (first := first_lines.setdefault((column, fields[column]), rows.line_num)) != rows.line_num:
+                    raise ValueError(f"the same {column} is also on line {first}: list each customer only once")
             if display_name:
-                customers[-1]["display_name"] = parse_display_name(display_name)
+                fields["display_name"] = parse_display_name(display_name)
     except (ValueError, csv.Error) as error:
         raise CommandError(f"{file}, line {max(rows.line_num, 1)}: {error}") from error
     return customers
+
+
+def _refuse_other_people(file: Path, customers: dict[int, dict[str, str]], enrolled: Iterable["Customer"]) -> None:
+    """Report each line that contradicts an earlier enrolment. The gateway would refuse only that line's batch."""
+    subjects = {known.name: known.subject for known in enrolled}
+    names, errors = {subject: name for name, subject in subjects.items()}, []
+    for line, fields in customers.items():
+        name, subject = fields["name"], fields["subject"]
+        if subjects.get(name, subject) != subject:
+            errors.append(
+                f"{file}, line {line}: {name} was enrolled with another subject, {subjects[name]!r}: if this is"
+                " the same person, use `cluster customer relink`; otherwise, choose another name"
+            )
+        elif names.get(subject, name) != name:
+            errors.append(f"{file}, line {line}: the subject already belongs to {names[subject]}: use that name")
+    if errors:
+        raise CommandError("\n".join(["no customer was enrolled, because the file has errors:", *errors]))
 
 
 def _print(customers: Iterable["Customer"], output: str) -> None:

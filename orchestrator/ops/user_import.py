@@ -11,6 +11,9 @@ idempotency key in place of the link. A repeated import therefore knows what to 
     a link                  yes                    keep the link
     a link                  no                     report an error: the file is from another cluster
 
+A member who differs from their row in the links file, or from the existing user, is an error. The import cannot
+tell a correction from another person, and does not know whether the link was already sent to the old address.
+
 Expired links are renewed only on request, because a row may describe a namesake of the existing user. A renewal
 is logged in the same way as an addition.
 """
@@ -18,13 +21,14 @@ is logged in the same way as an addition.
 import csv
 import io
 import re
+import unicodedata
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
-from interbank.errors import FailedPrecondition
+from interbank.errors import FailedPrecondition, IdempotencyConflict
 from interbank.money import parse_amount
 from interbank.names import fold_bank, normalize_user
 from interbank.sanitize import escape_formula, quote
@@ -41,7 +45,7 @@ from nodes.core.display_names import parse_display_name
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.ops.admin_client import AdminClient, query_banks
-from orchestrator.ops.users import LINK_EXPIRED, confirm, describe_link, describe_status, list_users
+from orchestrator.ops.users import INVITED, LINK_EXPIRED, confirm, describe_link, describe_status, list_users
 from orchestrator.output.errors import CommandError
 
 _PENDING = "pending:"
@@ -160,11 +164,39 @@ class UserImport:
                 raise ValueError(
                     f"{name} already exists with another role, bank or opening balance: choose another name"
                 )
+            self._require_same_person(user, member)
         elif name in self._account_owners:
             raise ValueError(f"{name} is the name of an earlier user, who has an account: choose another name")
         elif self._has_link(name):
             raise ValueError(
                 f"{self._links} has a link for {name}, who is not a user here: pass another --links file"
+            )
+
+    def _require_same_person(self, user: admin_pb2.User, member: _Member) -> None:
+        name, advice = user.name, "if this is another person, choose another name; if it is a correction,"
+        if name in self._rows:
+            saved = {fold_column_name(title): cell for title, cell in self._rows[name].items() if cell}
+            differences = []
+            for title, cell in member.other_cells.items():
+                before = saved.get(fold_column_name(escape_formula(title)), "")
+                if _fold_cell(before) != _fold_cell(cell):
+                    differences.append(f"{quote(title)} was {before!r} and is now {cell!r}")
+            if differences:
+                remedy = (
+                    f"run `cluster user invite {name}` for a new link, which voids the old one"
+                    if user.needs_password
+                    else f"check who has activated the account (if it was somebody else, run `cluster user secure"
+                    f" {name}`, and `cluster user invite {name}` for a new link)"
+                )
+                raise ValueError(
+                    f"{name} was imported with other details ({', '.join(differences)}): {advice} {remedy},"
+                    f" and delete the row of {name} from {self._links}"
+                )
+        elif member.display_name and user.display_name not in ("", member.display_name):
+            raise ValueError(
+                f"{name} already exists with the display name {user.display_name!r}, not {member.display_name!r}:"
+                f" {advice} run `cluster user set {name} --display-name NAME`, and `cluster user invite {name}`"
+                " if you need a new link"
             )
 
     def _has_link(self, name: str) -> bool:
@@ -185,10 +217,12 @@ class UserImport:
             elif name in self._users and name not in self._rows and not is_expired:
                 report.skipped.append(name)
             else:
-                if is_expired or name not in self._rows:
-                    self._rows[name] = {"name": name, "link": _PENDING + uuid4().hex}
-                row = self._rows[name]
-                row.update((escape_formula(title), cell) for title, cell in member.other_cells.items())
+                is_resumed = name in self._rows and not is_expired
+                link = self._rows[name]["link"] if is_resumed else _PENDING + uuid4().hex
+                self._rows[name] = {"name": name, "link": link}
+                self._rows[name].update(
+                    (escape_formula(title), cell) for title, cell in member.other_cells.items()
+                )
                 pending.append(name)
         if not pending:
             return report
@@ -222,19 +256,25 @@ class UserImport:
         self, name: str, actor: str, reason: str
     ) -> admin_pb2.AddUserResponse | admin_pb2.ChangeUserResponse:
         member, key = self._members[name], self._rows[name]["link"].removeprefix(_PENDING)
+        renewal = admin_pb2.ChangeUserRequest(name=name, invite=True, actor=actor, reason=reason)
         if name in self._expired:
-            return self._gateway.change_user(
-                admin_pb2.ChangeUserRequest(
-                    name=name, invite=True, actor=actor, reason=reason, idempotency_key=key
-                )
-            )
-        # This also completes an interrupted renewal, because the key is that of the user's last change.
+            renewal.idempotency_key = key
+            return self._gateway.change_user(renewal)
         request = admin_pb2.AddUserRequest(
             name=name, role=ROLE_CUSTOMER, invite=True, actor=actor, reason=reason, idempotency_key=key
         )
         request.display_name = member.display_name
         request.accounts.add(bank=member.bank, opening_minor=member.opening_minor)
-        return self._gateway.add_user(request)
+        try:
+            return self._gateway.add_user(request)
+        except IdempotencyConflict:
+            # Only this file has the key, so an interrupted run has used it, for a renewal or with another reason.
+            if not any(
+                user.name == name and describe_status(user) == INVITED
+                for user in self._gateway.list_users(prefix=name, page_size=1).users
+            ):
+                raise
+            return self._gateway.change_user(renewal)
 
     def _save(self) -> None:
         columns = [*dict.fromkeys([*_LINK_COLUMNS, *(column for row in self._rows.values() for column in row)])]
@@ -245,6 +285,11 @@ class UserImport:
             [escape_formula(row.get(column, "")) for column in columns] for row in self._rows.values()
         )
         atomic_write(self._links, text.getvalue().encode("utf-8-sig"))  # Excel needs the byte order mark.
+
+
+def _fold_cell(cell: str) -> str:
+    """Return a cell without the differences that saving it in the links file or a spreadsheet can cause."""
+    return " ".join(unicodedata.normalize("NFC", escape_formula(cell)).split())
 
 
 def _parse_name_cell(cell: str) -> str:

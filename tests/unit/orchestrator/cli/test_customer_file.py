@@ -5,6 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 from click.testing import CliRunner
 
+from interbank.v1.customer_pb2 import Customer
 from orchestrator.cli import customers
 
 
@@ -12,6 +13,7 @@ from orchestrator.cli import customers
 def enrol(tmp_path, monkeypatch):
     """Return a function that returns the customers that the command sends for a file, or else its error."""
     gateway = MagicMock()
+    gateway.__enter__().customers.return_value = [Customer(name="known", subject="k-1")]
     monkeypatch.setattr(customers, "_connect", lambda **_: gateway)
 
     def run(content, *options):
@@ -57,3 +59,9 @@ def test_a_display_name_is_optional_and_is_validated_before_anybody_is_enrolled(
     content = b"name;subject;Display name\ncarol;17;Carol Berg\ndan;18;\n"
     assert [customer.get("display_name") for customer in enrol(content)] == ["Carol Berg", None]
     assert "line 4" in enrol(content + b"erin;19;Berg, Erin\n")
+
+
+@pytest.mark.parametrize("row", [b"known,k-2", b"other,k-1", b"Carol,c-2", b"other,c-1"])
+def test_a_name_or_subject_of_another_person_is_reported_with_its_line(enrol, row):
+    assert "line 3" in enrol(b"name,subject\ncarol,c-1\n" + row)
+    assert enrol(b"name,subject\nknown,k-1") == [{"name": "known", "subject": "k-1"}]

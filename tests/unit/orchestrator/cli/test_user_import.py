@@ -37,7 +37,9 @@ class Operator:
         try:
             return asyncio.run_coroutine_threadsafe(self.gateway.call(method, request), self._loop).result()
         except FailedPrecondition as error:
-            raise errors.FailedPrecondition(str(error)) from None
+            raise (errors.IdempotencyConflict if error.violations else errors.FailedPrecondition)(
+                str(error)
+            ) from None
 
     def add_user(self, request):
         response = self.call("AddUser", request)
@@ -203,3 +205,26 @@ def test_a_link_requires_a_console_and_a_running_cluster(tmp_path, monkeypatch, 
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cluster.yaml").write_text(CONFIG + console)
     assert remedy in str(CliRunner().invoke(user, [*command.split(), "-f", "cluster.yaml"]).exception)
+
+
+NAMED = "name,bank,display_name,email,phone\nfrank,HDFC,Frank Li,f@x.org,+1\ngrace,HDFC,Grace Wu,g@typo.org,+2\n"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "keeps_file"), [("typo", "right", True), ("Wu", "Rao", True), ("Wu", "Rao", False)]
+)
+async def test_a_member_with_other_details_is_reported_and_nothing_changes(operator, old, new, keeps_file):
+    await operator.run(NAMED)
+    before = await operator.gateway.users()
+    if not keeps_file:
+        operator.links.unlink()
+    result = await operator.run(NAMED.replace(old, new).replace("email", "Email") + "heidi,HDFC,,,\n")
+    [error] = str(result.exception).splitlines()[1:]
+    assert all(part in error for part in ("line 3", old, new, "cluster user invite grace"))
+    assert await operator.gateway.users() == before
+
+
+async def test_an_interrupted_import_can_be_completed_with_another_reason(operator):
+    await operator.interrupt(NAMED, after=1)
+    assert json.loads((await operator.run(NAMED, "--reason", "again")).stdout)["added"] == ["frank", "grace"]
+    assert all("/activate#" in row["link"] for row in operator.rows().values())
