@@ -246,8 +246,6 @@ MANDATE_ENDINGS = _where(lambda traits: traits.refers_to == "end of mandate")
 MANDATE_USES = MANDATE_ENDINGS | _where(lambda traits: traits.refers_to == "allowance")
 INHERITING = ENDINGS | _where(lambda traits: traits.refers_to == "transfer")
 """The kinds that inherit the payer's and payee's references from the payment or authorization that they follow."""
-WITHDRAWING = (GATEWAY_ONLY & FOLLOWUPS) - ORDERED_BY_GATEWAY
-"""The kinds with which a person withdraws a payment request or a mandate. No bank keeps a record of them."""
 REFUNDABLE = _where(lambda traits: traits.is_refundable)
 
 # -- by accounts ----------------------------------------------------------------

@@ -232,6 +232,11 @@ class HeadFile:
             if time.time_ns() - record.written_at_ns <= _HEAD_WRITE_NS:
                 break
         if sync:
+            self.sync()
+
+    def sync(self) -> None:
+        """Make the file survive a power failure, if it is open. Raises OSError."""
+        if self._descriptor is not None:
             fsync(self._descriptor)
 
     def close(self) -> None:
@@ -545,6 +550,7 @@ class LogWriter:
         self._key = key
         self._continued = found.segment
         self._link, self._size = found.link, found.offset if found.segment == self._path else 0
+        self._synced_size = 0
         self._descriptor: int | None = None
         self._archiver: archives.Archiver | None = None
 
@@ -572,6 +578,7 @@ class LogWriter:
     def _open_segment(self) -> None:
         self._descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         os.ftruncate(self._descriptor, self._size)
+        self._synced_size = self._size
         if not self._size:
             header, self._link = _Header(_VERSION, self.end, *self._link), (0, b"")
             self._write(_encode(header))
@@ -607,12 +614,15 @@ class LogWriter:
     def sync(self) -> None:
         """Make everything that was appended survive a power failure."""
         assert self._descriptor is not None
-        fsync(self._descriptor)
-
-    def duplicate(self) -> int:
-        """Return a new file descriptor for the segment, so that a thread can sync it. The caller must close it."""
-        assert self._descriptor is not None
-        return os.dup(self._descriptor)
+        try:
+            fsync(self._descriptor)
+        except OSError:
+            # The kernel does not retry a failed write, but still serves the data from its cache. The next writer
+            # would then continue after records that are not on the disk.
+            with suppress(OSError):
+                os.ftruncate(self._descriptor, self._synced_size)
+            raise
+        self._synced_size = self._size
 
     def close(self) -> None:
         """Close the segment."""

@@ -122,9 +122,9 @@ class RunningCluster:
             require_postgres()
         write_ledger(self.folder, bank, ledger)
 
-    def client(self, user: str) -> Client:
-        """Return a client that retries, logged in with the user's demo password. Close it."""
-        return _handle(self.folder, f"{user}123").connect(user, retry=True)
+    def client(self, user: str, *, retry: bool = True) -> Client:
+        """Return a client that is logged in with the user's demo password. Close it."""
+        return _handle(self.folder, f"{user}123").connect(user, retry=retry)
 
     def __enter__(self) -> Self:
         return self

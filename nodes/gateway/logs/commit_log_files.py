@@ -1,18 +1,15 @@
 """The gateway's operations on the directory of its commit log. Each of them can fail with OSError, or hang."""
 
-import os
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from msgspec import msgpack
 
 from nodes.common.errors import ConfigError
 from nodes.common.files import replace_file
-from nodes.common.hung_disk import HUNG_AFTER_S
 from nodes.common.location import LogLocation
-from nodes.common.platform import fsync
 from nodes.core.records import LogPosition
 from nodes.storage.commit_log import HeadFile, LogWriter, recorded_positions
 
@@ -41,10 +38,7 @@ class LogFiles:
         self._writer: LogWriter | None = None
         self._recorded: tuple[dict[Path, LogPosition], bool] | None = None
         self._lock_deadline_s = time.monotonic() + _LOCK_WAIT_S
-        self._background = ThreadPoolExecutor(1, "sync")
-        self._syncing: Future[None] | None = None
-        self._syncing_since_s = 0.0
-        self._is_synced = True
+        self._is_head_synced = True
         self._position = LogPosition()
 
     def read_positions(self, *, is_repeat: bool) -> tuple[dict[Path, LogPosition], bool]:
@@ -81,23 +75,23 @@ class LogFiles:
                 writer.close()
                 raise
             self._writer = writer
-        return self._writer.end
+        with self._using_writer() as writer:
+            # A killed process may have left its last commit unsynced. This also tests a disk that has hung before.
+            writer.sync()
+            return writer.end
 
     def append(self, batch: bytes) -> None:
-        """Append the commits of an encoded `Batch`, and record the database's position."""
+        """Append the commits of an encoded `Batch`, sync them, and record the database's position."""
         commits, position = _decode_batch(batch)
-        self._is_synced = False
-        try:
+        with self._using_writer() as writer:
             for data, end in commits:
-                self._require_writer().append_encoded(data, end)
-        except OSError:
-            self._close_writer()
-            raise
+                writer.append_encoded(data, end)
+            writer.sync()
         self.write_head(position, sync=False)
 
     def write_head(self, position: LogPosition, *, sync: bool) -> None:
         """Record the database's ``position``, if the head file is locked. This works even on a full disk."""
-        self._position = position
+        self._position, self._is_head_synced = position, sync
         try:
             self._head.write(position, sync=sync)
         except OSError:
@@ -105,32 +99,18 @@ class LogFiles:
             self._head.close()
             raise
 
-    def sync(self) -> None:
-        """Make the appended commits survive a power failure."""
-        try:
-            self._require_in_place().sync()
-            self._finish_background_sync()  # The kernel reports a failed write to only one of the two calls.
-        except OSError:
-            self._close_writer()
-            raise
+    def sync_head(self) -> None:
+        """Sync the head file if it has changed. No answer needs to wait for this, because the log is synced."""
+        if not self._is_head_synced:
+            self._is_head_synced = True
+            with suppress(OSError):  # Either head file suffices.
+                self._head.sync()
 
-    def check(self, position: LogPosition) -> bool:
-        """Start a sync in the background if one is due, and return whether everything has been synced."""
-        try:
-            writer = self._require_in_place()
+    def check(self, position: LogPosition) -> None:
+        """Raise `SegmentChanged` unless the segment is in place, and write the head file again if it is not."""
+        with self._using_writer():
             if not self._head.is_in_place:
                 self.lock(position)
-            # Waiting for an overdue sync lets the caller's timeout reveal that the disk hangs.
-            if self._syncing and (self._syncing.done() or time.monotonic() > self._syncing_since_s + HUNG_AFTER_S):
-                self._finish_background_sync()
-            if not self._syncing and not self._is_synced:
-                self._is_synced, self._syncing_since_s = True, time.monotonic()
-                self._syncing = self._background.submit(_sync_and_close, writer.duplicate())
-                self._background.submit(self._sync_head)
-        except OSError:
-            self._close_writer()
-            raise
-        return self._syncing is None
 
     def store_trust_record(self, name: str, content: bytes, version: int) -> None:
         """Replace the `nodes.security.trust_record` beside the log, and record its version in the head file."""
@@ -139,39 +119,25 @@ class LogFiles:
         path = self._location.folder / name
         if not path.exists() or path.read_bytes() != content:
             replace_file(path, content, mode=None)
-            self._sync_head()
-
-    def finish(self) -> None:
-        """Sync both files, as far as possible."""
-        with suppress(OSError):
-            self.sync()
-        self._sync_head()
 
     def close(self) -> None:
         """Close the files, which releases the lock."""
-        self._background.shutdown()
+        self.sync_head()
         self._close_writer()
         self._head.close()
 
-    def _require_writer(self) -> LogWriter:
+    @contextmanager
+    def _using_writer(self) -> Iterator[LogWriter]:
+        """Yield the open writer, and close it after any error."""
         if self._writer is None:
             raise OSError("an earlier write has failed")
-        return self._writer
-
-    def _require_in_place(self) -> LogWriter:
-        """Notice a segment that was deleted or moved away. Writes to it would succeed, and be lost."""
-        if not (writer := self._require_writer()).is_in_place:
-            raise SegmentChanged("another process has moved or changed the current segment")
-        return writer
-
-    def _finish_background_sync(self) -> None:
-        syncing, self._syncing = self._syncing, None
-        if syncing is not None:
-            syncing.result()
-
-    def _sync_head(self) -> None:
-        with suppress(OSError):  # Either head file suffices.
-            _sync_and_close(os.open(self._location.head_files[0], os.O_WRONLY))
+        try:
+            if not self._writer.is_in_place:  # Writes to a deleted segment would succeed, and be lost.
+                raise SegmentChanged("another process has moved or changed the current segment")
+            yield self._writer
+        except OSError:
+            self._close_writer()
+            raise
 
     def _close_writer(self) -> None:
         if self._writer is not None:
@@ -181,10 +147,3 @@ class LogFiles:
 
 class SegmentChanged(OSError):
     """The log must be opened again, although its disk is healthy."""
-
-
-def _sync_and_close(descriptor: int) -> None:
-    try:
-        fsync(descriptor)
-    finally:
-        os.close(descriptor)

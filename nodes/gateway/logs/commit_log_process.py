@@ -55,7 +55,6 @@ class DirectCaller:
 
     def close(self) -> None:
         """Sync and close the files."""
-        self._files.finish()
         self._files.close()
 
 
@@ -85,7 +84,7 @@ class ProcessCaller:
         return cast(T, result)
 
     def close(self) -> None:
-        """Let the child sync the files and exit. A child that hangs is killed, and is not awaited."""
+        """Let the child finish its work and exit. A child that hangs is killed, and is not awaited."""
         if self._child is not None:
             self._child.close()
             self._child = None
@@ -184,7 +183,7 @@ def _serve() -> None:
                 result = pickle.dumps(error)
             sys.stdout.buffer.write(len(result).to_bytes(_LENGTH_BYTES) + result)
             sys.stdout.buffer.flush()
-    files.finish()
+            files.sync_head()
     os._exit(0)  # The kernel releases the log's lock only after the last thread has stopped writing.
 
 

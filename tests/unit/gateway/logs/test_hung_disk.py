@@ -29,7 +29,7 @@ from tests.support.timing import wait_until
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
-    for name in ("_SYNC_INTERVAL_S", "_RETRY_INTERVAL_S"):
+    for name in ("_POLL_INTERVAL_S", "_RETRY_INTERVAL_S"):
         monkeypatch.setattr(commit_log, name, 0.01)
 
 

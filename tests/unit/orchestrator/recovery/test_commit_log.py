@@ -1,5 +1,6 @@
 """An intact commit log gives the lost database back exactly. Any other log is noticed, and changes nothing."""
 
+import errno
 import shutil
 from contextlib import closing, suppress
 from unittest.mock import patch
@@ -105,36 +106,46 @@ async def test_a_catch_up_gains_on_payments_however_rare_its_turns_are(tmp_path,
         assert logged.warnings() == []
 
 
-def test_a_withdrawal_is_synced_before_it_is_acknowledged_and_a_payment_is_not(used):
-    with used.running() as nodes, patch("nodes.storage.commit_log.fsync") as fsync:
+def test_every_commit_is_synced_once_before_it_is_acknowledged(used):
+    with used.running() as nodes:
+        for commit in (nodes.pay, lambda: used.commit(sessions=SessionChanges(ended=["live"]))):
+            with recording_fsyncs(used.location.folder) as synced:
+                commit()
+            assert synced == [(used.segment.name, used.segment.stat().st_size)]
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_each_payment_that_the_log_lacks_is_synced_to_both_head_files(used, index):
+    head = used.location.head_files[index]
+    with used.running() as nodes, full_disk(), recording_fsyncs(head.parent) as synced:
+        nodes.pay(), nodes.pay()
+    assert synced.count((head.name, head.stat().st_size)) == 2
+
+
+def test_a_record_whose_sync_has_failed_is_written_again(used):
+    with used.running() as nodes:
         nodes.pay()
-        assert fsync.call_count == 0
-        used.withdraw_everything()
-        used.commit(sessions=SessionChanges(ended=["live"]))
-        assert fsync.call_count == 4
-        with full_disk():
-            used.commit(sessions=SessionChanges(ended=["other"]))
-        assert fsync.call_count == 4 + len(used.location.head_files)
+        durable = used.segment.read_bytes()
+        with patch("nodes.storage.commit_log.fsync", side_effect=OSError(errno.EIO, "Input/output error")):
+            nodes.pay()
+        assert (used.segment.read_bytes(), used.warnings()) == (durable, ["commit_log_unwritable"])
+    with used.running():
+        pass
+    used.assert_exact_recovery()
 
 
-async def test_payments_are_synced_at_the_start_periodically_before_a_rotation_and_at_the_end(used):
+def test_the_log_is_synced_at_the_start_and_on_both_sides_of_a_rotation(used):
     def written():
         return used.segment.name, used.segment.stat().st_size
 
     with recording_fsyncs(used.location.folder) as synced, used.running() as nodes:
         assert written() in synced
-        nodes.pay()
-        with patch("nodes.gateway.logs.commit_log.asyncio.sleep", side_effect=EOFError), suppress(EOFError):
-            await used.log.run(None)
-        wait_until(lambda: written() in synced and synced[-1][0] == "head", "the background sync")
-        nodes.pay()
         synced.clear()
         full = written()
         with patch.object(commit_log, "SEGMENT_BYTES", full[1]), patch.object(Archiver, "_compress"):
             nodes.pay()
-        assert synced[0] == full
+        assert synced[::2] == [full, written()]
         assert used.segment.name in synced[1], "the directory has the new segment"
-    assert written() in synced
 
 
 def test_a_torn_last_record_of_which_nobody_was_told_is_harmless(used):
