@@ -32,6 +32,7 @@ from nodes.core.records import (
     BankRecords,
     Chain,
     GatewayRecords,
+    LogPosition,
     Recovery,
     RegistryRecords,
 )
@@ -107,7 +108,8 @@ def read_snapshot(
             for bank in (bank for bank in snapshot.banks if bank.bank not in absent):
                 with _noting_absence(bank.bank, absent):
                     ledgers.append(nodes[bank.bank].bank_records(spool, progress, has_outbox=bank.has_own_ledger))
-        yield replace(records, absent=dict(sorted(absent.items()))), ledgers
+        position = LogPosition(snapshot.timeline)
+        yield replace(records, absent=dict(sorted(absent.items())), position=position), ledgers
 
 
 def _read_states(

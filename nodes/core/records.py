@@ -218,7 +218,7 @@ class GatewayRecords(Struct, frozen=True):
     position: LogPosition = LogPosition()
     """The database's position in the commit log.
 
-    It is known only if the records were read from the database of a stopped node.
+    If the records were read from a running node, only the timeline is known.
     """
     count: int = 0
     """The number of decisions that the node claims to have. It is used to show progress."""

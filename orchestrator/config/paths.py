@@ -335,6 +335,15 @@ class ClusterFolder:
         return self.state / "restoring"
 
     @property
+    def last_backup(self) -> Path:
+        """The file that contains the path of the most recent backup."""
+        return self.state / "last-backup-path"
+
+    def read_last_backup(self) -> Path | None:
+        """Return the path that is stored in `last_backup`, or None if no backup has been taken here."""
+        return Path(os.fsdecode(self.last_backup.read_bytes())) if self.last_backup.exists() else None
+
+    @property
     def shell_history(self) -> Path:
         """The shell's input history, without passwords."""
         return self.state / "shell_history"

@@ -22,7 +22,7 @@ from nodes.core.records import GATEWAY
 from nodes.core.roles import Role
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
 from nodes.storage.errors import DatabaseError
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, OidcConfig, load_config
+from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig, load_config
 from orchestrator.config.lock import LockHeld, file_lock, is_held
 from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
@@ -30,6 +30,7 @@ from orchestrator.config.ports import bind_error
 from orchestrator.config.safeguards import require_choices
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
 from orchestrator.ops.admin_client import connect_gateway, load_operator_tls
+from orchestrator.ops.disks import explain_misplaced_backups, is_beside_databases
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.providers import declare_provider
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
@@ -87,6 +88,7 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         yield CheckResult("safeguards", "fail", str(error).splitlines()[0], advice)
     checks: dict[str, Callable[[ClusterConfig], Iterator[CheckResult]]] = {
         "commit log": _check_commit_log,
+        "backups": _check_backups,
         "users": _check_users,
         "certificates": _check_certificates,
         "ports": _check_ports,
@@ -133,15 +135,14 @@ def _check_disks(folder: ClusterFolder) -> Iterator[CheckResult]:
 
 def _check_commit_log(config: ClusterConfig) -> Iterator[CheckResult]:
     """Check that the disk of each local commit log responds, and that it would survive the databases' disk."""
-    has_local_data = any(node.database in ("", SUPERVISED) for node in config.nodes.values())
     for log in (config.commit_log(member.name) for member in config.members_of(GATEWAY) if member.is_local):
         try:
-            device = within_timeout(log, partial(_find_device, log))
+            is_beside = within_timeout(log, partial(is_beside_databases, config, log))
         except OSError as error:
             advice = "repair or remount that disk; until then, a recovery would lack the newest payments"
             yield CheckResult("commit log", "fail", f"{log}: {error.strerror}", advice)
             return
-        if has_local_data and not config.demo and device == _find_device(config.folder.state):
+        if is_beside and not config.demo:
             detail = f"{log} is on the same disk as the databases, so one failure can destroy both"
             advice = "set `gateway.commit_log` in cluster.yaml to a directory on another disk"
             yield CheckResult("commit log", "warn", detail, advice)
@@ -149,9 +150,12 @@ def _check_commit_log(config: ClusterConfig) -> Iterator[CheckResult]:
         yield CheckResult("commit log", "ok", f"the disk of {log} can be read")
 
 
-def _find_device(path: Path) -> int:
-    """Return the ID of the file system that contains ``path``, or in which ``path`` would be created."""
-    return next(filter(Path.exists, (path, *path.parents))).stat().st_dev
+def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
+    if last := config.folder.read_last_backup():
+        if problem := within_timeout(last, partial(explain_misplaced_backups, config, last.parent)):
+            yield _from_message("backups", "warn", problem)
+        else:
+            yield CheckResult("backups", "ok", f"the last backup was written to {last}")
 
 
 def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:

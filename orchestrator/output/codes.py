@@ -69,6 +69,7 @@ class BackupWarning(StrEnum):
     BANK_DISPUTED = auto()
     HISTORY_REPLACED = auto()
     HISTORY_REWRITTEN = auto()
+    BACKUP_MISPLACED = auto()
     BACKUP_NOT_PRIVATE = auto()
     BACKUP_NOT_SYNCED = auto()
     BACKUP_BUILT_LOCALLY = auto()

@@ -159,14 +159,14 @@ async def choose_start(own: Database | None, backup: Backup | None, heads: Heads
     if backup:
         saved = LogPosition(backup.manifest.timeline, 0, backup.manifest.heads[GATEWAY])
         starts.append(_examine(backup, saved, heads))
-        if _is_abandoned(starts[0], backup.manifest.created_at_us, heads):
+        if _is_abandoned(starts[0], heads):
             raise abandoned(backup)
     else:
         starts.append(_examine(None, LogPosition(), heads))
     if own and starts[0].explain_doubt(heads):
         async with await own.open_gateway() as store:
             start = _examine(own, await store.tables.position(), heads)
-        if not _is_abandoned(start, start.copied.timeline, heads):
+        if not _is_abandoned(start, heads):
             starts.append(start)
     return max(starts, key=lambda start: (start.position.head.number, start.position.serial))
 
@@ -177,12 +177,17 @@ def _examine(copy: Copy, copied: LogPosition, heads: Heads) -> Start:
     return Start(copy, copied, log.end if log else copied, log, logs)
 
 
-def _is_abandoned(start: Start, made_at_us: int, heads: Heads) -> bool:
-    """Return whether the gateway's history has left a copy behind. A timeline's number is its start time."""
+def _is_abandoned(start: Start, heads: Heads) -> bool:
+    """Return whether the gateway's history has left a copy behind."""
     timeline = max([heads.timeline, *(log.end.timeline for log in start.logs)])
     has_diverged = any(log.fault is Fault.DIVERGED and log.end.timeline == timeline for log in start.logs)
     is_ahead = bool(heads.entries) and all(entry.number < start.copied.head.number for entry in heads.entries)
-    return not start.log and timeline > made_at_us and (has_diverged or is_ahead)
+    is_older = (
+        start.copy.manifest.predates(timeline)
+        if isinstance(start.copy, Backup)
+        else timeline > start.copied.timeline
+    )
+    return not start.log and is_older and (has_diverged or is_ahead)
 
 
 async def replay_history(store: GatewayStore, start: Start, own: Database | None, order: GatewayRecovery) -> None:

@@ -83,7 +83,13 @@ class Manifest(Struct, frozen=True):
     key_fingerprint: str = ""
     """Identifies the HMAC's key, so that a wrong key is not reported as an edit. Empty before release 2.0."""
     timeline: int = 0
-    """The gateway's timeline, or 0 if it is unknown, as it is in a snapshot of running nodes."""
+    """The gateway's timeline, or 0 if it is unknown. Release 2.0.0 recorded it only for a stopped cluster."""
+    number: int = 0
+    """One more than the highest number of the backups that existed beside this one when it was taken."""
+
+    def predates(self, timeline: int) -> bool:
+        """Return whether ``timeline`` began after this backup. A timeline's number is at least its start time."""
+        return timeline > (self.timeline or self.created_at_us)
 
 
 class _ManifestOf12(Manifest, frozen=True):
@@ -181,8 +187,15 @@ class Backup(NamedTuple):
 # -- the manifest ---------------------------------------------------------------
 
 
-def write_manifest(
-    root: Path, report: AuditReport, key: bytes, cluster_id: str, timeline: int, previous: Backup | None = None
+def write_manifest(  # noqa: PLR0913 - the fields of a manifest
+    root: Path,
+    report: AuditReport,
+    key: bytes,
+    cluster_id: str,
+    timeline: int,
+    *,
+    number: int = 1,
+    previous: Backup | None = None,
 ) -> Backup:
     """Record that the files in the directory ``root`` have passed the audit that produced ``report``.
 
@@ -197,7 +210,9 @@ def write_manifest(
         files = dict(zip(names, pool.map(_hash_file, map(root.joinpath, names)), strict=True))
     older = previous.manifest.heads if previous else {}
     heads = {**report.checkpoint.heads, **{bank: older.get(bank) or genesis_head(bank) for bank in report.absent}}
-    manifest = Manifest(clock.wall_us(), Contents.of(report), heads, files, cluster_id, fingerprint(key), timeline)
+    manifest = Manifest(
+        clock.wall_us(), Contents.of(report), heads, files, cluster_id, fingerprint(key), timeline, number
+    )
     content = json.encode(manifest)
     envelope = _Envelope(_FORMAT, _KIND, sha256(content).hexdigest(), Raw(content), _sign(key, content))
     atomic_write(root / MANIFEST, json.encode(envelope) + b"\n")
@@ -209,8 +224,7 @@ def find_backups(
 ) -> tuple[list[Backup], list[BackupError]]:
     """Open the backup at ``path``, or all backups inside that directory. See `open_backup`.
 
-    Returns the usable backups, newest first, and an error for each of the others. Unauthenticated backups come
-    last, because their times may be forged.
+    Returns the usable backups, the latest in the history first, and an error for each of the others.
     """
 
     def contains(directory: Path, *names: str) -> bool:
@@ -222,13 +236,31 @@ def find_backups(
     if not paths and contains(path, MANIFEST, f"state/{GATEWAY}.db"):
         paths = [path]
     backups, errors = [], []
-    for candidate in paths:
+    for candidate in dict.fromkeys(map(Path.resolve, paths)):  # A link such as `latest` is no further backup.
         try:
             backups.append(open_backup(candidate, key, cluster_id, unauthenticated=unauthenticated))
         except BackupError as error:
             errors.append(error)
-    backups.sort(key=lambda backup: (backup.is_authenticated, backup.manifest.created_at_us), reverse=True)
-    return backups, errors
+    return _sort_by_position(backups), errors
+
+
+def _sort_by_position(backups: Collection[Backup]) -> list[Backup]:
+    """Sort backups by how far their history reaches, because a backup may have been taken with a wrong clock.
+
+    Unauthenticated backups come last, because their manifests may be forged.
+    """
+    timelines = {0, *(backup.manifest.timeline for backup in backups if backup.is_authenticated)}
+
+    def position(backup: Backup) -> tuple[int, ...]:
+        manifest = backup.manifest
+        timeline = manifest.timeline or max(
+            (known for known in timelines if not manifest.predates(known)), default=0
+        )
+        entry = manifest.heads.get(GATEWAY, genesis_head(GATEWAY)).number
+        # Webhook endpoints and the configuration can change without a new chain entry.
+        return backup.is_authenticated, timeline, entry, manifest.number, manifest.created_at_us
+
+    return sorted(backups, key=position, reverse=True)
 
 
 def open_backup(path: Path, key: bytes | None, cluster_id: str = "", *, unauthenticated: bool = False) -> Backup:

@@ -120,7 +120,7 @@ async def survey_gateway(
         if log.end.is_after(position) and (log.continues or log.fault is not Fault.DAMAGED)
     ]
     if backup and not has_backup:
-        if position.timeline > backup.manifest.created_at_us and not any([*evidence, *at_banks]):
+        if backup.manifest.predates(position.timeline) and not any([*evidence, *at_banks]):
             raise abandoned(backup)
         evidence.append(f"the backup {backup.path} contains later commits")
     detail = next(filter(None, [*evidence, *at_banks]), "")

@@ -28,6 +28,8 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
     assert saved["is_incremental"]
     cluster.run("keys", "save", keys := str(tmp_path / "keys"))
     backup = Path(saved["backup"])
+    [log] = cluster.folder.glob("commit-log/gateway/*.log")
+    assert json.loads((backup / "backup.json").read_text())["content"]["timeline"] == int(log.stem)
     assert {path.stat().st_mode & 0o777 for path in (backup, *backup.rglob("*"))} == {0o700, 0o600}
     cluster.run("down")  # The restored cluster.yaml has the same ports.
 

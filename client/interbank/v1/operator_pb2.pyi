@@ -1454,10 +1454,13 @@ class CreateSnapshotResponse(google.protobuf.message.Message):
     HEAD_FIELD_NUMBER: builtins.int
     BANKS_FIELD_NUMBER: builtins.int
     ABSENT_BANKS_FIELD_NUMBER: builtins.int
+    TIMELINE_FIELD_NUMBER: builtins.int
     snapshot_number: builtins.int
     """The number of the snapshot, to pass to `AuditService.ReadSnapshot`."""
     epoch: builtins.int
     """The gateway's epoch in which the snapshot was taken."""
+    timeline: builtins.int
+    """The timeline of the gateway's history. A restore, or a recovery that may have lost records, starts a higher one."""
     @property
     def head(self) -> interbank.v1.bank_pb2.ChainHead:
         """The newest entry of the gateway's hash chain at the snapshot."""
@@ -1478,9 +1481,10 @@ class CreateSnapshotResponse(google.protobuf.message.Message):
         head: interbank.v1.bank_pb2.ChainHead | None = ...,
         banks: collections.abc.Iterable[interbank.v1.bank_pb2.BankSnapshot] | None = ...,
         absent_banks: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        timeline: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["absent_banks", b"absent_banks", "banks", b"banks", "epoch", b"epoch", "head", b"head", "snapshot_number", b"snapshot_number"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["absent_banks", b"absent_banks", "banks", b"banks", "epoch", b"epoch", "head", b"head", "snapshot_number", b"snapshot_number", "timeline", b"timeline"]) -> None: ...
 
 Global___CreateSnapshotResponse: typing_extensions.TypeAlias = CreateSnapshotResponse
 

@@ -146,12 +146,14 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         if snapshot.absent and not request.allow_absent:
             causes = ", ".join(f"{bank} is unavailable" for bank in snapshot.absent)
             raise Unavailable(f"cannot take a snapshot: {causes}", retry_after_s=OPERATOR_RETRY_AFTER_S)
+        position = await self._engine.query(lambda state: state.store.tables.position())
         return pb.CreateSnapshotResponse(
             snapshot_number=snapshot.number,
             epoch=self._engine.coordinator.epoch,
             head=head_to_proto(snapshot.head),
             banks=snapshot.banks,
             absent_banks=snapshot.absent,
+            timeline=position.timeline,
         )
 
     async def CollectTotals(self, request: pb.CollectTotalsRequest, context: Context) -> pb.CollectTotalsResponse:

@@ -28,7 +28,7 @@ HASH = hash_password("a long one")
 
 @pytest.fixture(autouse=True)
 def separate_disks(monkeypatch):
-    monkeypatch.setattr(checks, "_find_device", hash)
+    monkeypatch.setattr("orchestrator.ops.disks._find_device", hash)
 
 
 @pytest.fixture

@@ -210,7 +210,7 @@ def test_a_bank_that_repeats_an_old_abort_cannot_produce_a_backup_that_fails_to_
 def test_an_interrupted_backup_leaves_the_other_backups_as_they_were(folder, backups, monkeypatch):
     pay(folder)
     before = read_files(folder.root / "backups")
-    monkeypatch.setattr(backup_module, "write_manifest", lambda *_: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(backup_module, "write_manifest", lambda *_, **__: signal.raise_signal(signal.SIGTERM))
     with pytest.raises(KeyboardInterrupt):
         back_up(folder, "wednesday")
     assert read_files(folder.root / "backups") == before

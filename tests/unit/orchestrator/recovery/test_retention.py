@@ -1,0 +1,142 @@
+"""Which backup counts as the newest, which backups `--keep` deletes, and whether they are on the right disk."""
+
+import json
+import shutil
+import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import pytest
+from click.testing import CliRunner
+
+from orchestrator.cli.backup import backup as backup_command
+from orchestrator.ops.doctor import run_checks
+from orchestrator.recovery.access import AccessChoice
+from orchestrator.recovery.backup import delete_old_backups
+from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
+from tests.support.backups import back_up, pay, restore_backup
+from tests.support.backups import folder as folder
+from tests.support.in_process_cluster import OPENING_MINOR
+from tests.support.recovery import declare_in_file
+from tests.support.tools import skip_for_lack_of
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _declare_accounts(folder):
+    declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+
+
+def take(folder, year, *, clock_days=0):
+    """Take a backup with a default name, while the clock is ahead by ``clock_days``."""
+    with patch("orchestrator.recovery.manifest.clock") as clock:
+        clock.wall_us.return_value = int((time.time() + clock_days * 86_400) * 1e6)
+        back_up(folder, name := f"{year}-01-01T00-00-00Z")
+    return folder.backups / name
+
+
+def run_backup(folder, *options):
+    done = CliRunner().invoke(backup_command, [f"--file={folder.config}", "-o", "json", *map(str, options)])
+    assert done.exit_code == 0, done.output
+    result = json.loads(done.stdout)
+    return Path(result["backup"]).resolve(), [warning["code"] for warning in result["coded_warnings"]]
+
+
+def lose_the_databases_and_recover(folder):
+    shutil.rmtree(folder.state)
+    return recover_cluster(folder, RecoveryOptions(actor="eve", reason="fire", choice=AccessChoice.KEEP))
+
+
+def diagnose(folder):
+    return next(result.status for result in run_checks(folder) if result.check == "backups")
+
+
+@pytest.mark.parametrize("keep", [1, 2])
+@pytest.mark.parametrize("into", ["backups", "nas", "state/../backups"])
+def test_exactly_the_newest_backups_stay_however_their_directory_is_spelled(folder, monkeypatch, into, keep):
+    monkeypatch.chdir(folder.root)
+    older = [take(folder, 2001), take(folder, 2002)]
+    Path("nas").symlink_to("backups")
+    new, _ = run_backup(folder, "--into", into, "--keep", keep)
+    assert sorted(folder.backups.iterdir()) == [*older, new][-keep:]
+
+
+def test_named_linked_and_unknown_directories_are_neither_counted_nor_deleted(folder, tmp_path):
+    expired, previous = take(folder, 2001), take(folder, 2002)
+    (folder.backups / "latest").symlink_to(previous)
+    linked = take(folder, 2003)
+    linked.symlink_to(linked.rename(tmp_path / linked.name))
+    take(folder, 2004).rename(folder.backups / "evidence")
+    (folder.backups / "2000-01-01T00-00-00Z").mkdir()
+    before = set(folder.backups.iterdir())
+    new, _ = run_backup(folder, "--keep=2")
+    assert set(filter(Path.exists, folder.backups.iterdir())) == before - {expired} | {new}
+
+
+def test_two_commands_at_once_do_not_delete_each_others_backups(folder):
+    first, second = take(folder, 2001), take(folder, 2002)
+    for new in (first, second, first):
+        delete_old_backups(folder, new, keep=1)
+    assert list(folder.backups.iterdir()) == [second]
+
+
+@pytest.mark.parametrize("clock_days", [(30, 0), (0, -30)], ids=["was ahead", "is behind"])
+def test_a_recovery_uses_the_backup_with_the_longest_history_whatever_its_date(folder, tmp_path, clock_days):
+    take(folder, 2002, clock_days=clock_days[0])
+    take(folder, 2003, clock_days=clock_days[0])
+    elsewhere = folder.backups.rename(tmp_path / "elsewhere")  # The next backup does not know of these.
+    pay(folder)
+    take(folder, 2001, clock_days=clock_days[1])
+    shutil.copytree(elsewhere, folder.backups, dirs_exist_ok=True)
+    assert lose_the_databases_and_recover(folder).decisions == 2
+
+
+def test_a_misdated_backup_is_deleted_in_its_turn_even_if_nobody_has_paid_since(folder):
+    take(folder, 2999, clock_days=30)
+    correct = take(folder, 2001)
+    new, _ = run_backup(folder, "--keep=2")
+    assert sorted(folder.backups.iterdir()) == [correct, new]
+
+
+def test_a_backup_of_a_new_timeline_comes_after_a_longer_history_that_was_abandoned(folder):
+    first = take(folder, 2001)
+    restore_backup(folder, first)  # This gives the database its first timeline.
+    for _ in range(5):
+        pay(folder)
+    take(folder, 2999, clock_days=30)
+    restore_backup(folder, first)
+    new, warnings = run_backup(folder)
+    assert "history_replaced" in warnings
+    assert lose_the_databases_and_recover(folder).backup == str(new)
+
+
+def test_all_backups_of_a_rewritten_history_stay_and_raise_only_one_alarm(folder):
+    first, lost = take(folder, 2001), []
+    for year in (2002, 2003):
+        pay(folder)
+        lost.append(take(folder, year))
+    shutil.copytree(first / "state", folder.state, dirs_exist_ok=True)
+    assert "history_rewritten" in back_up(folder, "2004-01-01T00-00-00Z").warnings
+    new, _ = run_backup(folder, "--keep=1")
+    assert sorted(folder.backups.glob("2*")) == [*lost, new]
+
+
+def test_backup_and_doctor_warn_for_as_long_as_the_backups_disk_is_not_mounted(folder, tmp_path):
+    def warns(name):
+        return "backup_misplaced" in run_backup(folder, mount_point / name)[1]
+
+    others = [path for path in map(Path, ("/dev/shm", "/var/tmp")) if path.exists()]
+    if not (others := [path for path in others if path.stat().st_dev != tmp_path.stat().st_dev]):
+        skip_for_lack_of("a second file system")
+    with TemporaryDirectory(dir=others[0]) as disk:
+        (mount_point := tmp_path / "mnt").symlink_to(disk)
+        assert (warns("monday"), diagnose(folder)) == (False, "ok")
+        mount_point.unlink()
+        assert (diagnose(folder), warns("tuesday"), diagnose(folder)) == ("warn", True, "warn")
+        shutil.rmtree(mount_point)
+        mount_point.symlink_to(disk)
+        assert diagnose(folder) == "warn", "the disk hides Tuesday's backup"
+        warns("wednesday")
+        assert (diagnose(folder), warns("thursday")) == ("ok", False)
