@@ -111,10 +111,10 @@ def require_folder(file: Path) -> ClusterFolder:
     Raises `CommandError` if the file is missing, or if the cluster belongs to another user.
     """
     folder = ClusterFolder(file.parent, file.name)
-    if not file.is_file() and folder.database("gateway").exists():
+    if not file.is_file() and folder.has_data:
         raise CommandError(
-            f"{file} is missing, but its directory contains a cluster's databases: correct the file name, or put"
-            " the file back; every backup contains a copy"
+            f"{file} is missing, but its directory contains a cluster's data: correct the file name, or put the"
+            " file back; every backup contains a copy, and `cluster recover` brings back a lost cluster"
         )
     if not file.is_file():
         raise CommandError(
@@ -254,9 +254,7 @@ def default_actor() -> str:
 
 FILE: dict[str, Any] = {
     "default": find_config,
-    "show_default": (
-        "the nearest cluster.yaml in or above the current directory, otherwise the one next to ./cluster"
-    ),
+    "show_default": "the nearest cluster.yaml in or above the current directory",
     "type": click.Path(path_type=Path, resolve_path=True),
     "envvar": "CLUSTER_FILE",
     "metavar": "FILE",

@@ -6,6 +6,7 @@ The names of banks and clients are safe to use in paths, because `interbank.name
 import json
 import os
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -142,6 +143,17 @@ class ClusterFolder:
     def backups(self) -> Path:
         """The default directory for backups."""
         return self.root / "backups"
+
+    @property
+    def has_data(self) -> bool:
+        """Whether the directory contains anything that a cluster leaves behind, or a link to such a thing."""
+        traces = self.database(GATEWAY), self.supervisor_lock, self.cluster_id, self.root / COMMIT_LOG
+        # Many directories have a `backups` of their own, including /var.
+        return (
+            any(map(os.path.lexists, traces))
+            or self.backups.is_symlink()
+            or any(self.backups.glob(f"*/{MANIFEST}"))
+        )
 
     def relative(self, path: Path) -> Path | None:
         """Return ``path`` relative to ``root``, or None if it is outside the cluster's directory."""
@@ -413,25 +425,22 @@ def require_certificates(folder: ClusterFolder) -> None:
 def find_config() -> Path:
     """Return the path of the cluster.yaml that a command uses by default.
 
-    The search tries the current directory, then each parent directory, and then the checkout. If it finds nothing,
-    the result is the path of a nonexistent file in the current directory.
+    The search tries the current directory, and then each parent directory. If it finds nothing, the result is the
+    path of a nonexistent file in the current directory.
 
     A file in a parent directory is ignored if it belongs to another user, because that user would receive the
-    passwords that are typed here. If the current directory contains a gateway database, it is chosen even without
-    a cluster.yaml, because any other choice would start a different cluster.
+    passwords that are typed here. The search also ends in a directory that has a cluster's data but has lost its
+    cluster.yaml, because any other choice would act on a different cluster.
     """
-    here = ClusterFolder(Path.cwd())
-    # Unlike `Path.is_file`, this does not raise in an unreadable folder, where `sudo -u` can leave a user.
-    is_file = os.path.isfile
-    if is_file(here.config) or is_file(here.database(GATEWAY)):
-        return here.config
-    for parent in here.root.parents:
-        if is_file(parent / CONFIG_NAME) and (parent / CONFIG_NAME).stat().st_uid in (0, os.getuid()):
-            return parent / CONFIG_NAME
-    checkout = os.environ.get("CLUSTER_HOME")  # set by ./cluster
-    if checkout and is_file(Path(checkout, CONFIG_NAME)):
-        return Path(checkout, CONFIG_NAME)
-    return here.config
+    here = Path.cwd()
+    for folder in map(ClusterFolder, (here, *here.parents)):
+        with suppress(PermissionError):  # `sudo -u` can leave a user in an unreadable directory.
+            if folder.config.is_file():
+                if folder.root == here or folder.config.stat().st_uid in (0, os.getuid()):
+                    return folder.config
+            elif folder.has_data:
+                break
+    return here / CONFIG_NAME
 
 
 def init_folder(

@@ -2,7 +2,6 @@
 
 import getpass
 import os
-from pathlib import Path
 
 import click
 import pytest
@@ -13,19 +12,17 @@ from orchestrator.cli import main as cli
 from orchestrator.cli.options import by_option, require_folder
 from orchestrator.output.errors import CommandError
 
-ROOT = Path(__file__).parents[4]
 
-
-def test_no_other_cluster_is_used_where_databases_have_lost_their_configuration(run, tmp_path, monkeypatch):
-    (tmp_path / "state").mkdir()
-    (tmp_path / "state" / "gateway.db").touch()
-    monkeypatch.setenv("CLUSTER_HOME", str(ROOT))
-    rejected = run("up")
-    assert rejected.code == 1
-    assert (
-        f"{tmp_path / 'cluster.yaml'} is missing, but its directory contains a cluster's databases"
-        in rejected.stderr
-    )
+@pytest.mark.parametrize(
+    "trace", ["state/gateway.db", "backups/1/backup.json", "commit-log/x", "certs/ca/cluster-id"]
+)
+def test_no_other_cluster_is_used_where_a_cluster_has_lost_its_configuration(run, tmp_path, trace):
+    (tmp_path / "cluster.yaml").touch()
+    (left := tmp_path / "lost" / trace).parent.mkdir(parents=True)
+    left.touch()
+    for directory, command in ((tmp_path / "lost", ["up"]), (left.parent, ["down", "--wipe"])):
+        rejected = run(*command, folder=directory)
+        assert (rejected.code, str(directory / "cluster.yaml") in rejected.stderr) == (1, True)
 
 
 def test_an_operator_without_a_user_name_is_recorded_by_uid(monkeypatch):

@@ -36,7 +36,7 @@ def test_another_users_configuration_in_a_folder_above_is_ignored(tmp_path, monk
     assert find_config() == tmp_path / "cluster.yaml"
 
 
-def test_in_an_unreadable_folder_the_checkouts_cluster_is_used(tmp_path):
+def test_the_checkouts_cluster_is_not_used_outside_it_even_in_an_unreadable_folder(tmp_path):
     # As when root calls `sudo -u payments /srv/payments/cluster` in its home folder.
     below = tmp_path / "closed" / "below"
     below.mkdir(parents=True)
@@ -47,4 +47,4 @@ def test_in_an_unreadable_folder_the_checkouts_cluster_is_used(tmp_path):
         found = subprocess.run(command, cwd=below, env=environment, capture_output=True, text=True, check=False)
     finally:
         below.parent.chmod(0o700)
-    assert found.stdout == f"{ROOT / 'cluster.yaml'}\n", found.stderr
+    assert found.stdout == f"{below / 'cluster.yaml'}\n", found.stderr
