@@ -1,9 +1,11 @@
 """Stopping a cluster, regardless of the state of its daemon, and deleting its data."""
 
+import re
 import shutil
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import filterfalse
 from operator import not_
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from nodes.common.failpoints import failpoint
 from orchestrator.config.lock import is_held, owner_pid
 from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
 from orchestrator.output.errors import CommandError
+from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.supervisor.control import (
     Nodes,
     SupervisorNotRunning,
@@ -23,6 +26,21 @@ from orchestrator.supervisor.control import (
 from orchestrator.waiting import Deadline, poll
 
 _RESPONSE_TIMEOUT_S = 3.0
+
+# The names that a cluster creates in each of its directories.
+_PROCESS = r"(gateway|api|console|shell|supervisor|postgres|proxy|health-checker|outbox|[A-Z0-9]+)(-\w+)*"
+_CERTS = "ca|gateway|bank|api|proxy|client|compose"
+_LOGS = (
+    rf"({_PROCESS}(\.audit)?\.log|audit\.log|transactions\.json|.+\.stderr)(\.(set-aside-)?\d+)?(\.zst)?"
+    r"|gateway-\d+|commit-log\.head|has-served|last-backup"
+)
+_COMMIT_LOG = r"\d+\.log(\.\d+)?(\.zst)?|head|owner|revocations|set-aside-\d+"
+_STATE = (
+    rf"{_PROCESS}(\.db([.-].+)?|\.certs|\.url|\.from-backup|\.maintenance\.lock|-ledger)|postgres|failpoints"
+    r"|(up|supervisor)\.lock|control\.sock|(links|deployment)\.json|passkey-hosts|last-backup-path"
+    r"|shell_history|unfinished|shop\.sqlite(-\w+)?"
+    r"|restoring|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"
+)
 
 
 def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lambda _: None) -> bool:
@@ -48,28 +66,39 @@ def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lamb
     return True
 
 
-def wipe_cluster(folder: ClusterFolder, commit_logs: Iterable[Path] = ()) -> None:
+def wipe_cluster(folder: ClusterFolder, commit_logs: Iterable[Path] = ()) -> list[Path]:
     """Delete the certificates, logs and state of a stopped cluster. The caller must hold the cluster lock.
 
-    A directory is emptied but not removed if it contains a README, or is a mount point or a symbolic link to
-    another disk.
+    Any of these directories may be a mount point or a link to a disk that has other contents, such as the backups.
+    Only the names that a cluster creates are therefore deleted. Returns the other paths, apart from the READMEs.
     """
     # A copy of the cluster may share the target of a symbolic link, so delete only the ``commit_logs`` there.
-    default_logs = [] if (folder.root / COMMIT_LOG).is_symlink() else [folder.root / COMMIT_LOG]
-    for directory in (folder.certs, folder.logs, *commit_logs, *default_logs, folder.state):
+    log_root = folder.root / COMMIT_LOG
+    default_logs = [] if log_root.is_symlink() else filterfalse(Path.is_symlink, log_root.glob(f"{GATEWAY}*"))
+    logs = dict.fromkeys((*commit_logs, *default_logs), _COMMIT_LOG)
+    directories, locks = {folder.certs: _CERTS, folder.logs: _LOGS, **logs, folder.state: _STATE}, []
+    for directory, names in directories.items():
         for path in list(directory.glob("*")):
+            if not re.fullmatch(rf"\.?({names})((\.\d+)?\.part)?", path.name):  # also as a temporary file
+                continue
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
-            elif path.name != README and path.suffix != ".lock":
+            elif path.suffix == ".lock":
+                locks.append(path)
+            else:
                 path.unlink(missing_ok=True)
         with suppress(OSError):
             directory.rmdir()
         failpoint("down.half-wiped")
+    with suppress(OSError):
+        log_root.rmdir()
+    kept = [path for directory in directories for path in directory.glob("*") if path not in locks]
     # The cluster lock, up.lock, goes last: a waiting `up` starts a new cluster as soon as it is gone.
-    for lock in sorted(folder.state.glob("*.lock"), key=lambda path: path.name == "up.lock"):
+    for lock in sorted(locks, key=lambda path: path.name == "up.lock"):
         lock.unlink()
     with suppress(OSError):
         folder.state.rmdir()
+    return sorted(path for path in kept if path.name != README)
 
 
 def _request_stop(folder: ClusterFolder, watch: Callable[[Nodes], None]) -> bool:

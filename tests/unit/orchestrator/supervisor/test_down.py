@@ -63,12 +63,31 @@ def test_a_wipe_keeps_only_the_readmes_and_links_to_another_disk(folder):
     disk = folder.root / "disk"
     disk.mkdir()
     folder.logs.symlink_to(disk)
-    for name in ("certs/README.md", "certs/ca/ca.key", "certs/.hidden", "logs/a.log", "state/HDFC.db"):
+    for name in (
+        "certs/README.md",
+        "certs/ca/ca.key",
+        "state/.links.json.7.part",
+        "logs/HDFC-1.log.2",
+        "state/HDFC.db",
+    ):
         atomic_write(folder.root / name, b"")
     with cluster_lock(folder.state):
         wipe_cluster(folder)
     left = sorted(str(path.relative_to(folder.root)) for path in folder.root.rglob("*"))
     assert left == ["certs", "certs/README.md", "disk", "logs"]
+
+
+def test_a_wipe_keeps_and_lists_whatever_else_is_on_the_disks_that_the_cluster_uses(folder):
+    (folder.root / "disk").mkdir()
+    folder.state.symlink_to("disk")
+    own = ["state/gateway.db-wal", "logs/audit.log.17.zst", "commit-log/gateway-1/17.log", "certs/ca/ca.key"]
+    others = ["certs/shop.pem", "logs/dpkg.log", "state/backups/1/backup.json", "state/notes.db", "state/x.lock"]
+    for name in (*own, *others):
+        atomic_write(folder.root / name, b"")
+    with cluster_lock(folder.state):
+        kept = wipe_cluster(folder)
+    assert [name for name in (*own, *others) if (folder.root / name).exists()] == others
+    assert [path.name for path in kept] == ["shop.pem", "dpkg.log", "backups", "notes.db", "x.lock"]
 
 
 def test_a_start_that_waits_for_a_wipe_finds_no_old_files_and_keeps_its_new_ones(folder):
