@@ -12,6 +12,7 @@ from nodes.common import clock as node_clock
 from tests.support.durations import pytest_addoption, pytest_terminal_summary  # noqa: F401 - hooks
 from tests.support.postgres import postgres  # noqa: F401 - a fixture
 from tests.support.timing import PAYMENT_TIMEOUT_S, Clock
+from tests.support.tools import pytest_make_collect_report, pytest_runtest_makereport  # noqa: F401 - hooks
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell that runs tests in the background makes them ignore SIGINT. The processes that tests start would

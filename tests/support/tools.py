@@ -2,14 +2,34 @@
 
 import os
 import shutil
-from typing import NoReturn
+from collections.abc import Generator
+from typing import NoReturn, TypeVar
 
 import pytest
 
+_Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    return _forbid_skip((yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    return _forbid_skip((yield))
+
+
+def _forbid_skip(report: _Report) -> _Report:
+    """Turn a skip into a failure if REQUIRE_TOOLS is set. Sample data is exempt, because CI cannot install it."""
+    if os.environ.get("REQUIRE_TOOLS") and report.skipped and isinstance(report.longrepr, tuple):
+        _, _, reason = report.longrepr
+        if "SAMPLE_DATA" not in reason:
+            report.outcome, report.longrepr = "failed", f"{reason}, but REQUIRE_TOOLS is set"
+    return report
+
 
 def skip_for_lack_of(what: str) -> NoReturn:
-    if os.environ.get("REQUIRE_TOOLS"):
-        pytest.fail(f"needs {what}, and REQUIRE_TOOLS is set", pytrace=False)
     pytest.skip(f"needs {what}")
 
 

@@ -1,0 +1,48 @@
+"""CI sees every area of the product, and cannot pass by skipping tests."""
+
+import ast
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+TESTS = Path(__file__).parents[1]
+OUTSIDE_CI = {
+    "e2e/test_matrix.py",  # It tests the harness of a long proof.
+    "e2e/test_site_search.py",  # It builds the documentation site, and runs none of the product.
+    "integration/nodes/test_sample_data.py",  # CI cannot install its data.
+}
+
+
+def has_test_in_ci(source):
+    if "mark.ci" in source:
+        return True
+    statements = [ast.unparse(node) for node in ast.parse(source).body]
+    shared = "".join(text for text in statements if text.startswith("pytestmark"))
+    return any(
+        "def test_" in text and not re.search(r"mark\.(slow|release)", shared + text) for text in statements
+    )
+
+
+def test_ci_runs_something_from_every_file_that_starts_nodes():
+    files = [*TESTS.glob("e2e/**/test_*.py"), *TESTS.glob("integration/nodes/**/test_*.py")]
+    left_out = {str(file.relative_to(TESTS)) for file in files if not has_test_in_ci(file.read_text())}
+    assert left_out == OUTSIDE_CI, "give the file's most ordinary test the marker `ci`"
+
+
+def test_only_a_lack_of_sample_data_may_skip_a_test_in_ci(tmp_path):
+    for name, source in {
+        "call": "def test(): pytest.skip('needs root')",
+        "marker": "@pytest.mark.skip\ndef test(): pass",
+        "module": "pytest.importorskip('missing')",
+        "samples": "def test(): pytest.skip('needs SAMPLE_DATA')",
+    }.items():
+        (tmp_path / f"test_{name}.py").write_text(f"import pytest\n{source}")
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.tools", "--continue-on-collection-errors"]
+    variables = {"REQUIRE_TOOLS": "1", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(TESTS.parent)}
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
+    assert "1 failed, 1 skipped, 2 errors" in done.stdout
