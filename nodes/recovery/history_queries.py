@@ -131,10 +131,8 @@ class FindOutcomes(Record, frozen=True, tag=True):
             found for found in await store.contradictions() if found.recorded == RECORDS_LOST
         )
         recorded = await store.load_decisions([attempt.key for attempt in self.held])
-        # Another bank's transaction must look like one that does not exist.
-        own = {key: decision for key, decision in recorded.items() if decision.transaction.may_involve(bank)}
-        aborts = [answer for answer in coordinator.answer_inquiry(bank, self.held, own) if not answer.commit]
-        return HistoryPage(decisions=_disclose(own.values(), bank), aborts=aborts)
+        aborts = [answer for answer in coordinator.answer_inquiry(bank, self.held, recorded) if not answer.commit]
+        return HistoryPage(decisions=_disclose(recorded.values(), bank), aborts=aborts)
 
 
 class ReadAccounts(Record, frozen=True, tag=True):

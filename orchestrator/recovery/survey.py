@@ -157,7 +157,7 @@ async def find_proven_loss(
 
 
 async def _find_later_at_bank(store: GatewayStore, bank: str, ledger: Ledger) -> str:
-    if ledger.posted and not await has_committed(store, ledger.posted):
+    if ledger.posted and not await has_committed(store, bank, ledger.posted):
         return f"{bank} has posted a later transaction"
     epoch, resolved = (await store.tables.position()).epoch, {found.attempt for found in await store.resolutions()}
     if any(hold.epoch > epoch and hold.attempt not in resolved for hold in ledger.holds):
@@ -179,7 +179,7 @@ async def find_stale_ledgers(
     for bank, ledger in ledgers.items():
         async with await ledger.database.open_bank(bank) as store:
             detail = await explain_staleness(store, BankHistory(gateway, bank, audited))
-        if detail and (posted := ledger.posted) and not await has_committed(gateway, posted):
+        if detail and (posted := ledger.posted) and not await has_committed(gateway, bank, posted):
             raise RecoveryError(
                 f"{ledger.database} and the gateway's records contradict each other: {detail}, but it has posted"
                 f" payment {format_payment_id(posted.payment_id)} of {posted.initiator}, which the gateway did not"

@@ -74,12 +74,12 @@ class RegistryServiceServicer(object):
 
     def GetDecisions(self, request, context):
         """Returns the gateway's decisions on transactions that are in doubt at the calling bank, meaning that the bank
-        has voted yes but has not received the decision. In two-phase commit, this is called an inquiry.
+        has voted yes but has not received the decision. In two-phase commit, this is called an inquiry. A
+        transaction between other banks gets the same answer as an unused key.
 
         Errors:
 
         - `INVALID_ARGUMENT`: the request contains a malformed key, or more than 1,000 keys.
-        - `PERMISSION_DENIED`: the bank is not a participant in one of the transactions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -123,12 +123,12 @@ class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _Regi
 
     GetDecisions: _RegistryServiceGetDecisionsType
     """Returns the gateway's decisions on transactions that are in doubt at the calling bank, meaning that the bank
-    has voted yes but has not received the decision. In two-phase commit, this is called an inquiry.
+    has voted yes but has not received the decision. In two-phase commit, this is called an inquiry. A
+    transaction between other banks gets the same answer as an unused key.
 
     Errors:
 
     - `INVALID_ARGUMENT`: the request contains a malformed key, or more than 1,000 keys.
-    - `PERMISSION_DENIED`: the bank is not a participant in one of the transactions.
     """
 
     ReadHistory: _RegistryServiceReadHistoryType
@@ -185,12 +185,12 @@ class RegistryServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.registry_pb2.GetDecisionsResponse, collections.abc.Awaitable[interbank.v1.registry_pb2.GetDecisionsResponse]]:
         """Returns the gateway's decisions on transactions that are in doubt at the calling bank, meaning that the bank
-        has voted yes but has not received the decision. In two-phase commit, this is called an inquiry.
+        has voted yes but has not received the decision. In two-phase commit, this is called an inquiry. A
+        transaction between other banks gets the same answer as an unused key.
 
         Errors:
 
         - `INVALID_ARGUMENT`: the request contains a malformed key, or more than 1,000 keys.
-        - `PERMISSION_DENIED`: the bank is not a participant in one of the transactions.
         """
 
     @abc.abstractmethod

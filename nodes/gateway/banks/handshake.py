@@ -170,16 +170,19 @@ async def _check_gateway(store: GatewayStore, bank: str, response: pb.CompareHea
             return evidence
     if response.HasField("posted"):
         [posted] = keys_from_proto([response.posted])
-        if not await has_committed(store, posted):
+        if not await has_committed(store, bank, posted):
             return f"it lacks {_describe(posted)}, which {bank} has posted"
     return ""
 
 
-async def has_committed(store: GatewayStore, attempt: AttemptKey) -> bool:
-    """Return whether an attempt was committed, by votes or by a heuristic decision."""
+async def has_committed(store: GatewayStore, bank: str, attempt: AttemptKey) -> bool:
+    """Return whether an attempt of ``bank`` was committed, by votes or by a heuristic decision.
+
+    An attempt between other banks does not count. Otherwise, a bank could test a guessed key with a handshake.
+    """
     decision = (await store.load_decisions([attempt.key])).get(attempt.key)
     if decision is not None and decision.is_committed and decision.epoch == attempt.epoch:
-        return True
+        return decision.transaction.may_involve(bank)
     return any(each.commit and each.attempt == attempt for each in await store.resolutions())
 
 

@@ -12,7 +12,6 @@ from interbank.names import is_address
 from interbank.v1 import registry_pb2 as pb
 from interbank.v1 import registry_pb2_grpc
 from nodes.common.failpoints import failpoint
-from nodes.core.models import AttemptKey
 from nodes.core.validation import INQUIRY_MAX, ProtocolError, validate_keys
 from nodes.gateway.banks.membership import Membership
 from nodes.gateway.batch import GatewayState
@@ -81,7 +80,6 @@ class BankRegistrationService(registry_pb2_grpc.RegistryServiceServicer):
         if len(request.transactions) > INQUIRY_MAX:
             raise invalid_fields(("transactions", f"must contain at most {INQUIRY_MAX} transactions per call"))
         attempts = keys_from_request(request.transactions)
-        await self._engine.query(lambda state: _require_participant(state, bank, attempts))
         decisions = await self._engine.inquire(bank, attempts)
         return pb.GetDecisionsResponse(decisions=decisions_to_proto(decisions), proof=self._engine.prove_head())
 
@@ -130,16 +128,3 @@ def calling_bank(registry: LiveRegistry, banks: Membership) -> str:
             " add it to cluster.yaml and run `cluster apply`"
         )
     return bank
-
-
-async def _require_participant(state: GatewayState, bank: str, attempts: list[AttemptKey]) -> None:
-    """Deny an inquiry about an attempt between other banks."""
-    decisions = await state.store.load_decisions([attempt.key for attempt in attempts])
-    for attempt in attempts:
-        decision, pending = decisions.get(attempt.key), state.coordinator.in_flight.get(attempt.key)
-        if decision is not None and decision.epoch == attempt.epoch:
-            is_participant = decision.transaction.may_involve(bank)
-        else:
-            is_participant = pending is None or attempt.epoch != pending.prepare.epoch or bank in pending.banks
-        if not is_participant:
-            raise PermissionDenied(f"{bank} is not a participant in one of these transactions")

@@ -342,7 +342,10 @@ def test_a_bank_cannot_inquire_about_payments_of_other_banks(target):
     inquire_as = {bank: inquire_of(payment_id, epoch, bank) for bank in ("ICICI", "SBI")}
     response = registry_pb2.GetDecisionsResponse.FromString(inquire_as["ICICI"](target).responses[0])
     assert list(response.decisions.commits) == [True]
-    assert inquire_as["SBI"](target).code is CODE.PERMISSION_DENIED
+    for attack in (inquire_as["SBI"], inquire_of(b"u" * 16, epoch, "SBI")):
+        assert registry_pb2.GetDecisionsResponse.FromString(attack(target).responses[0]).decisions.commits == [
+            False
+        ]
 
 
 def inquire_of(payment_id: bytes, epoch: int, bank: str) -> Attack:

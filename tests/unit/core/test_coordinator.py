@@ -511,8 +511,8 @@ def test_a_transaction_without_an_answer_does_not_hold_up_the_others_of_an_inqui
     gateway.coordinator.restore_unresolved([Contradiction(*KEY, 3, "HDFC holds it for epoch 3", "nothing")])
     gateway.coordinator.may_lack_records = True
     not_decided, aborted = AttemptKey(b"x" * 16, "alice", 4), AttemptKey(*KEY, 2)
-    in_doubt = [AttemptKey(*KEY, 3), not_decided, AttemptKey(*KEY, 5), aborted]
-    assert gateway.coordinator.answer_inquiry("SBI", in_doubt, gateway.disk) == [decide(False, epoch=2)]
+    in_doubt = [AttemptKey(*KEY, 3), not_decided, aborted]
+    assert gateway.coordinator.answer_inquiry("HDFC", in_doubt, gateway.disk) == [decide(False, epoch=2)]
     assert gateway.coordinator.in_doubt_status(aborted, gateway.disk[KEY]).commit is False
 
 
@@ -535,6 +535,17 @@ def test_only_the_known_fields_of_a_recovered_payment_are_compared(original, ret
     gateway.coordinator.begin(Request(retry, "caller"), {KEY: decision})
     [(_, answer)] = answers(gateway.end_batch())
     assert answer == (conflict or Decided(decision, replayed=True))
+
+
+@pytest.mark.parametrize("may_lack_records", [False, True])
+@pytest.mark.parametrize("epoch", [4, 5, 6])
+@pytest.mark.parametrize("use_key", [Gateway.begin, Gateway.commit, lambda gateway: gateway.resolve(True, 6)])
+def test_a_third_bank_cannot_tell_a_used_key_from_an_unused_one(use_key, epoch, may_lack_records):
+    used, unused = Gateway(), Gateway()
+    use_key(used)
+    assert used.disk or used.coordinator.in_flight
+    used.coordinator.may_lack_records = unused.coordinator.may_lack_records = may_lack_records
+    assert used.inquire("SBI", epoch) == unused.inquire("SBI", epoch)
 
 
 def test_an_inquiry_in_the_batch_of_the_decision_gets_that_decision():

@@ -75,6 +75,11 @@ async def test_a_divergence_names_the_stale_node_the_evidence_and_the_remedy(sta
     assert f"`cluster recover {'' if node == 'gateway' else 'HDFC '}--reason WHY`" in error
 
 
+async def test_a_bank_cannot_confirm_a_guessed_key_by_claiming_to_have_posted_it(state):
+    claim = pb.CompareHeadsResponse(posted=key_to_proto(COMMITTED))
+    assert await DivergenceCheck().check(state, "SBI", NO_HISTORY, claim)
+
+
 async def test_a_transaction_that_an_operator_committed_is_not_missing(state):
     resolution = Resolution(*COMMITTED.key, 2, True, "eve", "restored", 5, entry=2)
     await state.store.commit(GatewayChanges(resolutions=[resolution]))

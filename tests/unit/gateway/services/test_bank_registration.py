@@ -73,19 +73,17 @@ async def test_an_unlisted_bank_and_an_invalid_key_are_rejected(service):
         await inquire(service, "HDFC", payment_id=b"short")
 
 
-async def test_only_a_participant_may_inquire_about_a_payment_in_flight(service, gateway):
+async def test_a_payment_in_flight_between_other_banks_looks_like_an_unused_key(service, gateway):
     gateway.engine.begin([Request(PAYMENT, Mock())])
     assert await inquire(service, "SBI") == []
-    with pytest.raises(PermissionDenied):
-        await inquire(service, "HDFC")
+    assert await inquire(service, "HDFC") == await inquire(service, "HDFC", payment_id=b"u" * 16) == [False]
     assert await inquire(service, "HDFC", epoch=1) == [False], "it may have prepared an earlier attempt"
 
 
-async def test_only_a_participant_may_inquire_about_a_decided_payment(service, gateway):
+async def test_a_decided_payment_between_other_banks_looks_like_an_unused_key(service, gateway):
     await gateway.record(PAYMENT)
     assert await inquire(service, "SBI") == [True]
-    with pytest.raises(PermissionDenied):
-        await inquire(service, "HDFC")
+    assert await inquire(service, "HDFC") == await inquire(service, "HDFC", payment_id=b"u" * 16) == [False]
 
 
 async def test_the_answer_to_an_inquiry_proves_the_chain_entry_of_its_decision(service, gateway):
