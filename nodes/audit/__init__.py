@@ -20,6 +20,7 @@ The audit does not trust any record. Each finding is labelled with the check tha
                   settled for exactly the amount owed.
     money         Customers' balances plus the money in transit equal the money paid in, net of withdrawals.
     receipt       Every outcome that was reported to a client matches the gateway's decision.
+    registry      The registry lists every customer's account. This check does not stop a backup or a recovery.
 
 The audit calculates amounts with its own arithmetic, and does not import any of the rules that it checks.
 Otherwise, a bug in a rule would make the audit accept the incorrect records that the same bug had written

@@ -20,8 +20,9 @@ from interbank.errors import ClientError, Internal, NotFound, SnapshotExpired, U
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
-from nodes.audit.record_types import Entry
+from nodes.audit.record_types import Account, Entry
 from nodes.audit.service import StatePage
+from nodes.audit.unlisted import UnlistedAccount, find_unlisted
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
 from nodes.core.models import Decision
@@ -112,6 +113,13 @@ def read_snapshot(
         yield replace(records, absent=dict(sorted(absent.items())), position=position), ledgers
 
 
+def read_unlisted(gateway: NodeClient, banks: Mapping[str, NodeClient]) -> list[UnlistedAccount]:
+    """Return the unlisted accounts of the banks that respond, without reading any history. See `read_snapshot`."""
+    _, nodes, _ = _read_states(gateway, banks, {}, include_passwords=False)
+    users = [row for page in nodes.pop(GATEWAY).state for row in page.users]
+    return find_unlisted(users, {bank: node.accounts for bank, node in nodes.items()})
+
+
 def _read_states(
     gateway: NodeClient, banks: Mapping[str, NodeClient], skipped: Mapping[str, str], include_passwords: bool
 ) -> "tuple[operator_pb2.CreateSnapshotResponse, dict[str, _RemoteReader], dict[str, str]]":
@@ -158,13 +166,13 @@ class _RemoteReader:
         self._client = client
         self._head = head
         self._start: ChainHead | None = None
-        self._state: list[StatePage] = []
+        self.state: list[StatePage] = []
         self._patience_s = _PATIENCE_CALLS * deadlines.slow_call_s
         self._patience_s += _PATIENCE_PER_DECISION_S * snapshot.head.last_sequence
         request = pb.ReadSnapshotRequest(snapshot_number=snapshot.snapshot_number, include_passwords=passwords)
-        while request.start or not self._state:
+        while request.start or not self.state:
             response = self._call(client.read_state, request)
-            self._state.append(self._decode(response.page, StatePage))
+            self.state.append(self._decode(response.page, StatePage))
             request.start = response.next_start
 
     def verify_file(self) -> None:
@@ -193,9 +201,14 @@ class _RemoteReader:
         """The number of records to fetch."""
         return self._head.last_sequence - (self._start.last_sequence if self._start else 0)
 
+    @property
+    def accounts(self) -> list[Account]:
+        """A bank's accounts."""
+        return [account for page in self.state for account in page.accounts]
+
     def gateway_records(self, spool: IO[bytes], progress: Progress, epoch: int) -> GatewayRecords:
         """Fetch the gateway's decisions and hash chain into ``spool``, and return all of its records."""
-        state = self._state
+        state = self.state
         # The gateway also returns the operator actions that were recorded after the snapshot.
         resolutions = [each for page in state for each in page.resolutions if each.entry <= self._head.number]
         windows = [each for page in state for each in page.windows if each.entry <= self._head.number]
@@ -224,8 +237,8 @@ class _RemoteReader:
         """Fetch a bank's journal and hash chain into ``spool``, and return all of its records."""
         return BankRecords(
             name=self.name,
-            accounts=[each for page in self._state for each in page.accounts],
-            holds=[each for page in self._state for each in page.holds],
+            accounts=self.accounts,
+            holds=[each for page in self.state for each in page.holds],
             entries=self._spool(spool, self._fetch_records(progress), list[Entry]),
             chain=self._hash_chain(spool, progress),
             has_outbox=has_outbox,

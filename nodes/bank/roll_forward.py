@@ -63,6 +63,8 @@ class RolledLedger(Struct):
     opened_minor: int
     currency: str
     has_own_ledger: bool
+    unlisted: Sequence[str] = ()
+    """The accounts that began empty, because only their transactions show that they existed."""
 
     def next_steps(self, bank: str) -> list[str]:
         """Return what the operator still has to do for ``bank``, as lines to print."""
@@ -71,12 +73,17 @@ class RolledLedger(Struct):
                 f"{bank} has its own ledger, and declines payments until you run `cluster reconcile {bank}"
                 " --correct --reason WHY` once the bank is connected. That transfers only what the ledger lacks."
             ]
+        steps = [
+            f"Check the balance of {user}@{bank}. The registry does not list this account, so it was rebuilt from"
+            " its transactions without an opening balance. `cluster doctor` says how to list it."
+            for user in self.unlisted
+        ]
         if self.opened:
-            return [
+            steps.append(
                 f"Check the opening balances that {bank} took from users.json, because no decision confirms them"
                 f" (accounts: {self.opened:,}, total: {format_money(self.opened_minor, self.currency)})."
-            ]
-        return []
+            )
+        return steps
 
 
 # -- what a ledger lacks --------------------------------------------------------
@@ -148,11 +155,13 @@ async def roll_forward(store: BankStore, history: BankHistory, has_own_ledger: b
             await history.currency(), {} if has_own_ledger else await _missing_openings(state, history)
         )
         await open_all_accounts(state, opened, at_us)
-        ended = Counter({Outcome.DECLINED: len(aborts)})
+        ended, unlisted = Counter({Outcome.DECLINED: len(aborts)}), list[str]()
         async for page in history.decisions(start, state.participant.in_doubt()):
             uncached = state.participant.missing_accounts([decision.transaction for decision in page])
             ledger.cache(await store.load_accounts(uncached))
-            await _replay(state, page if has_own_ledger else await _open_before_use(state, history, page))
+            await _replay(
+                state, page if has_own_ledger else await _open_before_use(state, history, page, unlisted)
+            )
             ended.update(entry.outcome for entry in ledger.uncommitted_entries)
             await commit(state, now_us)
             failpoint("bank.recover.page-applied")
@@ -169,6 +178,7 @@ async def roll_forward(store: BankStore, history: BankHistory, has_own_ledger: b
         opened_minor=sum(opened.opening_minor.values()),
         currency=opened.currency,
         has_own_ledger=has_own_ledger,
+        unlisted=sorted(unlisted),
     )
 
 
@@ -218,18 +228,24 @@ async def open_all_accounts(state: BankState, accounts: OpeningAccounts, at_us: 
         await open_accounts(state, dict(page), accounts.currency, at_us)
 
 
-async def _open_before_use(state: BankState, history: BankHistory, page: Sequence[Decision]) -> list[Decision]:
+async def _open_before_use(
+    state: BankState, history: BankHistory, page: Sequence[Decision], unlisted: list[str]
+) -> list[Decision]:
     """Return the decisions, with an account's OPEN inserted before any earlier commit that uses the account.
 
     A recovery of the gateway can put a credit earlier than the payee's bank posted it, and so before the OPEN.
+    An account without an OPEN is one that the bank created itself. It is opened empty, and added to ``unlisted``.
     """
-    ordered, opened = list[Decision](), set[str]()
+    ordered, opened, ledger = list[Decision](), set[str](), state.participant.ledger
     for decision in page:
         if decision.is_committed:
             for user in state.participant.missing_accounts([decision.transaction]) - opened:
                 if decision.transaction.kind is not Kind.OPEN:
-                    opens = await history.opens_of([user])
-                    ordered += [opening for opening in opens[user] if opening.is_committed]
+                    opens = [found for found in (await history.opens_of([user]))[user] if found.is_committed]
+                    ordered += opens
+                    if not opens and user not in ledger.opening:
+                        ledger.open_account(user, decision.transaction.currency, 0, decision.decided_at_us)
+                        unlisted.append(user)
                 opened.add(user)
         ordered.append(decision)
     return ordered

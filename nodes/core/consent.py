@@ -23,7 +23,7 @@ from zlib import crc32
 
 from msgspec import msgpack
 
-from nodes.core.enrolment import check_accounts
+from nodes.core.enrolment import is_at_other_bank
 from nodes.core.kinds import GATEWAY_ONLY, TRAITS
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Consent, Record, Transaction
 from nodes.core.roles import Scope
@@ -73,7 +73,7 @@ def has_consent(transaction: Transaction, consent: Consent, claims: TokenClaims 
         and claims.user == transaction.initiator
         and claims.not_before_us <= consent.accepted_at_us <= claims.expires_at_us
         and (claims.scopes is None or _required_scope(transaction) in claims.scopes)
-        and not (claims.bank and check_accounts(transaction, {claims.user: claims.bank}))
+        and not (claims.bank and is_at_other_bank(claims.user, claims.bank, transaction))
     )
 
 

@@ -8,18 +8,17 @@ its own login provider, it can log in as any customer that it has enrolled. The 
 therefore give no access to anything at another bank. Three rules ensure this:
 
 - A name cannot be enrolled if it has ever belonged to a user, or has appeared in a transaction at another bank.
-- Once a name is enrolled, the coordinator declines every transaction that uses the name at another bank
-  (`check_accounts`). A payment history belongs to a name, so this keeps any account with the same name at
-  another bank out of the customer's history.
+- The registry lists an enrolled name only at the enrolling bank, so the coordinator declines every transaction
+  that uses the name at another bank (`nodes.core.listed_accounts`).
 - The customer's tokens identify the enrolling bank, and other banks reject them (`nodes.core.consent`).
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from hashlib import sha256
 
 from msgspec.structs import replace
 
-from nodes.core.models import Reason, Transaction
+from nodes.core.models import Transaction
 from nodes.core.registry import ProviderIdentity, RegistryError, User, UserAccount, is_relinked
 from nodes.core.roles import Role
 
@@ -89,17 +88,12 @@ def is_used_elsewhere(name: str, bank: str, transactions: Iterable[Transaction])
     ``bank``.
     """
     return any(
-        transaction.initiator == name or check_accounts(transaction, {name: bank}) for transaction in transactions
+        transaction.initiator == name or is_at_other_bank(name, bank, transaction) for transaction in transactions
     )
 
 
-def check_accounts(transaction: Transaction, enrolled: Mapping[str, str]) -> Reason:
-    """Return the reason to decline a transaction that uses an enrolled customer's name at another bank.
-
-    Return `Reason.NONE` if the transaction does not. ``enrolled`` maps each enrolled name to its bank.
-    """
-    if enrolled.get(transaction.payer, transaction.payer_bank) != transaction.payer_bank:
-        return Reason.PAYER_ACCOUNT_NOT_FOUND
-    if enrolled.get(transaction.payee, transaction.payee_bank) != transaction.payee_bank:
-        return Reason.PAYEE_ACCOUNT_NOT_FOUND
-    return Reason.NONE
+def is_at_other_bank(name: str, bank: str, transaction: Transaction) -> bool:
+    """Return whether a transaction uses an account with this ``name`` at a bank other than ``bank``."""
+    return (transaction.payer == name and transaction.payer_bank != bank) or (
+        transaction.payee == name and transaction.payee_bank != bank
+    )

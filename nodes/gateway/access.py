@@ -2,13 +2,12 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from interbank.v1 import operator_pb2 as pb
 from nodes.common.clock import clock
 from nodes.common.outgoing_proxy import Proxy
 from nodes.common.warning_codes import WarningCode, add_warning
-from nodes.core.registry import User
 from nodes.gateway.auth.api_keys import ApiKeyVerifier
 from nodes.gateway.auth.authenticator import Authenticator
 from nodes.gateway.auth.login_limiter import LoginLimiter
@@ -68,21 +67,17 @@ class Access:
         self.opener = AccountOpener(engine, registry, issuer)
         self.in_force = asyncio.Event()
         self._coordinator = engine.coordinator
+        self._coordinator.listed = set()
         self._membership = engine.banks
         self._banks = banks
         self._loss = ""
         self._limits = ConfiguredLimits(engine.coordinator.limiter, currency)
         self.sessions.on_user = self.api_keys.on_user = self._limits.use_user
-        self._has_enrolled = False
-        registry.on_changed.append(self._note_enrolled)
 
     def close(self) -> None:
         """Stop the threads that logins use."""
         self.passwords.close()
         self.oidc.close()
-
-    def _note_enrolled(self, users: Sequence[User]) -> None:
-        self._coordinator.enrolled |= {user.name: user.enrolled_by for user in users if user.enrolled_by}
 
     async def put_into_force(self, state: GatewayState) -> None:
         """Load the registry and, if it is open, start serving its users and banks.
@@ -91,8 +86,6 @@ class Access:
         """
         await self.registry.load(state.store.registry)
         self._coordinator.retired.update(self.registry.retired)
-        if not self._has_enrolled:
-            self._coordinator.enrolled, self._has_enrolled = await state.store.registry.read_enrolled(), True
         self._loss = await self.registry.explain_loss(state)
         if self.registry.is_open:
             self._limits.use_banks(self.registry.banks)

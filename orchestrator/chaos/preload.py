@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, closing
 from hashlib import sha256
-from itertools import chain
+from itertools import chain, product
 from pathlib import Path
 
 import click
@@ -26,10 +26,12 @@ from nodes.bank.roll_forward import OpeningAccounts, open_all_accounts
 from nodes.common.errors import ConfigError
 from nodes.common.process import exit_with_parent
 from nodes.common.progress import Progress
+from nodes.core.hash_chain import HashChain
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.records import GATEWAY
-from nodes.core.registry import DeclaredUser
+from nodes.core.registry import DeclaredUser, RegistryChange, User, UserAccount
 from nodes.core.replay import RecoveryError, replay
+from nodes.core.roles import Role
 from nodes.core.settlement import Window
 from nodes.gateway.batch import GatewayState, begin_epoch
 from nodes.gateway.logs.commit_log import CommitLog
@@ -39,6 +41,8 @@ from nodes.storage import database_at
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
+from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_tables import RegistryWrites
 from orchestrator.chaos.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users
@@ -179,6 +183,15 @@ async def _plan(
     )
 
 
+async def _list_payees(store: GatewayStore, names: Iterable[str], banks: Sequence[str], at_us: int) -> None:
+    """Add users without credentials to the registry, for accounts that all ``banks`` have already opened."""
+    hash_chain, accounts = HashChain(await store.chain_head()), tuple(map(UserAccount, banks))
+    for page in pages(names):
+        users = [User(name, Role.CUSTOMER, "", "", accounts=accounts) for name in page]
+        await store_registry_change(store, hash_chain, RegistryChange(0, "preload", "payees", at_us), users)
+        await store.commit(GatewayChanges(registry=RegistryWrites(opened=list(product(page, banks)))))
+
+
 async def _preload(config: ClusterConfig, payees: int, payments: int) -> None:
     now_us = time.time_ns() // 1000
     empty = OpeningAccounts(config.currency, {f"payee-{number}": 0 for number in range(payees)})
@@ -188,16 +201,17 @@ async def _preload(config: ClusterConfig, payees: int, payments: int) -> None:
             store = await files.enter_async_context(await database_at(config.database(name)).open_bank(name))
             banks[name] = await load_state(name, store)
             await open_all_accounts(banks[name], empty, now_us - DURATION_US)
-        if not payments:
-            return
         customers = [user for user in read_users(config) if user.accounts]
-        if len(customers) < 3:
+        if payments and len(customers) < 3:
             raise CommandError(f"{config.users} needs a merchant and two more customers with accounts")
         gateway = await files.enter_async_context(await database_at(config.database(GATEWAY)).open_gateway())
         key = require_hmac_key(config.folder, config.folder.commit_log_key)
         commit_log = files.enter_context(closing(CommitLog(config.commit_logs()[0], key)))
         await commit_log.require_current(gateway)
         await commit_log.lead(gateway)
+        await _list_payees(gateway, empty.opening_minor, list(banks), now_us - DURATION_US)
+        if not payments:
+            return
         log_file = config.folder.transaction_log(config.members_of(GATEWAY)[0].name)
         log = files.enter_context(closing(TransactionLog(log_file)))
         await log.open(gateway)

@@ -19,10 +19,11 @@ from interbank.sanitize import escape_unprintable
 from nodes.audit.checkpoint import CHECKPOINT_KIND, AuditCheckpoint
 from nodes.audit.checks import AuditReport, MoneyTotals, audit
 from nodes.audit.reconcile import Finding
-from nodes.audit.remote import read_snapshot
+from nodes.audit.remote import read_snapshot, read_unlisted
+from nodes.audit.unlisted import UnlistedAccount, find_unlisted
 from nodes.audit.verify_chain import find_rewritten
 from nodes.common.location import Location
-from nodes.core.hash_chain import ChainHead
+from nodes.core.hash_chain import ChainHead, genesis_head
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Outcome
 from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
@@ -94,6 +95,7 @@ def audit_running(
         if is_down(nodes):
             error.add_note("the cluster is down: run `cluster audit --files` to audit its databases")
         raise
+    report = _fail_if_unlisted(report)
     outside = [each for name in report.own_ledgers for each in audit_own_ledger(config, name)]
     return audit_commit_logs(report._replace(findings=[*report.findings, *outside]), config, is_running=True)
 
@@ -236,12 +238,13 @@ def audit_stopped(
         with suppress(KeyError, TypeError, ValueError):  # A forged list can only make the audit incomplete.
             unread = json.loads((folder.root / MANIFEST).read_bytes())["content"]["contents"]["absent"]
             absent = {name: "it was absent when this backup was taken" for name in files if name in unread}
-        return audit_files(folder.database(GATEWAY), files, read_receipts(outbox), since, absent)
+        report = audit_files(folder.database(GATEWAY), files, read_receipts(outbox), since, absent)
+        return _fail_if_unlisted(report)
     refuse_stale_files(config)
     with cluster_read_lock(config.folder.state), postgres.running(config):
         banks, absent = locate_banks(config, bank_files)
         report = audit_files(config.database(GATEWAY), banks, read_receipts(outbox), since, absent)
-        return audit_commit_logs(report, config, is_running=False)
+        return audit_commit_logs(_fail_if_unlisted(report), config, is_running=False)
 
 
 def refuse_stale_files(config: ClusterConfig) -> None:
@@ -291,6 +294,32 @@ def require_known_banks(config: ClusterConfig, names: Iterable[str]) -> None:
     for name in names:
         if name not in config.banks:
             raise CommandError(f"there is no bank {name[:40]!r}; known banks: {', '.join(config.banks)}")
+
+
+# -- unlisted accounts ----------------------------------------------------------
+
+
+def _fail_if_unlisted(report: AuditReport) -> AuditReport:
+    found = (Finding("registry", account.bank, f"{account}: run `cluster doctor`") for account in report.unlisted)
+    return report._replace(findings=[*report.findings, *found])
+
+
+def find_unlisted_running(config: ClusterConfig) -> list[UnlistedAccount]:
+    """Return the unlisted accounts of the banks that respond. Raises `interbank.ClientError`."""
+    with ExitStack() as stack:
+        banks = {name: stack.enter_context(connect_bank(config, name)) for name in config.banks}
+        return read_unlisted(stack.enter_context(connect_gateway(config)), banks)
+
+
+def find_unlisted_stopped(config: ClusterConfig) -> list[UnlistedAccount]:
+    """Return the unlisted accounts in the databases that this host can read. Raises `DatabaseError`."""
+    (banks, absent), accounts = locate_banks(config, {}), {}
+    # A reader that is given a chain entry skips the checks that would read the whole database.
+    with database_at(config.database(GATEWAY)).read_gateway(genesis_head(GATEWAY)) as gateway:
+        for name in banks.keys() - absent.keys() - gateway.retired:
+            with database_at(banks[name]).read_bank(name, genesis_head(name)) as ledger:
+                accounts[name] = ledger.accounts
+        return find_unlisted(gateway.registry.users, accounts)
 
 
 # -- client receipts ------------------------------------------------------------

@@ -1,6 +1,7 @@
 """The checks that `cluster doctor` runs on the host, the configuration, and the nodes or their databases."""
 
 import asyncio
+import json
 import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
@@ -11,9 +12,12 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from interbank import ClientError
+from interbank.names import is_user_name
+from interbank.sanitize import escape_unprintable
 from interbank.tls import CertificateError, check_key_permissions
 from interbank.v1.access_pb2 import ROLE_CUSTOMER, ROLE_OPERATOR
 from interbank.v1.admin_pb2 import CheckProviderRequest, ProviderFinding
+from nodes.audit.unlisted import UnlistedAccount
 from nodes.common.errors import ConfigError
 from nodes.common.hung_disk import within_timeout
 from nodes.common.outgoing_proxy import Proxy
@@ -30,11 +34,12 @@ from orchestrator.config.ports import bind_error
 from orchestrator.config.safeguards import require_choices
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
 from orchestrator.ops.admin_client import connect_gateway, load_operator_tls
+from orchestrator.ops.audit import find_unlisted_running, find_unlisted_stopped
 from orchestrator.ops.disks import explain_misplaced_backups, is_beside_databases
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.providers import declare_provider
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
-from orchestrator.ops.users import is_running, list_users
+from orchestrator.ops.users import has_served, is_running, list_users
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
@@ -401,6 +406,7 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
     nodes = describe_nodes(folder)
     if not is_down(nodes):
         yield from _check_nodes(nodes)
+        yield from _check_accounts(config, find_unlisted_running)
         yield from _check_servers(config)
     elif missing := preflight.explain_missing_databases(config):
         yield _from_message("databases", "fail", missing)
@@ -409,6 +415,8 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
         with suppress(LockHeld), file_lock(folder.state / "up.lock"), preflight.existing_server(config):
             yield from _check_servers(config)
             yield from _check_databases(config)
+            if has_served(config):
+                yield from _check_accounts(config, find_unlisted_stopped)
     else:
         yield from _check_servers(config)
     for message in check_drift(config, nodes):
@@ -419,6 +427,7 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
 def _check_deployment(config: ClusterConfig) -> Iterator[CheckResult]:
     nodes = describe_nodes(config.folder)
     yield from _check_nodes(nodes, "read the nodes' logs with journalctl, `docker compose logs` or `kubectl logs`")
+    yield from _check_accounts(config, find_unlisted_running)
     yield from _check_second_approver(config, nodes)
 
 
@@ -430,6 +439,36 @@ def _check_nodes(nodes: Nodes, advice: str = "run `cluster status` for details")
     else:
         yield CheckResult("nodes", "ok", summarize(nodes))
     yield from (CheckResult("nodes", "fail", warning) for warning in list_warnings(nodes))
+
+
+def _check_accounts(
+    config: ClusterConfig, find: Callable[[ClusterConfig], list[UnlistedAccount]]
+) -> Iterator[CheckResult]:
+    try:
+        unlisted = find(config)
+    except (ClientError, DatabaseError) as error:
+        yield CheckResult("accounts", "warn", "the accounts were not compared with the registry", str(error))
+        return
+    for account in unlisted:
+        yield CheckResult("accounts", "warn", escape_unprintable(str(account)), _advise_listing(config, account))
+
+
+def _advise_listing(config: ClusterConfig, account: UnlistedAccount) -> str:
+    name, bank, user = account
+    ask = f"ask {bank} why it has this account"
+    if not is_user_name(name):  # The bank chose this text, so it must not become a part of a command.
+        return f"no user can have this name: {ask}"
+    if user and user.enrolled_by:
+        return f"{name} was enrolled by {user.enrolled_by}, and cannot have an account elsewhere: {ask}"
+    if user:
+        remedy = f"run `cluster user set {name} --account {bank}` while the cluster is up"
+    else:  # `cluster user add` refuses to give an existing account to a new user.
+        entry = json.dumps({"name": name, "role": "customer", "password_hash": "HASH", "accounts": {bank: "0"}})
+        remedy = (
+            f"add `{entry}` to {config.users.name}, with a HASH from `cluster user hash-password`,"
+            " and run `cluster apply`"
+        )
+    return f"{ask}; if it is genuine, {remedy}, which lists the account and keeps its money"
 
 
 def _check_servers(config: ClusterConfig) -> Iterator[CheckResult]:

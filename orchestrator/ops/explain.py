@@ -351,7 +351,8 @@ def _is_unasked(trace: PaymentTrace, banks: Sequence[BankTrace]) -> bool:
     # A revocation also declines a charge whose votes are on their way, which only the banks' records show.
     has_record = any(each.key.epoch == trace.epoch for bank in banks for each in bank.transactions)
     has_vote = trace.payer_voted_at_us or trace.payee_voted_at_us
-    return trace.payment.reason in _GATEWAY_RULES and not (has_vote or has_record)
+    reasons = {*_GATEWAY_RULES, Reason.PAYER_ACCOUNT_NOT_FOUND, Reason.PAYEE_ACCOUNT_NOT_FOUND}
+    return trace.payment.reason in reasons and not (has_vote or has_record)
 
 
 def describe_transaction(trace: PaymentTrace) -> list[str]:
@@ -496,8 +497,8 @@ def _explain_decline(payment: payment_pb2.Payment) -> str:
     explanations: dict[int, str] = {
         Reason.BANK_UNAVAILABLE: "the gateway did not receive every bank's vote before the deadline",
         Reason.INSUFFICIENT_FUNDS: f"{banks[0]} found less than {amount} available on {payment.payer_account}",
-        Reason.PAYER_ACCOUNT_NOT_FOUND: f"{banks[0]} has no account {payment.payer_account}",
-        Reason.PAYEE_ACCOUNT_NOT_FOUND: f"{banks[-1]} has no account {payment.payee_account}",
+        Reason.PAYER_ACCOUNT_NOT_FOUND: f"the registry or {banks[0]} has no account {payment.payer_account}",
+        Reason.PAYEE_ACCOUNT_NOT_FOUND: f"the registry or {banks[-1]} has no account {payment.payee_account}",
         Reason.CURRENCY_MISMATCH: f"the currency of one of the accounts is not {payment.currency}",
         Reason.BALANCE_LIMIT_EXCEEDED: "a balance would have exceeded the maximum",
         Reason.ABORTED_BY_BANK: (

@@ -188,8 +188,8 @@ def test_a_decline_has_no_posting_and_a_replay_has_no_phases(clients, receiver):
     with current_span() as later:
         clients[0].pay(PAYER, PAYEE, "1.00", "INR")
     receiver.find(later)
-    *phases, (_, _, request) = receiver.find(declined, 3)
-    assert [each[:2] for each in phases] == [("HDFC", "prepare"), ("gateway", "decide")]
+    *phases, (_, _, request) = receiver.find(declined, 2)
+    assert [each[:2] for each in phases] == [("gateway", "decide")]
     assert attributes(request)["interbank.reason"] == "payee_account_not_found"
     [(_, _, request)] = receiver.find(replayed, 1)
     assert attributes(request)["interbank.replayed"]

@@ -573,7 +573,7 @@ class _PayeeKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enum
     PAYEE_KIND_MERCHANT: _PayeeKind.ValueType  # 2
     """The owner is a merchant that the operator has registered."""
     PAYEE_KIND_UNLISTED: _PayeeKind.ValueType  # 3
-    """The registry does not list the account. It is probably mistyped, but it may exist in a bank's own ledger."""
+    """The registry does not list the account. It is probably mistyped, and a payment to it is declined."""
 
 class PayeeKind(_PayeeKind, metaclass=_PayeeKindEnumTypeWrapper):
     """The kind of owner that an account has."""
@@ -584,7 +584,7 @@ PAYEE_KIND_PERSON: PayeeKind.ValueType  # 1
 PAYEE_KIND_MERCHANT: PayeeKind.ValueType  # 2
 """The owner is a merchant that the operator has registered."""
 PAYEE_KIND_UNLISTED: PayeeKind.ValueType  # 3
-"""The registry does not list the account. It is probably mistyped, but it may exist in a bank's own ledger."""
+"""The registry does not list the account. It is probably mistyped, and a payment to it is declined."""
 Global___PayeeKind: typing_extensions.TypeAlias = PayeeKind
 
 @typing.final

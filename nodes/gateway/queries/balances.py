@@ -21,8 +21,6 @@ from nodes.rpc.errors import (
 )
 
 _SHARE_OF_DEADLINE = 0.8
-_HISTORY_MAX = 500
-"""The most decisions to search for an unregistered account. Payments are delayed while the search runs."""
 
 
 async def read_accounts(
@@ -45,7 +43,9 @@ async def read_accounts(
     bank, banks = fold_bank(bank), engine.banks
     if bank and not banks.is_allowed(bank):
         raise rejection_error(BankUnknown(bank, "bank"))
-    asked = await engine.query(partial(_select_banks, user, bank))
+    # No other bank is asked, because it could invent an account and would learn that the user is active.
+    listed = await engine.query(partial(list_banks_of, user))
+    asked = listed & {bank} if bank else listed
     connections = [connection for connection in banks.sorted_connections() if connection.name in asked]
     unregistered = banks.unregistered() & asked
     responses, errors = await fan_out(connections, get_balances)
@@ -62,27 +62,3 @@ async def list_banks_of(user: str, state: GatewayState) -> set[str]:
     """Return the banks at which the registry lists an account of ``user``. Call it in a query."""
     record = (await state.store.registry.load_users([user])).get(user)
     return {account.bank for account in record.accounts} if record else set()
-
-
-async def _select_banks(user: str, bank: str, state: GatewayState) -> set[str]:
-    """Return the banks to ask for the user's balance.
-
-    No other bank is asked, because it could invent an account and would learn that the user is active.
-    """
-    listed = await list_banks_of(user, state)
-    if not bank:
-        return listed
-    if bank in listed:
-        return {bank}
-    # If a bank enrolled this user, an account with the same name at another bank belongs to someone else.
-    if user in state.coordinator.enrolled:
-        return set()
-    # The registry may lack an account of release 1.0, or one that an institution has linked in its own ledger.
-    for decision in await state.store.history(user, state.coordinator.last_sequence + 1, _HISTORY_MAX):
-        paid = decision.transaction
-        if decision.is_committed and (user, bank) in (
-            (paid.payer, paid.payer_bank),
-            (paid.payee, paid.payee_bank),
-        ):
-            return {bank}
-    return set()

@@ -25,10 +25,9 @@ async def describe_accounts(
 
     def describe(name: str, bank: str) -> AccountDetails:
         bic = banks[bank].bic if bank in banks else ""
-        if (user := users.get(name)) is None:
+        if (user := users.get(name)) is None or (account := user.account_at(bank)) is None:
             return AccountDetails("", bic, "")
-        iban = next((account.iban for account in user.accounts if account.bank == bank), "")
-        return AccountDetails(iban, bic, user.merchant.name if user.merchant else "")
+        return AccountDetails(account.iban, bic, user.merchant.name if user.merchant else "")
 
     return {account: describe(*account.split("@")) for account in accounts}
 

@@ -50,7 +50,7 @@ class PayeeDirectory:
         users, account = await reader.load_users({payer, user}), f"{user}@{bank}"
         owner = users.get(user)
         # An account with the same user name at another bank can belong to someone else.
-        if owner is None or all(listed.bank != bank for listed in owner.accounts):
+        if owner is None or owner.account_at(bank) is None:
             self._charge(users[payer], account, _MISS_COST)
             return pb.LookUpPayeeResponse(account=account, kind=pb.PAYEE_KIND_UNLISTED)
         if owner.merchant:

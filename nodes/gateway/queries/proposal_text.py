@@ -84,7 +84,7 @@ async def describe_request(  # noqa: PLR0911 - one return for each type of reque
         case AddUserRequest():
             return await _describe_new_user(request, user, engine, currency)
         case ChangeUserRequest():
-            return _describe_user_change(request, user, currency)
+            return await _describe_user_change(request, user, engine, currency)
         case SecureUserRequest():
             return _describe_securing(request)
         case RevokeUserApiKeyRequest():
@@ -143,21 +143,25 @@ async def _describe_new_user(
     if request.invite:
         login.append(_describe_link(request))
     common = list(_describe_common_fields(request, None, currency))
-    linked = await _describe_linked_accounts(name, request.actor, engine)
+    linked = await _describe_linked_accounts(name, request, engine)
     details = [("User", name), ("Role", _ROLES[role]), *login, *linked, *common]
     return Description(f"Add the {role.name.lower()} {name}", details)
 
 
-async def _describe_linked_accounts(name: str, proposer: str, engine: PaymentEngine) -> list[_Detail]:
-    """Describe the accounts that banks with their own ledgers have already linked to the name of a new user."""
+async def _describe_linked_accounts(
+    name: str, request: AddUserRequest | ChangeUserRequest, engine: PaymentEngine
+) -> list[_Detail]:
+    """Describe the requested accounts that banks with their own ledgers have already linked to ``name``."""
+    banks = {account.bank for account in codec.accounts_from_proto(request.accounts)}
 
     async def read_linked(connection: BankConnection) -> list[Balance]:
         # Other banks do not learn the name, which they could use to make the gateway refuse the user.
-        if not (await connection.get_balances(proposer)).has_own_ledger:
+        if not (await connection.get_balances(request.actor)).has_own_ledger:
             return []
         return list((await connection.get_balances(name)).balances)
 
-    answers, errors = await fan_out(engine.banks.sorted_connections(), read_linked)
+    asked = [connection for connection in engine.banks.sorted_connections() if connection.name in banks]
+    answers, errors = await fan_out(asked, read_linked)
     details = [
         (
             "Existing account",
@@ -171,12 +175,14 @@ async def _describe_linked_accounts(name: str, proposer: str, engine: PaymentEng
     return details + [("Existing account", unknown.format(bank=bank)) for bank in errors]
 
 
-def _describe_user_change(request: ChangeUserRequest, user: User | None, currency: str) -> Description:
+async def _describe_user_change(
+    request: ChangeUserRequest, user: User | None, engine: PaymentEngine, currency: str
+) -> Description:
     if user is None:
         raise NotFound(
             f"there is no user {codec.parse_name(request.name)}: run `cluster user ls` to list the users"
         )
-    details = [("User", user.name)]
+    details = [("User", user.name), *await _describe_linked_accounts(user.name, request, engine)]
     if request.HasField("role"):
         details.append(("New role", _ROLES[codec.parse_role(request.role)]))
     if request.HasField("is_disabled"):

@@ -97,12 +97,16 @@ async def find_merchant_names(
     sellers = {}
     for record in records:
         transaction = record.transaction
-        seller = transaction.payer if transaction.kind is Kind.REFUND else transaction.payee
+        payer, payee = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
+        seller, bank = payer if transaction.kind is Kind.REFUND else payee
         if seller != user and (transaction.reference or (isinstance(record, Decision) and record.is_committed)):
-            sellers[format_transaction_id(*transaction.key)] = seller
-    users = await store.registry.load_users(set(sellers.values())) if sellers else {}
-    names = {name: found.merchant.name for name, found in users.items() if found.merchant}
-    return {transaction_id: names[seller] for transaction_id, seller in sellers.items() if seller in names}
+            sellers[format_transaction_id(*transaction.key)] = seller, bank
+    users = await store.registry.load_users({seller for seller, _ in sellers.values()})
+    return {
+        transaction_id: found.merchant.name
+        for transaction_id, (seller, bank) in sellers.items()
+        if (found := users.get(seller)) and found.merchant and found.account_at(bank)
+    }
 
 
 async def describe_requests(

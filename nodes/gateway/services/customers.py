@@ -4,7 +4,6 @@ Each change to the registry runs as a single query of the engine, so no other ch
 """
 
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 
@@ -148,7 +147,7 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
         ]
         check_subjects(users, await reader.find_subjects(bank, list(subjects.values())))
         if new := subjects.keys() - known.keys():
-            if Counter(state.coordinator.enrolled.values())[bank] + len(new) > enrolment.NAMES_MAX:
+            if await reader.count_customers(bank) + len(new) > enrolment.NAMES_MAX:
                 raise RegistryError(
                     f"{bank} cannot enrol more than {enrolment.NAMES_MAX:,} customers,"
                     " including those that it has removed"
@@ -209,15 +208,13 @@ def _require_own(bank: str, name: str, user: User | None) -> User:
 
 
 async def _require_unused(names: Collection[str], bank: str, state: GatewayState) -> None:
-    """Reject a new name if an account of that name at another bank has past or in-flight transactions."""
-    in_flight = (each.transaction for each in state.coordinator.in_flight.values())
-    pending = [each for each in in_flight if each.payer in names or each.payee in names]
+    """Reject a new name if an account of that name at another bank has past transactions."""
     for name in sorted(names):
         history = [
             each.transaction
             for each in await state.store.history(name, state.coordinator.last_sequence + 1, _HISTORY_MAX)
         ]
-        if len(history) == _HISTORY_MAX or enrolment.is_used_elsewhere(name, bank, [*history, *pending]):
+        if len(history) == _HISTORY_MAX or enrolment.is_used_elsewhere(name, bank, history):
             raise enrolment.name_taken(name)
 
 

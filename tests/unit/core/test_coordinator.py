@@ -388,7 +388,7 @@ def test_an_inquiry_about_an_older_epoch_gets_abort_while_a_newer_attempt_is_in_
 def test_an_uninvolved_bank_does_not_get_the_decision():
     gateway = Gateway()
     gateway.commit()
-    assert gateway.inquire("SBI") == []
+    assert gateway.inquire("SBI") == [decide(False)]
     assert gateway.inquire("SBI", epoch=4) == [decide(False, epoch=4)]
 
 

@@ -487,7 +487,7 @@ async def test_a_subject_is_found_at_its_own_provider_and_a_bank_lists_only_its_
     assert [await reader.find_subjects(at, ["1", "3"]) for at in ("HDFC", "staff")] == [users[:1], []]
     assert [await reader.read_customers("HDFC", after, 9) for after in ("", "b.b")] == [users[:2], users[1:2]]
     assert [user.name for user in await reader.read_users("", 9, "z")] == sorted(names)
-    assert await reader.read_enrolled() == {"b.b": "HDFC", "ba": "HDFC", "ivan": "SBI"}
+    assert [await reader.count_customers(bank) for bank in ("HDFC", "SBI", "ICICI")] == [2, 1, 0]
 
 
 async def test_the_first_hash_of_a_file_is_kept_for_each_user_and_name(gateway):

@@ -10,6 +10,7 @@ from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1 import customer_pb2 as pb
 from nodes.core import enrolment
 from nodes.core.coordinator import Request
+from nodes.core.followups import capture_of, refund_of, void_of
 from nodes.core.models import BY_OPERATOR, Consent, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.registry import check_users, new_user, reconcile, stamp, user_rows
 from nodes.core.roles import Role
@@ -246,11 +247,44 @@ async def test_a_name_with_a_history_is_free_only_for_the_bank_at_which_it_has_r
     await enrolling.enrol("ICICI", carol="1")
 
 
-async def test_a_name_to_which_a_payment_is_in_flight_at_another_bank_is_taken(enrolling):
+async def decline_reason(engine, transaction):
+    """Return the reason that the gateway records by itself, or None if it asks the banks."""
+    engine.begin([Request(transaction, Mock(), Consent("", 0, 0))])
+    stored = await engine.query(lambda state: state.store.load_decisions([transaction.key]))
+    assert stored or transaction.key in engine.coordinator.in_flight
+    return stored[transaction.key].reason if stored else None
+
+
+@pytest.mark.parametrize("name", ["alice", "dave", "nobody"], ids=["customer", "operator", "unknown"])
+async def test_no_name_is_valid_at_a_bank_that_the_registry_does_not_list_for_it(enrolling, name):
+    engine, unlisted = await connect_banks(enrolling), f"{name}@HDFC"
+    for kind, other in (
+        (Kind.PAYMENT, "alice@ICICI"),
+        (Kind.AUTHORIZATION, "alice@ICICI"),
+        (Kind.WITHDRAWAL, "@HDFC"),
+    ):
+        assert await decline_reason(engine, payment(unlisted, other, kind=kind)) is Reason.PAYER_ACCOUNT_NOT_FOUND
+    for kind, other in (Kind.PAYMENT, "alice@ICICI"), (Kind.AUTHORIZATION, "alice@ICICI"), (Kind.DEPOSIT, "@HDFC"):
+        assert await decline_reason(engine, payment(other, unlisted, kind=kind)) is Reason.PAYEE_ACCOUNT_NOT_FOUND
+
+
+async def test_earlier_transactions_of_an_unlisted_account_are_replayed_and_released_but_move_no_more_money(
+    enrolling,
+):
+    paid = payment("alice@ICICI", "cafe@HDFC")
+    reserved = payment("alice@ICICI", "cafe@HDFC", kind=Kind.AUTHORIZATION, expires_at_us=2**60)
+    decisions = [
+        Decision(n, 1, old, Outcome.COMMITTED, Reason.NONE, 5, 6) for n, old in enumerate([paid, reserved], 1)
+    ]
+    await store_decisions(enrolling.administered.store, decisions)
+    await enrolling.start()
     engine = await connect_banks(enrolling)
-    engine.begin([Request(payment("alice@ICICI", "carol@ICICI"), Mock())])
-    with pytest.raises(FailedPrecondition, match="carol is taken"):
-        await enrolling.enrol("HDFC", carol="1")
+    assert (await engine.pay(paid, Consent("", 0, 0))).decision == decisions[0]
+    refund = refund_of(paid, uuid4().bytes, amount_minor=1, memo="")
+    capture = capture_of(reserved, uuid4().bytes, amount_minor=1, memo="")
+    assert await decline_reason(engine, refund) is Reason.PAYER_ACCOUNT_NOT_FOUND
+    assert await decline_reason(engine, capture) is Reason.PAYEE_ACCOUNT_NOT_FOUND
+    assert await decline_reason(engine, void_of(reserved, uuid4().bytes, BY_OPERATOR, "")) is None
 
 
 @pytest.mark.parametrize("has_failed_over", [False, True])
@@ -269,9 +303,7 @@ async def test_an_enrolled_name_neither_pays_nor_receives_nor_shows_a_balance_at
         (payment("alice@ICICI", "carol@ICICI"), Reason.PAYEE_ACCOUNT_NOT_FOUND),
         (payment("@ICICI", "carol@ICICI", **deposit), Reason.PAYEE_ACCOUNT_NOT_FOUND),
     ]:
-        engine.begin([Request(transaction, Mock(), Consent("", 0, 0))])
-        stored = await engine.query(lambda state, key=transaction.key: state.store.load_decisions([key]))
-        assert [each.reason for each in stored.values()] == [reason]
+        assert await decline_reason(engine, transaction) is reason
     [accounts], _ = await read_accounts(engine, "carol", "")
     assert [each.account for each in accounts.balances] == ["carol@HDFC"]
     with pytest.raises(NotFound):
@@ -304,7 +336,7 @@ async def test_a_restore_takes_back_a_name_that_a_bank_enrolled_while_the_gatewa
     await carry_over_users(gateway.store, logged)
     await enrolling.start()
     assert (await gateway.store.registry.load_users(["frank"]))["frank"].password_digest == frank.password_digest
-    assert "frank" not in gateway.engine.coordinator.enrolled
+    assert await gateway.store.registry.count_customers("HDFC") == 0
     assert "HDFC" not in await gateway.store.registry.count_pending()
     with pytest.raises(Unauthenticated, match="user"):
         await enrolling.log_in("HDFC", "1")

@@ -1,10 +1,10 @@
 """What a payer learns about the owner of an account, and how quickly."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from interbank.v1 import payment_pb2 as pb
+from nodes.core.registry import Merchant, User, UserAccount
+from nodes.core.roles import Role
 from nodes.gateway.queries.payees import PayeeDirectory, shorten_name
 from nodes.rpc.errors import InvalidArgument, NotFound, ResourceExhausted
 
@@ -17,9 +17,10 @@ class Campus:
         self._directory = PayeeDirectory(lambda: self.now_s)
 
     async def load_users(self, names):
-        accounts, merchants = [SimpleNamespace(bank="UNI")], {"stall": SimpleNamespace(name="Café Campus")}
+        accounts, merchants = (UserAccount("UNI"),), {"stall": Merchant("Café Campus")}
         return {
-            name: SimpleNamespace(name=name, accounts=accounts, merchant=merchants.get(name)) for name in names
+            name: User(name, Role.CUSTOMER, "", "", accounts=accounts, merchant=merchants.get(name))
+            for name in names
         }
 
     async def load_display_names(self, names):

@@ -215,11 +215,11 @@ async def test_a_bank_without_an_account_of_the_user_is_neither_asked_nor_believ
     assert (gateway.banks["ICICI"].asked, gateway.banks["SBI"].asked) == (0, 0)
 
 
-async def test_a_used_account_that_the_registry_lacks_is_shown_if_its_bank_is_named(service, gateway):
+async def test_a_used_account_that_the_registry_lacks_is_not_shown(service, gateway):
     await gateway.register("alice", "HDFC")
     gateway.banks["ICICI"].balances = [pb.Balance(account="alice@ICICI")]
-    response = await service.GetBalance(pb.GetBalanceRequest(bank="ICICI"), NO_DEADLINE)
-    assert list(response.balances) == gateway.banks["ICICI"].balances
+    with pytest.raises(NotFound):
+        await service.GetBalance(pb.GetBalanceRequest(bank="ICICI"), NO_DEADLINE)
 
 
 # -- PayMany ----------------------------------------------------------------------

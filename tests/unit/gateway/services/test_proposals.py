@@ -185,11 +185,15 @@ async def test_a_proposal_ends_when_its_user_is_no_longer_as_described(desk, cha
     assert ("has secured this account" in str(await reset())) == (change == "secure")
 
 
-async def test_the_approver_of_a_new_user_sees_the_money_that_an_own_ledger_holds_for_that_name(desk):
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [("AddUser", {"name": "frank", "role": Role.CUSTOMER, "invite": True}), ("ChangeUser", {"name": "eve"})],
+)
+async def test_the_approver_of_a_new_account_sees_the_money_that_an_own_ledger_holds_in_it(desk, method, fields):
     banks = desk.gateway.engine.banks.connections
     banks["HDFC"].has_own_ledger, banks["ICICI"].error = True, ConnectionError("down")
     banks["HDFC"].balances = [{"account": "frank@HDFC", "available_minor": 5_000_000, "currency": "INR"}]
-    proposal = await desk.propose("AddUser", name="frank", role=Role.CUSTOMER, invite=True, **AS_DAVE)
+    proposal = await desk.propose(method, accounts=[{"bank": "HDFC"}, {"bank": "ICICI"}], **fields, **AS_DAVE)
     held, unknown = (detail.text for detail in proposal.details if detail.label == "Existing account")
     assert "₹50,000.00 that HDFC already holds" in held
     assert unknown.startswith("ICICI is not responding")
@@ -377,6 +381,7 @@ async def create_revocable(desk, method):
     if method == "RevokeUserMandate":
         switch = Switch(desk.enrolling)
         await desk.gateway.change("bob", merchant={"name": "Shop"})
+        await desk.gateway.change("alice", accounts=[{"bank": "HDFC"}])
         await switch.connect()
         return {"mandate_id": await switch.grant()}
     return {}

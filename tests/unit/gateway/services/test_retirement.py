@@ -24,6 +24,8 @@ from tests.support.registry import banks_request
 async def gateway(enrolling):
     """Return a gateway with two connected banks, whose accounts are empty."""
     gateway = enrolling.administered
+    await gateway.add("erin", accounts=[{"bank": bank} for bank in BANKS])
+    await gateway.add("bob", accounts=[{"bank": bank} for bank in BANKS])
     gateway.engine.divergence.may_lack_records = lambda _: False
     gateway.engine.coordinator.opening.clear()
     for bank in BANKS:
@@ -35,7 +37,7 @@ async def gateway(enrolling):
 
 
 def transfer(payer_bank="HDFC", payee_bank="ICICI", **fields):
-    return Transaction(uuid4().bytes, "alice", payer_bank, "bob", payee_bank, 100, "INR", "", **fields)
+    return Transaction(uuid4().bytes, "erin", payer_bank, "bob", payee_bank, 100, "INR", "", **fields)
 
 
 async def begin(gateway, transaction):
@@ -132,4 +134,4 @@ async def test_retiring_a_bank_erases_the_display_names_of_users_who_have_no_oth
     await gateway.change("alice", display_name="Alice Leaves")
     await gateway.change("dave", display_name="Dave Stays")
     assert await retire(gateway, "ICICI") == []
-    assert [user.display_name for user in (await gateway.users()).values()] == ["", "Dave Stays"]
+    assert [user.display_name for user in (await gateway.users()).values()] == ["", "", "Dave Stays", ""]

@@ -115,6 +115,7 @@ def test_a_history_needs_three_customers(tmp_path):
 def test_without_payments_only_the_payees_accounts_are_opened(tmp_path):
     write_declarations(tmp_path, OPENINGS)
     assert preload(tmp_path, "--payees=3").exit_code == 0
-    assert not (tmp_path / "state" / "gateway.db").exists()
+    with open_store(tmp_path / "state" / "gateway.db") as store:
+        assert complete(store.registry.read_holders("SBI", "", 9)) == ["payee-0", "payee-1", "payee-2"]
     with open_store(tmp_path / "state" / "SBI.db") as store:
         assert complete(store.count_customers()) == 3

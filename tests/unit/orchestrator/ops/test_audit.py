@@ -56,8 +56,8 @@ def test_auditing_a_stopped_cluster_as_running_suggests_auditing_its_files(confi
 
 def test_no_node_starts_while_its_database_is_audited(config, monkeypatch):
     lock = config.folder.state / "up.lock"
-    monkeypatch.setattr(audit, "audit_files", lambda *_: is_held(lock))
-    assert audit.audit_stopped(config, {}, config.folder.outbox)
+    monkeypatch.setattr(audit, "audit_files", lambda *_: AuditReport([], {}, int(is_held(lock)), 0, 0, []))
+    assert audit.audit_stopped(config, {}, config.folder.outbox).decisions
     assert not is_held(lock)
 
 

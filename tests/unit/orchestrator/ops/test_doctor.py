@@ -11,6 +11,7 @@ import apsw
 import pytest
 from click.testing import CliRunner
 
+from nodes.audit.unlisted import UnlistedAccount
 from nodes.security.passwords import hash_password
 from orchestrator.cli.monitoring import doctor
 from orchestrator.config.cluster_yaml import load_config
@@ -193,9 +194,18 @@ def test_json_has_every_result(folder):
     assert len(shown["checks"]) == len(list(run_checks(folder)))
 
 
+def test_an_account_name_that_a_bank_chose_cannot_put_a_command_into_the_advice(folder, monkeypatch):
+    nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
+    monkeypatch.setattr(checks, "describe_nodes", lambda _: nodes)
+    monkeypatch.setattr(checks, "find_unlisted_running", lambda _: [UnlistedAccount("\x1b; reboot", "SBI", None)])
+    [result] = problems(folder)
+    assert (result.detail.isprintable(), "reboot" in result.advice) == (True, False)
+
+
 def test_whatever_fails_the_status_fails_the_doctor(folder, monkeypatch):
     nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
     monkeypatch.setattr(checks, "describe_nodes", lambda _: nodes)
+    monkeypatch.setattr(checks, "find_unlisted_running", lambda _: [])
     assert problems(folder) == []
     nodes[0].counters.update(balance_check="FAILED: HDFC and SBI differ", balance_check_failed=True)
     [result] = problems(folder)

@@ -459,7 +459,17 @@ def test_opening_balances_that_do_not_cover_the_payments_are_refused(cluster):
         r"6\.00 INR from alice@HDFC to bob@ICICI, was committed, but HDFC declines it now \(insufficient funds"
     )
     assert_refused(cluster, message, opening={**OPENING, "alice": 500})
-    assert_refused(cluster, "payer account not found", opening={"bob": OPENING_MINOR})
+    assert_refused(cluster, message, opening={"bob": OPENING_MINOR})
+
+
+def test_an_account_that_the_registry_does_not_list_gets_its_money_back(cluster, tmp_path):
+    open_accounts(cluster, cafe=0)
+    again = InProcessCluster(tmp_path)
+    again.submit(Transaction(b"c" * 16, "alice", "ICICI", "cafe", "HDFC", 7, "INR", ""))
+    again.stop()
+    lose(cluster)
+    assert "cafe@HDFC" in recover(cluster).next_steps("HDFC")[0]
+    assert (read_accounts(cluster)["cafe"], findings(cluster)) == ((7, 0), [])
 
 
 @pytest.mark.parametrize("bank", ["HDFC", "SBI"])
