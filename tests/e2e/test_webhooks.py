@@ -152,19 +152,6 @@ def test_a_failing_event_waits_as_asked_without_holding_up_others_and_can_be_ret
     assert bob.call("GET", f"/v1/webhook_attempts?cursor={page['next_cursor']}")["data"] == [failed]
 
 
-def test_a_slow_endpoint_gets_64_requests_at_a_time_and_holds_up_no_other(bob, pay, receiver, tmp_path):
-    with webhooks.receiving(tmp_path / "slow") as slow:
-        released = threading.Event()
-        slow.respond = lambda _: (released.wait(60), (200, {}))[1]
-        slow_endpoint, endpoint = bob.register(slow.url), bob.register(receiver.url)
-        ids = [pay() for _ in range(70)]
-        await_payments(endpoint, receiver.file, ids)
-        wait_until(lambda: len(slow.requests()) >= 64, "the slow endpoint is busy")
-        assert (bob.attempts(slow_endpoint, 0), len(slow.requests())) == ([], 64)
-        released.set()
-        await_payments(slow_endpoint, slow.file, ids)
-
-
 def test_410_disables_an_endpoint_which_catches_up_once_it_is_enabled(bob, pay, receiver):
     receiver.respond = lambda request: (410 if request["path"] == "/old" else 200, {})
     endpoint = bob.register(f"{receiver.url}/old")

@@ -1,19 +1,23 @@
 """The schedule of retries, signatures, and what an attempt waits for."""
 
 import asyncio
+import threading
 import time
 from collections import Counter
 from contextlib import aclosing, nullcontext
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from interbank import Unavailable
+from interbank.v1 import feed_pb2, payment_pb2
 from interbank.v1.webhook_pb2 import CheckEndpointResponse, Grant
+from nodes.common.clock import clock as process_clock
 from nodes.common.tasks import cancel_all
 from nodes.http_api import webhook_sender
-from nodes.http_api.webhook_client import Reply
+from nodes.http_api.webhook_client import Reply, WebhookClient
 from nodes.http_api.webhook_sender import (
     new_delivery,
     new_secret,
@@ -23,8 +27,10 @@ from nodes.http_api.webhook_sender import (
 )
 from nodes.http_api.webhook_slots import REQUESTS_PER_USER, RequestSlots
 from nodes.storage.webhooks import Endpoint, WebhookStore
+from tests.support.http_api import verified
 from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import run_ready_tasks, until
+from tests.support.webhooks import receiving
 
 HOUR_S = 3600
 
@@ -145,3 +151,139 @@ async def test_queued_events_are_not_sent_once_the_gateway_withdraws_the_grant(b
     backlog.answer.set()
     await until(lambda: not [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "_attempt"])
     assert len(backlog.sent) == REQUESTS_PER_USER + 1
+
+
+class FeedGateway:
+    """A gateway that confirms every grant, and whose feed has one event for each call of `pay`."""
+
+    def __init__(self):
+        self.events = []
+
+    def pay(self):
+        """Add an event, and return its ID."""
+        cursor = str(len(self.events) + 1)
+        payment = payment_pb2.Payment(
+            kind="TRANSACTION_KIND_PAYMENT",
+            outcome="OUTCOME_COMMITTED",
+            direction="DIRECTION_INCOMING",
+            currency="INR",
+        )
+        self.events.append(
+            feed_pb2.Event(event_id=f"evt_{cursor}", type="payment.committed", payment=payment, cursor=cursor)
+        )
+        return self.events[-1].event_id
+
+    def connect(self):
+        return nullcontext(SimpleNamespace(feed=self, webhooks=self))
+
+    async def CheckEndpoint(self, _, **__):
+        return CheckEndpointResponse(grant=Grant(credential_digest="d"))
+
+    def WatchUserEvents(self, request):
+        async def pages(_):
+            seen = int(request.after or 0)
+            while True:
+                if events := self.events[seen:]:
+                    seen += len(events)
+                    yield feed_pb2.WatchUserEventsResponse(events=events, cursor=str(seen))
+                await asyncio.sleep(0.001)
+
+        return Mock(__aiter__=pages)
+
+
+@pytest.fixture
+async def store(tmp_path):
+    async with aclosing(WebhookStore(tmp_path / "api.db")) as store:
+        yield store
+
+
+async def register(store, url):
+    await store.add_endpoint(endpoint := Endpoint(f"we_{url}", "bob", url, new_secret(), "", 0))
+    return endpoint
+
+
+@pytest.mark.slow
+async def test_a_slow_endpoint_gets_64_requests_at_a_time_and_holds_up_no_other(store, tmp_path):
+    def received(endpoint, receiver):
+        return sorted(event["id"] for event in verified({"secret": endpoint.secret}, receiver.file))
+
+    # With the usual timeout, a slow machine would give up on the first requests and send others in their place.
+    gateway, client, released = FeedGateway(), WebhookClient(["127.0.0.0/8"], HOUR_S), threading.Event()
+    with receiving(tmp_path / "slow") as slow, receiving(tmp_path / "fast") as fast:
+        slow.respond = lambda _: (released.wait(), (200, {}))[1]
+        slow_endpoint, fast_endpoint = await register(store, slow.url), await register(store, fast.url)
+        async with aclosing(client), aclosing(webhook_sender.Sender(store, gateway, client, Mock())):
+            try:
+                ids = [gateway.pay() for _ in range(70)]
+                await until(lambda: len(slow.requests()) >= 64)
+                ids.append(gateway.pay())
+                await until(lambda: len(fast.requests()) >= len(ids))
+                assert received(fast_endpoint, fast) == sorted(ids)
+                assert len(slow.requests()) == 64
+                assert not await store.attempts("bob", 1, endpoint_id=slow_endpoint.id)
+            finally:
+                released.set()
+            await until(lambda: len(slow.requests()) >= len(ids))
+            assert received(slow_endpoint, slow) == sorted(ids)
+
+
+@pytest.fixture
+async def shop(store, clock, monkeypatch):
+    """Return an endpoint with one event, and a function that lets a new sender make the attempt that is due."""
+    monkeypatch.setattr(process_clock, "now_s", clock)
+    gateway, endpoint = FeedGateway(), await register(store, "https://shop.example")
+    gateway.pay()
+
+    async def attempt(at_s, reply):
+        """Return the body and the headers that the shop receives, and the attempt as the shop's log shows it."""
+
+        async def post(*_):
+            clock.now_s += 2
+            return reply
+
+        clock.now_s, client = at_s, Mock(post=AsyncMock(side_effect=post))
+        earlier = await store.attempts("bob", 1)
+        async with aclosing(webhook_sender.Sender(store, gateway, client, Mock())):
+            await until(lambda: client.post.called)
+            while (newest := await store.attempts("bob", 1)) == earlier:
+                await run_ready_tasks()
+        _, headers, body, _ = client.post.call_args.args
+        return SimpleNamespace(request=(body, headers), logged=newest[0])
+
+    return SimpleNamespace(endpoint=endpoint, attempt=attempt)
+
+
+async def test_a_shop_accepts_the_signature_of_a_retry_an_hour_later(shop):
+    await shop.attempt(time.time() - HOUR_S, Reply(503))
+    retry = await shop.attempt(time.time(), Reply(204))
+    assert Webhook(shop.endpoint.secret).verify(*retry.request)["id"] == "evt_1"
+
+
+async def test_retries_slow_down_with_the_age_of_the_event_and_end_after_three_days(shop, store):
+    for age_s, delay_s in (0, 5), (100, 60), (HOUR_S, HOUR_S), (70 * HOUR_S, 24 * HOUR_S):
+        logged = (await shop.attempt(1000 + age_s, Reply(503))).logged
+        assert (logged.attempted_at, logged.duration_ms) == (1000 + age_s, 2000)
+        assert delay_s <= logged.next_attempt_at - (logged.attempted_at + 2) <= 1.1 * delay_s
+    await shop.attempt(logged.next_attempt_at, Reply(503))
+    assert not await store.pending(shop.endpoint.id, 1)
+
+
+@pytest.mark.parametrize("status", [200, 299, 300, 302, 404, 410, 500, None])
+async def test_only_a_2xx_status_ends_a_delivery_and_only_410_disables_the_endpoint(shop, store, status):
+    logged = (await shop.attempt(1000, Reply(status))).logged
+    assert bool(logged.error) == bool(await store.pending(shop.endpoint.id, 1)) == (status not in (200, 299))
+    assert bool((await store.endpoint(shop.endpoint.id)).disabled_reason) == (status == 410)
+
+
+@pytest.mark.parametrize(("age_s", "is_kept"), [(7 * 24 * HOUR_S - 60, True), (7 * 24 * HOUR_S + 60, False)])
+async def test_the_log_keeps_an_attempt_for_seven_days(shop, store, clock, monkeypatch, age_s, is_kept):
+    async def prune_and_tell(before):
+        await prune(before)
+        pruned.set()
+
+    await shop.attempt(1000, Reply(204))
+    clock.now_s, prune, pruned = 1000 + age_s, store.prune, asyncio.Event()
+    monkeypatch.setattr(store, "prune", prune_and_tell)
+    async with aclosing(webhook_sender.Sender(store, FeedGateway(), Mock(), Mock())):
+        await until(pruned.is_set)
+    assert bool(await store.attempts("bob", 1)) == is_kept
