@@ -334,6 +334,49 @@ def test_a_poster_has_the_link_of_the_chosen_account_and_of_no_missing_account(c
     assert visit("shop").get("/account/receive/poster", bank="ICICI").status == 404
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_stall_gets_a_code_for_a_frozen_account_but_not_for_a_closed_one(cluster):
+    name = add_user(cluster, "ROLE_CUSTOMER", accounts=[{"bank": "HDFC"}, {"bank": "ICICI"}])
+    wait_until(lambda: not any(each.is_pending for each in find_user(cluster, name).accounts), "the accounts")
+    stall = log_in(cluster, name)
+    cluster.run("account", "close", f"{name}@HDFC", "--reason", "moved")
+    cluster.run("account", "freeze", f"{name}@ICICI", "--reason", "case 12")
+    assert f"{name}@ICICI" in stall.get("/account/receive").texts("h2")
+    assert stall.get("/account/receive/poster").texts(".poster code") == [f"{cluster.url}/to/{name}@ICICI"]
+    assert stall.get("/account/receive/poster", bank="HDFC").status == 404
+
+    cluster.run("account", "unfreeze", f"{name}@ICICI", "--reason", "case 12")
+    cluster.run("account", "close", f"{name}@ICICI", "--reason", "left")
+    page = stall.get("/account/receive")
+    assert (page.status, page.texts(".qr-code")) == (200, [])
+    assert stall.get("/account/receive/poster").status == 404
+
+
+def test_a_poster_can_be_printed_while_its_bank_is_unavailable(cluster, visit):
+    def lose_bank(response):
+        response.ClearField("balances")
+        response.unavailable_banks.append("HDFC")
+
+    with cluster.gateway.intercepting("payments.GetBalance", edit=lose_bank):
+        page = visit("shop").get("/account/receive/poster")
+    assert page.texts(".poster code") == [f"{cluster.url}/to/shop@HDFC"]
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_stall_lists_a_capture_but_neither_a_declined_payment_nor_a_refund(cluster, newcomer):
+    account, alice = f"{newcomer}@ICICI", cluster.alice
+    with cluster.client(newcomer) as owner:
+        captured = owner.capture(alice.authorize("alice@ICICI", account, "1", "INR").transaction_id)
+        refund = alice.refund(owner.pay(account, "alice@ICICI", "1", "INR").transaction_id)
+        declined = alice.pay("alice@ICICI", account, "900000", "INR")
+    assert (refund.outcome, declined.outcome) == ("committed", "declined")
+    page = log_in(cluster, newcomer).get("/account/receive")
+    assert len(page.texts(".received li")) == 1
+    assert page.attribute(".received a", "href") == f"/payments/{captured.transaction_id}"
+
+
 # -- sessions -------------------------------------------------------------------
 
 

@@ -14,6 +14,7 @@ import pytest
 from google.protobuf.empty_pb2 import Empty
 from msgspec import structs
 
+from nodes.common.tasks import cancel_all
 from nodes.core.registry import DeclaredUser
 from nodes.core.roles import Role
 from nodes.gateway.access import Access
@@ -31,7 +32,7 @@ from tests.support.gateway.administered import KEY, SHELL, Administered, caller,
 from tests.support.gateway.engine import settle
 from tests.support.gateway.enrolling import CONSOLE
 from tests.support.process_clock import unconfirmed_clock
-from tests.support.timing import Clock, run_ready_tasks
+from tests.support.timing import Clock, run_ready_tasks, until
 
 ENDED = "this session has ended: log in again"
 THREADS = 2
@@ -246,13 +247,54 @@ async def test_excess_logins_are_told_busy_and_the_rest_verified_on_all_cores(
     assert hashing.running_max == THREADS
 
 
-async def test_an_address_that_fills_the_queue_does_not_keep_another_out(access, hashing, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    ("name", "host"),
+    [("eve", "10.0.0.1"), ("alice", "10.0.0.1"), ("user{}", "10.0.0.1"), ("user{}", "2001:db8::{}")],
+    ids=["another user", "the same user", "many users", "one IPv6 network"],
+)
+async def test_an_address_that_fills_the_queue_does_not_keep_another_out(
+    access, hashing, monkeypatch, name, host
+) -> None:
     monkeypatch.setattr(fair_queue, "WAITING_MAX", 4)
     hashing.go.set()
-    flood = (access.passwords.log_in("eve", "wrong", CONSOLE, host="10.0.0.1") for _ in range(20))
+    flood = (access.passwords.log_in(name.format(n), "wrong", CONSOLE, host=host.format(n)) for n in range(20))
     login = access.passwords.log_in("alice", "right", CONSOLE, host="10.0.0.2")
     *errors, result = await asyncio.gather(*flood, login, return_exceptions=True)
     assert (type(errors[-1]), result.user) == (Busy, "alice")
+
+
+async def test_a_flood_of_activations_does_not_keep_another_address_out(access, monkeypatch) -> None:
+    monkeypatch.setattr(fair_queue, "WAITING_MAX", 4)
+    monkeypatch.setattr(passwords, "validate_new_password", Mock())
+    monkeypatch.setattr(passwords, "hash_password", lambda _: "hash")
+    callers = [Mock(identity=CONSOLE.identity, host=host) for host in ["10.0.0.1"] * 20 + ["10.0.0.2"]]
+    calls = (access.passwords.hash_new(f"user{n}", "chosen", each) for n, each in enumerate(callers))
+    *flood, result = await asyncio.gather(*calls, return_exceptions=True)
+    assert (type(flood[-1]), result) == (Busy, "hash")
+
+
+async def test_guesses_count_although_their_caller_hangs_up_during_the_hashing(access, hashing) -> None:
+    hashing.go.set()
+    for _ in range(PER_USER_AND_SOURCE.burst - 1):
+        await login_error(access, "alice", "guess")
+    hashing.go.clear()
+    guess = asyncio.create_task(access.passwords.log_in("alice", "guess", caller()))
+    await until(lambda: hashing.running)
+    await cancel_all(guess)
+    hashing.go.set()
+    assert isinstance(await login_error(access, "alice", "right"), ResourceExhausted)
+
+
+async def test_guesses_from_one_client_do_not_lock_the_user_out_at_another_on_the_same_host(access) -> None:
+    for error in [Unauthenticated] * PER_USER_AND_SOURCE.burst + [ResourceExhausted]:
+        assert isinstance(await login_error(access, "alice", "guess"), error)
+    assert await access.passwords.log_in("alice", "alice123", caller(OTHER))
+
+
+async def test_a_stored_hash_that_the_users_record_does_not_identify_lets_nobody_in(gateway, access) -> None:
+    swapped = {"alice": (await gateway.store.registry.load_passwords(["eve"]))["eve"]}
+    with patch.object(gateway.store.registry, "load_passwords", return_value=swapped):
+        assert isinstance(await login_error(access, "alice", "eve123"), Unauthenticated)
 
 
 async def test_a_crowd_at_one_address_logs_in_although_every_fifth_password_is_mistyped(gateway, hashing) -> None:

@@ -10,6 +10,7 @@ from msgspec import json, to_builtins
 from nodes.bank.batch import load_state
 from nodes.bank.roll_forward import roll_forward
 from nodes.core.coordinator import Request
+from nodes.core.hash_chain import ChainHead
 from nodes.core.models import BY_OPERATOR, THE_BANK, AttemptKey, Consent, Kind, Transaction
 from nodes.core.settlement import Clearing, clearing_of
 from nodes.gateway.banks.handshake import DivergenceCheck
@@ -92,7 +93,11 @@ def test_the_new_head_is_durable_even_if_no_checkpoint_is_due(cluster):
         ({"clearing": {"INR": Clearing(2500, {})}}, "ICICI 0.00 instead of -0.07 INR"),
         ({"clearing": {"INR": Clearing(2500, {"ICICI": -7, "AXIS": 1})}}, "AXIS 0.01 instead of 0.00 INR"),
         ({"clearing": {"INR": Clearing(2500, {"ICICI": -7}), "USD": Clearing(1, {})}}, "USD"),
+        ({"clearing": {"INR": Clearing(2500, {"ICICI": -7}), "USD": Clearing(0, {"SBI": 1})}}, "USD"),
+        ({"clearing": {"USD": Clearing(2500, {"ICICI": -7})}}, "USD"),
         ({"checkpoint": None}, "rolled forward"),
+        ({"checkpoint": ChainHead(1, 0, bytes(32))}, "rolled forward"),
+        ({"checkpoint": ChainHead(10**6, 0, bytes(32))}, "rolled forward"),
     ],
 )
 def test_a_difference_is_named_and_nothing_is_recorded(cluster, changes, difference):
@@ -122,6 +127,36 @@ def test_the_former_ledger_cannot_be_readmitted_although_its_totals_agree(cluste
     admit(cluster, rebuild(cluster))
     with pytest.raises(LedgerDiffers, match="recovery by eve"):
         admit(cluster, former)
+
+
+@pytest.mark.parametrize("rounds", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_two_banks_that_were_rebuilt_together_are_both_readmitted_and_pay_each_other(cluster, rounds):
+    banks = ["HDFC", "SBI"]
+    for _ in range(rounds):
+        for bank, ledger in [(bank, rebuild(cluster, bank)) for bank in banks]:
+            admit(cluster, ledger, bank)
+    for bank in banks:
+        cluster.gateway.coordinator.connect(bank, [], {})
+    payment = Transaction(uuid4().bytes, "alice", "HDFC", "bob", "SBI", 1, "INR", "")
+    assert cluster.submit(payment).decision.is_committed
+    cluster.stop()
+    report = cluster.audit()
+    assert (list(report.findings), [recovery.node for recovery in report.recoveries]) == ([], banks * rounds)
+
+
+def test_a_bank_waits_while_its_former_process_is_connected(cluster):
+    ledger = rebuild(cluster)
+    cluster.gateway.coordinator.connect("HDFC", [], {})
+    with pytest.raises(BankBusy):
+        admit(cluster, ledger)
+
+
+def test_a_bank_does_not_wait_for_the_transactions_of_other_banks(cluster):
+    ledger = rebuild(cluster)
+    payment = Transaction(uuid4().bytes, "alice", "ICICI", "bob", "SBI", 1, "INR", "")
+    cluster.process_batch([Begin([Request(payment, None, Consent("", 0, cluster.now_us))])])
+    admit(cluster, ledger)
+    assert [recovery.node for recovery in complete(cluster.gateway.store.recoveries())] == ["HDFC"]
 
 
 def test_a_bank_waits_until_its_transactions_are_decided(cluster):
