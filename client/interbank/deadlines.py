@@ -62,6 +62,11 @@ class Deadlines:
     """The deadline for all banks to respond to a snapshot barrier."""
 
     # A bank waits for its own ledger.
+    ledger_queue_s: float = 1.0
+    """How long a payment may wait for its accounts to be looked up and for its debit to be sent to the ledger.
+
+    The bank then votes no, because the gateway's timeout is near and a debit would probably have to be reversed.
+    """
     ledger_query_s: float = 1.5
     """The deadline for a bank's own ledger to return the balances that the gateway has requested."""
     ledger_call_s: float = 10.0

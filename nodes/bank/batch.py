@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.failpoints import failpoint
@@ -266,7 +267,8 @@ async def _apply_with_own_ledger(
     a snapshot barrier.
     """
     completions = [event for event in events if isinstance(event, Completion)]
-    (prepares, attempts), overdue = participant.records_to_load(completions), participant.overdue(now_us)
+    prepares, attempts = participant.records_to_load(completions)
+    overdue = participant.overdue(now_us, round(deadlines.ledger_queue_s * 1_000_000))
     aborts = [DecisionMessage(*attempt.key, attempt.epoch, commit=False) for attempt in attempts]
     messages = [event for event in events if isinstance(event, Received)]
     await _load(state, [*messages, Received(prepares, [], aborts, None)], now_us)

@@ -8,7 +8,7 @@ institution's ledger (see `nodes.core.transfers`):
     state    event                                 result
     =======  ====================================  =======================================================
     waiting  an account is not active, or no call  vote no
-             slot becomes free within a second
+             slot becomes free in time
     waiting  otherwise                             -> debited; the debit is added to the outbox
                                                    (`nodes.core.outbox`) and sent
     debited  the ledger applies the debit          run the checks again; if they pass, place the hold and
@@ -59,11 +59,6 @@ CALLS_MAX = 4
 """The maximum number of concurrent ``transfer`` calls and, separately, of concurrent ``accounts`` calls.
 
 When all the slots are in use, new items wait and are later sent together in one call.
-"""
-WAIT_MAX_US = 1_000_000
-"""How long an attempt may wait for its debit to be sent.
-
-After this time, the gateway's timeout is near, so a debit would probably have to be reversed.
 """
 BACKLOG_MAX = 10_000
 BACKLOG_AGE_MAX_US = 5_000_000
@@ -306,8 +301,8 @@ class OwnLedgerParticipant(Participant):
 
     # -- the end of a batch -----------------------------------------------------
 
-    def overdue(self, now_us: int) -> list[AttemptKey]:
-        """Return the attempts that have waited too long for their debit to be sent.
+    def overdue(self, now_us: int, wait_max_us: int) -> list[AttemptKey]:
+        """Return the attempts that have waited ``wait_max_us`` or longer for their debit to be sent.
 
         Pass them to `shed` after processing the batch's events.
         """
@@ -315,7 +310,7 @@ class OwnLedgerParticipant(Participant):
         return [
             waiting.hold.attempt
             for waiting in self._waiting.values()
-            if not waiting.is_debited and (is_stopped or not 0 <= now_us - waiting.since_us < WAIT_MAX_US)
+            if not waiting.is_debited and (is_stopped or not 0 <= now_us - waiting.since_us < wait_max_us)
         ]
 
     def shed(self, attempts: Sequence[AttemptKey]) -> None:

@@ -18,6 +18,8 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank
 from orchestrator.ops.status import leaders
 from tests.support.browser import assert_accessible
+from tests.support.failpoints import held_at
+from tests.support.own_ledger import wait_for_outbox
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -39,12 +41,15 @@ WITHDRAW_ALL = "UPDATE accounts SET balance = 0 WHERE user_name = 'bob'"
 def start(tmp_path, **options):
     cluster = RunningCluster(tmp_path, has_sbi=False, **options)
     cluster.set_ledger("HDFC", "example")
+    with (cluster.folder / "cluster.yaml").open("a") as config:
+        # A test may hold a node at a failpoint, and the supervisor must not replace it meanwhile.
+        config.write("liveness: {hung_after: 5m}\n")
     return cluster
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    with start(tmp_path) as cluster:
+    with start(tmp_path, is_test=True) as cluster:
         cluster.run("up")
         yield cluster
 
@@ -91,9 +96,13 @@ def begin_hold(cluster, threads):
     return client
 
 
-def assert_stopped(cluster):
+def wait_until_stopped(cluster):
     # Not the node itself: `status` shows the supervisor's last health check, which can be a second old.
     wait_until(lambda: leader(cluster).counters.get("own_ledger", {}).get("stopped"), "the node to stop")
+
+
+def assert_stopped(cluster):
+    wait_until_stopped(cluster)
     before = changes(cluster)
     assert pay(cluster, "alice@HDFC", "bob@ICICI", "1") == "bank_unavailable"
     assert changes(cluster) == before
@@ -104,6 +113,7 @@ def correct(cluster):
         cluster.run("reconcile", "HDFC", "--correct", "--reason", "test", "-o", "json", stdin="y\n").stdout
     )
     assert pay(cluster, "alice@HDFC", "bob@ICICI", "1") == "committed"
+    wait_for_outbox(cluster.folder)  # Until then, the payment is still in the suspense account.
     assert "HDFC has its own ledger: the audit checks only the transfers" in cluster.run("audit").stdout
     return result
 
@@ -116,10 +126,22 @@ def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster)
     )
     sql(cluster, BACK_UP)
     cluster.shell("bob", "pay alice@ICICI 50 from HDFC", "authorize alice@ICICI 3 from HDFC")
-    with ThreadPoolExecutor(1) as threads, begin_hold(cluster, threads):
+    wait_for_outbox(
+        cluster.folder
+    )  # A transfer in flight could deadlock with the restore, or be applied after it.
+    with (
+        cluster.client("alice") as alice,
+        ThreadPoolExecutor(1) as threads,
+        held_at(
+            ClusterFolder(cluster.folder).failpoint_file("gateway"), "gateway.decision.before-write"
+        ) as is_held,
+    ):
+        # Both banks have voted at that point, so no timeout ends the hold before the node has noticed the restore.
+        threads.submit(alice.pay, "alice@HDFC", "bob@ICICI", "7", "INR")
+        wait_until(is_held, "a hold")
+        assert changes(cluster)["@suspense"] == 3_000
         sql(cluster, f"{RESTORE}; {WITHDRAW_ALL}")
-    with suppress(ProcessLookupError, TypeError):  # The supervisor may have replaced it.
-        os.kill(cluster.nodes()["ICICI"].pid, signal.SIGCONT)
+        wait_until_stopped(cluster)
     with node(cluster) as bank:
         wait_until(lambda: not bank.list_in_doubt(), "the end of the hold")
     assert_stopped(cluster)
@@ -189,6 +211,7 @@ def test_a_node_stays_stopped_through_a_failover_and_its_successor_is_corrected(
         cluster.run("up")
         sql(cluster, BACK_UP)
         assert pay(cluster, "alice@HDFC", "bob@ICICI", "30") == "committed"
+        wait_for_outbox(cluster.folder)
         sql(cluster, RESTORE)
         wait_until(lambda: leader(cluster).counters["own_ledger"]["stopped"], "the node to stop")
         os.kill(pid := leader(cluster).pid, signal.SIGKILL)

@@ -8,6 +8,7 @@ from uuid import uuid4
 
 import pytest
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.batch import load_state
 from nodes.bank.connector import LedgerClient
@@ -90,7 +91,9 @@ def ledger():
 
 
 @pytest.fixture
-def start(tmp_path, ledger):
+def start(tmp_path, ledger, monkeypatch):
+    monkeypatch.setattr(deadlines, "ledger_queue_s", 3600)  # A slow machine must not turn a yes vote into a no.
+
     @asynccontextmanager
     async def start():
         state = await load_state(

@@ -779,7 +779,7 @@ MUTANTS = [
     Mutant("ignores the answer that the list gives", OwnLedgerParticipant, "complete", "self._use_answer(row, None)", "pass"),
     Mutant("lets a debit overtake a credit", OwnLedgerParticipant, "_take_transfers", "if is_ready and not", "if is_ready or False and not"),
     Mutant("debits however long an attempt has waited", OwnLedgerParticipant, "shed", "if self.is_waiting(attempt)", "if False"),
-    Mutant("sheds an attempt that has not waited", OwnLedgerParticipant, "overdue", "< WAIT_MAX_US", "< 1"),
+    Mutant("sheds an attempt that has not waited", OwnLedgerParticipant, "overdue", "< wait_max_us", "< 1"),
     Mutant("votes with any backlog", OwnLedgerParticipant, "is_behind", "len(self.outbox.unanswered) >= BACKLOG_MAX or ", ""),
     Mutant("votes however old the backlog is", OwnLedgerParticipant, "is_behind", " or self.backlog_age_us(now_us) >= BACKLOG_AGE_MAX_US", ""),
     Mutant("makes any number of calls", OwnLedgerParticipant, "_take_transfers", "self._calls[list] >= CALLS_MAX", "False"),

@@ -9,9 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.connector import CLEARING, SUSPENSE, UNAPPLIED, Answer
+from interbank.deadlines import scale_deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.reconciliation import reconcile
 from nodes.bank.service import BankService
+from nodes.common.clock import clock as process_clock
 from nodes.core.followups import capture_of, refund_of, void_of
 from nodes.core.models import Kind, Reason, VoteKind
 from nodes.wire.codec import keys_from_proto
@@ -36,6 +38,23 @@ async def test_a_yes_vote_follows_the_debit_and_a_commit_moves_it_on(node, ledge
     await node.pay(payment(1, "bob@COOP", "alice@COOP"))
     assert balances(ledger) == {"alice": 71, "bob": 4, CLEARING: 25}
     assert await node.reconcile() == {}
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "delay_s", "vote"), [(2, 1, VoteKind.NO), (10, 4, VoteKind.YES), (10, 5, VoteKind.NO)]
+)
+async def test_a_payment_waits_for_a_slow_ledger_for_half_of_the_payment_timeout(
+    node, ledger, monkeypatch, timeout_s, delay_s, vote
+):
+    scale_deadlines(timeout_s)
+    now_us = process_clock.now_us()
+    monkeypatch.setattr(process_clock, "now_us", lambda: now_us)
+    with ledger.lock:
+        await node.begin(paid := payment(5, "carol@SBI", "bob@COOP"))
+        now_us += delay_s * 1_000_000
+        await node.begin(payment(1))  # This batch sees the new time before the ledger can answer.
+    await until(lambda: (*paid.key, 1) in node.votes)
+    assert node.votes[*paid.key, 1].kind is vote
 
 
 async def test_a_new_stream_is_told_of_an_attempt_that_still_waits_for_the_ledger(node, ledger):
