@@ -14,6 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from queue import SimpleQueue
@@ -51,6 +52,9 @@ class LedgerClient:
     """Makes the three calls of ``connector`` and validates their results.
 
     A call that fails raises `LedgerError`. Any of the ``secrets`` that appears in an error message is masked.
+
+    With ``retry``, a read that raises an exception is repeated once in the same thread. After a restart of the
+    ledger, each thread finds out only in its next call that it has lost its connection.
     """
 
     def __init__(self, connector: Connector, secrets: Sequence[str] = ()) -> None:
@@ -78,13 +82,14 @@ class LedgerClient:
     async def complete(self, call: Call) -> Completion:
         """Make a call that the bank's state machine has requested, and return its result.
 
-        This method does not raise `LedgerError`. A failure is reported in the ``error`` of the result.
+        This method does not raise `LedgerError`. A failure is reported in the ``error`` of the result. It is
+        never retried here, because it tells the state machine that the ledger may have been restored.
         """
         try:
             if isinstance(call, Follow):
-                return Completion(call, await self.transfers(call.after))
+                return Completion(call, await self.transfers(call.after, retry=False))
             if isinstance(call, Lookup):
-                return Completion(call, await self.accounts(call.names))
+                return Completion(call, await self.accounts(call.names, retry=False))
             return Completion(call, await self.transfer(call))
         except LedgerError as error:
             return Completion(call, error=str(error))
@@ -105,9 +110,9 @@ class LedgerClient:
             await asyncio.sleep(_POLL_S)
         return await self.accounts(names, "balances")
 
-    async def accounts(self, names: Sequence[str], call: str = "accounts") -> list[Account]:
+    async def accounts(self, names: Sequence[str], call: str = "accounts", *, retry: bool = True) -> list[Account]:
         """Return the named accounts. Accounts that do not exist in the ledger are omitted."""
-        accounts = await self._call(call, list[Account], lambda: self._connector.accounts(list(names)))
+        accounts = await self._call(call, list[Account], lambda: self._connector.accounts(list(names)), retry)
         found = {each.name for each in accounts}
         if len(found) < len(accounts) or not found.issubset(names):
             raise LedgerError(
@@ -124,9 +129,9 @@ class LedgerClient:
                 )
         return accounts
 
-    async def transfers(self, after: int) -> list[Posting]:
+    async def transfers(self, after: int, *, retry: bool = True) -> list[Posting]:
         """Return a page of the transfers that the ledger has applied after the position ``after``."""
-        page = await self._call("transfers", list[Posting], lambda: self._connector.transfers(after, PAGE))
+        page = await self._call("transfers", list[Posting], lambda: self._connector.transfers(after, PAGE), retry)
         positions = [after, *(each.position for each in page), BALANCE_MAX + 1]
         if len(page) > PAGE or not all(earlier < later for earlier, later in pairwise(positions)):
             raise LedgerError(
@@ -142,16 +147,24 @@ class LedgerClient:
                 )
         return page
 
-    async def _call(self, name: str, kind: type[list[_Item]], function: Callable[[], object]) -> list[_Item]:
+    async def _call(
+        self, name: str, kind: type[list[_Item]], function: Callable[[], object], retry: bool = False
+    ) -> list[_Item]:
         inbox = self._idle.pop() if self._idle else self._start_thread(name)
         result: Future[Any] = Future()
         result.set_running_or_notify_cancel()
         (running := self._running[name]).add(result)
 
+        def invoke() -> object:
+            if retry:
+                with suppress(Exception):
+                    return function()
+            return function()
+
         def run() -> None:
             try:
                 # Through plain values, because a dataclass does not check the types of its fields.
-                outcome: object = convert(to_builtins(function()), kind)
+                outcome: object = convert(to_builtins(invoke()), kind)
             except BaseException as error:  # even sys.exit() in a connector is only a failed call
                 outcome = LedgerError(f"{name}: {_describe(error, self._secrets)}")
             running.remove(result)

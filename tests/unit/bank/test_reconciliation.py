@@ -2,7 +2,8 @@
 
 import asyncio
 import threading
-from unittest.mock import Mock
+from itertools import cycle
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 
@@ -11,10 +12,11 @@ from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.audit.checks import check_journal
 from nodes.bank import service
-from nodes.bank.connector import LedgerError
+from nodes.bank.connector import LedgerClient, LedgerError
 from nodes.bank.reconciliation import NotApproved, reconcile, wait_for_corrections
 from nodes.core import outbox
 from nodes.core.models import Reason
+from nodes.core.own_ledger import Lookup
 from nodes.rpc.errors import Unavailable
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
@@ -48,6 +50,25 @@ def delay(ledger, call):
     may_return, original = threading.Event(), getattr(ledger, call)
     setattr(ledger, call, lambda items: may_return.wait(30) and original(items))
     return may_return
+
+
+def with_lost_connections(ledger):
+    """Return a client for which the first attempt at each read fails, as it can after a restart of the ledger."""
+    connector = Mock(wraps=ledger)
+    connector.transfers.side_effect = connector.accounts.side_effect = cycle([ConnectionError, DEFAULT])
+    return LedgerClient(connector)
+
+
+async def test_a_correction_succeeds_although_the_restore_has_ended_the_connections(node, ledger):
+    await forget(node, ledger, payment(10))
+    assert (await reconcile(node.engine, with_lost_connections(ledger), correct=True)).is_corrected
+    await node.drain()
+    assert balances(ledger) == {"alice": 90, CLEARING: 10}
+
+
+@pytest.mark.parametrize("call", [outbox.Follow(0, "", 0, 0), Lookup(["alice"], [])])
+async def test_the_node_learns_of_a_lost_connection_in_its_own_calls(ledger, call):
+    assert (await with_lost_connections(ledger).complete(call)).error
 
 
 async def test_transfers_that_are_under_way_are_no_differences(node, ledger):
