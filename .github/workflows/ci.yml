@@ -22,9 +22,10 @@ jobs:
       matrix:
         python: ["3.11", "3.15"] # the oldest and the newest supported version
     # .ci/install-tools installs Debian's packages. The init process reaps the nodes that the tests kill.
+    # The tests of power cuts mount images of file systems, which requires a privileged container.
     container:
       image: python:${{ matrix.python }}-bookworm
-      options: --init
+      options: --init --privileged
     env:
       CLUSTER_PYTHON: /usr/local/bin/python3
     steps:
