@@ -5,6 +5,7 @@
 
 import json
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -41,6 +42,7 @@ def _record(command: list[str]) -> int:
         for site in _ROOT.glob(f"{environment}/lib/python3.{sys.version_info.minor}/site-packages")
     ]
     recorder = Path(__file__).with_name("coverage_recorder.py")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the hooks are removed
     try:
         for hook in hooks:
             hook.write_text(f"import sys; exec({recorder.read_text()!a}, {{'__file__': {str(recorder)!a}}})\n")
