@@ -38,7 +38,7 @@ router = APIRouter(prefix="/accounts")
 class _Search(BaseModel):
     """The query of the screen. ``q`` is a user or an account, and ``after`` a page token."""
 
-    q: Annotated[str, BeforeValidator(str.strip)] = ""
+    q: str = ""
     bank: Annotated[str, BeforeValidator(fold_bank)] = ""
     status: Literal["", "active", "frozen", "closed"] = ""
     after: str = ""

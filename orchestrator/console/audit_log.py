@@ -29,8 +29,8 @@ router = APIRouter(prefix="/audit-log")
 class _Search(BaseModel):
     """The query of the screen. ``before`` contains ``replica:token`` for each replica that has older records."""
 
-    user: Annotated[str, BeforeValidator(str.strip)] = ""
-    action: Annotated[str, BeforeValidator(lambda text: text.strip().lower())] = ""
+    user: str = ""
+    action: Annotated[str, BeforeValidator(str.lower)] = ""
     before: list[str] = []
 
 

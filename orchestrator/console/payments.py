@@ -42,7 +42,6 @@ _EXPORT_PAGE_SIZE, _EXPORT_PAGES_MAX = 500, 20
 _CSV_HEADER = "time payment_id initiator kind outcome reason payer payee amount currency end_to_end_id memo"
 _CSV_HEADER += " transaction_id original_transaction_id request_id mandate_id request_state stated_amount"
 _Number = Annotated[int, BeforeValidator(lambda text: text or 0), Field(ge=0, lt=2**63)]
-_Text = Annotated[str, BeforeValidator(str.strip)]
 
 router = APIRouter(prefix="/payments")
 
@@ -53,15 +52,15 @@ class Search(BaseModel):
     The days ``first`` and ``last`` are inclusive, and in the cluster's time zone.
     """
 
-    q: _Text = ""
+    q: str = ""
     outcome: Literal["", "committed", "declined"] = ""
     kind: Annotated[str, Field(pattern=f"^({'|'.join(KINDS.values())})?$")] = ""
     bank: Annotated[str, BeforeValidator(fold_bank)] = ""
     window: _Number = 0
     first: Day = None
     last: Day = None
-    amount: _Text = ""
-    end_to_end_id: _Text = ""
+    amount: str = ""
+    end_to_end_id: str = ""
     before: _Number = 0
 
     def query(self, **changes: object) -> str:

@@ -30,7 +30,7 @@ from orchestrator.portal.state import Console, CurrentConsole
 
 _PAGE_SIZE = 50
 
-_Name = Annotated[str, BeforeValidator(lambda text: fold_user(text.strip()))]
+_Name = Annotated[str, BeforeValidator(fold_user)]
 
 router = APIRouter(prefix="/users")
 
@@ -85,7 +85,7 @@ class _Change(BaseModel):
     @property
     def openings(self) -> dict[str, str]:
         """The opening balance, as it was typed, at each bank that has one."""
-        return {bank: text for bank, text in zip(self.bank, self.opening, strict=False) if text.strip()}
+        return {bank: text for bank, text in zip(self.bank, self.opening, strict=False) if text}
 
     def accounts(self, currency: str) -> dict[str, int]:
         """Return `openings` in minor units. Raises `InvalidArgument`."""
@@ -97,7 +97,7 @@ class _Change(BaseModel):
     def limits(self, currency: str) -> dict[str, int | None]:
         """Return both limits by field. Raises `InvalidArgument`."""
         return {
-            name: _parse_amount(f"limit {name.replace('_', ' ')}", text, currency) if text.strip() else None
+            name: _parse_amount(f"limit {name.replace('_', ' ')}", text, currency) if text else None
             for name, text in (("per_payment", self.per_payment), ("per_day", self.per_day))
         }
 
@@ -106,7 +106,7 @@ class _Change(BaseModel):
         if self.verb != "merchant":
             return None
         try:
-            return parse_merchant(self.merchant_name.strip(), self.origins.split())
+            return parse_merchant(self.merchant_name, self.origins.split())
         except ValueError as error:
             raise InvalidArgument(str(error)) from error
 
@@ -257,7 +257,7 @@ async def _translate(
             fields[f"remove_{limit}_limit"] = minor_or_none is None
             text = "none" if minor_or_none is None else format_amount(minor_or_none, currency)
             options += [f"--{limit.replace('_', '-')}", text]
-    display_name = order.display_name.strip()
+    display_name = order.display_name
     if order.verb == "display-name" or (order.verb == "add" and display_name):
         fields["display_name"] = display_name
         options += ["--display-name", display_name] if display_name else ["--no-display-name"]

@@ -89,8 +89,8 @@ class _History(BaseModel):
         return filter_to_proto({
             "kind": self.kind or None,
             "outcome": self.outcome or None,
-            "counterparty": self.counterparty.strip() or None,
-            "end_to_end_id": self.end_to_end_id.strip() or None,
+            "counterparty": self.counterparty or None,
+            "end_to_end_id": self.end_to_end_id or None,
             "request_id": self.request_id or None,
             "mandate_id": self.mandate_id or None,
             "decided_from": datetime.combine(self.first, time(), zone) if self.first else None,
@@ -213,7 +213,7 @@ async def _send(
     key, currency = order.payment_id, console.config.currency
     with console.gateway.connect() as gateway:
         if order.action == "pay":
-            accounts = f"{session.user}@{order.bank}", order.payee.strip()
+            accounts = f"{session.user}@{order.bank}", order.payee
             minor = read_amount(order.amount, currency)
             payment = PaymentOrder.create(
                 *accounts, currency=currency, amount_minor=minor, idempotency_key=key, memo=order.memo

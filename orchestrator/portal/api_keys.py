@@ -38,7 +38,7 @@ class _NewKey(BaseModel):
     def to_request(self, currency: str) -> pb.CreateApiKeyRequest:
         """Return the gateway's request. Raises `InvalidArgument`."""
         try:
-            limit_minor = read_amount(self.daily_limit, currency) if self.daily_limit.strip() else None
+            limit_minor = read_amount(self.daily_limit, currency) if self.daily_limit else None
         except ValueError as error:
             raise FormError(_("Daily limit: %(problem)s") % {"problem": error}) from error
         expires_in = timedelta(days=self.days) if self.days else None

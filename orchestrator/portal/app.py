@@ -19,6 +19,7 @@ from orchestrator.portal import (
     api_keys,
     approval,
     checkout,
+    login,
     oidc,
     passkeys,
     payment,
@@ -33,6 +34,7 @@ from orchestrator.portal.i18n import with_negotiated_locale
 from orchestrator.portal.pages import load_templates, respond_with_error
 from orchestrator.portal.problems import localize
 from orchestrator.portal.state import Console
+from orchestrator.portal.trimming import with_trimmed_fields
 
 
 class Screens(NamedTuple):
@@ -49,6 +51,7 @@ CUSTOMER_SCREENS = Screens(
         screen.router
         for screen in (
             sessions,
+            login,
             passkeys,
             oidc,
             activation,
@@ -84,6 +87,7 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
     packages = [group.package for group in groups]
     app = FastAPI(openapi_url=None, telemetry={"tracing": False})
     app.state.console, app.state.stop, app.state.templates = console, stop, load_templates(*packages)
+    app.add_middleware(with_trimmed_fields)
     app.add_middleware(with_negotiated_locale)
     # Routes are tried in order, and most requests of a new visitor are for static files.
     app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))

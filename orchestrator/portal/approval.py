@@ -47,7 +47,6 @@ from orchestrator.portal.sessions import (
     end_session,
     list_providers,
     report_activity,
-    start_session,
     wait_in,
 )
 from orchestrator.portal.state import Console, CurrentConsole
@@ -161,28 +160,6 @@ async def approve(
     return response
 
 
-@router.post("/login")
-async def log_in(
-    request: Request,
-    console: CurrentConsole,
-    link: _Link,
-    user: Annotated[str, Form()] = "",
-    password: Annotated[str, Form()] = "",
-) -> Response:
-    """Start a session that is valid only for approval pages.
-
-    The server's check of the Origin header prevents other sites from logging a browser in.
-    """
-    login = payment_pb2.LoginRequest(user=user.strip(), password=password, payment_link=link)
-    try:
-        return await start_session(request, console, login, redirect(APPROVAL_PATH + link))
-    except ClientError as error:
-        code = to_problem(error).status
-        is_busy = code == HTTPStatus.TOO_MANY_REQUESTS and error.reason != "TOO_MANY_FAILURES"
-        message = _("The service is busy. Try again in a moment") if is_busy else ""
-        return await show_login(request, console, link, code, message, user=user)
-
-
 @router.post("/logout")
 async def log_out(request: Request, console: CurrentConsole, session: CurrentSession, link: _Link) -> Response:
     """End the session, so that a different user can log in and pay."""
@@ -209,7 +186,7 @@ async def show_login(
     """Show the payment request with a login form.
 
     This page is for a visitor who is not logged in as a customer, or who must log in again to grant a mandate.
-    ``code`` is the HTTP status of a failed login, and ``error`` explains the failure if the status does not.
+    ``code`` is the HTTP status of a failed login, and ``error`` explains the failure.
     """
     try:
         checkout = await _read_checkout(request, console, link)

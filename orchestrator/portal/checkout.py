@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from urllib.parse import quote
 
 from fastapi import APIRouter, Form, Query, Request, Response
-from pydantic import BaseModel, Field, StringConstraints
+from pydantic import BaseModel, Field
 
 from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, TransactionResult, Unauthenticated
 from interbank.models import Balances, lookup_request, new_payment_id, parse_name
@@ -27,7 +27,7 @@ router = APIRouter(prefix="/account")
 
 def _minor(text: str, currency: str) -> int:
     """Return the amount in a field, or 0 if it is empty. Raises `InvalidArgument`."""
-    return read_amount(text, currency) if text.strip() else 0
+    return read_amount(text, currency) if text else 0
 
 
 def answer_with_error(request: Request, error: ClientError, payment_id: str) -> Response:
@@ -114,7 +114,7 @@ class _RequestSearch(BaseModel):
 
     user: str = ""
     after: str = ""
-    q: Annotated[str, StringConstraints(strip_whitespace=True)] = ""
+    q: str = ""
     status: Literal["", "open", "paid", "cancelled", "expired"] = ""
 
 
@@ -192,8 +192,8 @@ class NewRequest(BaseModel):
             amount_minor=_minor(self.amount, currency),
             currency=currency,
             description=self.description,
-            end_to_end_id=self.order_number.strip(),
-            payer=self.payer.strip(),
+            end_to_end_id=self.order_number,
+            payer=self.payer,
             is_manual_capture=self.capture == "manual",
         )
         message.expires_in.FromSeconds(self.expires_in_s)

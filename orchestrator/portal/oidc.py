@@ -26,14 +26,13 @@ from interbank.deadlines import deadlines
 from interbank.v1 import oidc_pb2 as pb
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S
 from nodes.rpc.context import FORWARDED_FOR_KEY
-from orchestrator.portal import approval, cookie_jar
+from orchestrator.portal import cookie_jar
 from orchestrator.portal.i18n import _
+from orchestrator.portal.login import show_failure
 from orchestrator.portal.pages import page, redirect
 from orchestrator.portal.problems import TRANSLATED
 from orchestrator.portal.sessions import (
     adopt_session,
-    describe_login_failure,
-    login_page,
     login_scope,
     source_address,
 )
@@ -64,7 +63,7 @@ async def begin(request: Request, console: CurrentConsole, provider: _Provider) 
         with console.gateway.connect() as gateway:
             begun = await gateway.oidc.BeginLogin(order, metadata=_metadata(request), timeout=deadlines.login_s)
     except ClientError as error:
-        return await _show_failure(request, console, target, error)
+        return await show_failure(request, console, target, error)
     response = redirect(begun.authorization_url)
     name = _cookie_name(provider, dict(parse_qsl(urlsplit(begun.authorization_url).query))["state"])
     cookie_jar.start_flow(request, response, name, _encode_login(begun.ticket, target), _COOKIE_LIFETIME_S)
@@ -103,7 +102,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
         with console.gateway.connect() as gateway:
             done = await gateway.oidc.CompleteLogin(order, metadata=_metadata(request), timeout=deadlines.login_s)
     except ClientError as error:
-        return await _show_failure(request, console, target, error)
+        return await show_failure(request, console, target, error)
     csrf_token = secrets.token_hex(32)
     if done.passkey_options:
         form = {"user": done.login.user, "options": done.passkey_options, "csrf_token": csrf_token}
@@ -135,14 +134,6 @@ def _decode_login(value: str) -> tuple[str, str]:
     with suppress(ValueError):
         return ticket, allowed_target(urlsafe_b64decode(f"{encoded}==").decode())
     return "", "/"
-
-
-async def _show_failure(request: Request, console: Console, target: str, error: ClientError) -> Response:
-    """Show the login again, with the reason."""
-    status, message = describe_login_failure(error)
-    if link := APPROVAL_PAGE.fullmatch(target):
-        return await approval.show_login(request, console, link[1], status, message)
-    return await login_page(request, console, target, status, message)
 
 
 def _require_audience(console: Console, provider: str) -> None:

@@ -55,7 +55,7 @@ class _Draft(BaseModel):
         """Return the validated payment. Raises `InvalidArgument`."""
         return PaymentOrder.create(
             f"{user}@{self.bank}",
-            self.payee.strip(),
+            self.payee,
             currency=currency,
             amount_minor=self.amount_minor,
             idempotency_key=payment_id,

@@ -56,7 +56,7 @@ async def create_endpoint(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_NewEndpoint, Form()]
 ) -> Response:
     """Register an endpoint, and show its secret."""
-    body = {"url": form.url.strip(), "description": form.description, "event_types": form.event_type}
+    body = {"url": form.url, "description": form.description, "event_types": form.event_type}
     return await _reveal_secret(request, console, session, form.password, "webhook_endpoints", body)
 
 

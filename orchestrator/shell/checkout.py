@@ -85,7 +85,7 @@ def _is_confirmed(asked: Checkout, command: parser.Approve, prompt: Callable[[st
     if prompt is not None and not command.is_answered:
         parts = [f"{'reserve' if asked.capture == 'manual' else 'pay'} {amount}"] if asked.amount_minor else []
         question = " and ".join(parts + (["grant this mandate"] if asked.mandate else []))
-        return prompt(f"{question[0].upper()}{question[1:]}? Type yes: ").strip().lower() == "yes"
+        return prompt(f"{question[0].upper()}{question[1:]}? Type yes: ").lower() == "yes"
     accepted = 0 if command.accepted is None else _parse_amount("accept", command.accepted, asked.currency)
     if (accepted, command.grants_mandate) == (asked.amount_minor, asked.mandate is not None):
         return True
@@ -124,7 +124,7 @@ def review_mandates(session: ShellSession, prompt: Callable[[str], str] | None) 
         click.echo("\n".join(["", notice, *render_mandates([mandate])]), err=True)
         if prompt is None:
             click.echo(f"To revoke it: mandate revoke {mandate.mandate_id}", err=True)
-        elif prompt("Revoke this mandate? Type yes: ").strip().lower() == "yes":
+        elif prompt("Revoke this mandate? Type yes: ").lower() == "yes":
             revoked = run_checkout_command(session, parser.RevokeMandate(mandate.mandate_id))
             click.echo("\n".join(revoked.lines), err=True)
 

@@ -49,7 +49,7 @@ def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], st
         report = None if command.is_dry_run else _report_path(command, is_csv=file.format == "csv")
         if report is None or prompt:
             checked = session.pay_file(file, dry_run=True, force=command.is_forced)
-            if report is None or (prompt and prompt("Pay them? Type yes: ").strip().lower() != "yes"):
+            if report is None or (prompt and prompt("Pay them? Type yes: ").lower() != "yes"):
                 return Output(["The file is valid. This run paid nothing."], summarize(checked)), OK
         return _pay(session, file, report, force=command.is_forced)
     except InvalidFile as error:

@@ -413,6 +413,11 @@ def test_a_cookie_is_refused_if_any_part_comes_from_another_cookie(cluster, visi
         assert not is_logged_in(Visitor(cluster.url, {name: ".".join([*own[:index], part, *own[index + 1 :]])}))
 
 
+def test_both_login_forms_accept_a_name_as_a_phone_types_it(cluster):
+    for at in ("", ask(cluster)[1]):
+        assert log_in(cluster, "Alice ", "alice123", at)
+
+
 def test_pages_for_customers_treat_an_operators_password_as_wrong(cluster):
     for url, path in ((cluster.console_url, "/login"), (cluster.url, f"{ask(cluster)[1]}/login")):
         right, wrong = (Visitor(url).post(path, user="dave", password=typed) for typed in ("dave123", "wrong"))

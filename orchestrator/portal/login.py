@@ -1,0 +1,53 @@
+"""The login with a password, which the login page and the approval page share."""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Request, Response
+
+from interbank import ClientError, NotFound, Rejected, Unauthenticated
+from interbank.v1.payment_pb2 import LoginRequest
+from orchestrator.portal import approval
+from orchestrator.portal.cookies import APPROVAL_PATH
+from orchestrator.portal.i18n import _
+from orchestrator.portal.pages import redirect
+from orchestrator.portal.problems import localize
+from orchestrator.portal.sessions import login_page, start_session
+from orchestrator.portal.state import Console, CurrentConsole
+from orchestrator.portal.targets import APPROVAL_PAGE, allowed_target
+
+_Field = Annotated[str, Form()]
+
+router = APIRouter()
+
+
+@router.post("/login")
+@router.post(APPROVAL_PATH + "{link}/login")
+async def log_in(request: Request, console: CurrentConsole, user: _Field = "", password: _Field = "") -> Response:
+    """Log in at the gateway. A session that starts on an approval page is valid only for approval pages.
+
+    The server's check of the Origin header prevents other sites from logging a browser in.
+    """
+    link = request.path_params.get("link", "")
+    target = APPROVAL_PATH + link if link else request.query_params.get("next", "")
+    if link and not APPROVAL_PAGE.fullmatch(target):
+        raise NotFound("this payment link is not valid")
+    login = LoginRequest(user=user, password=password, payment_link=link)
+    try:
+        return await start_session(request, console, login, redirect(allowed_target(target)))
+    except ClientError as error:
+        return await show_failure(request, console, target, error, user=user)
+
+
+async def show_failure(
+    request: Request, console: Console, target: str, error: ClientError, *, user: str = ""
+) -> Response:
+    """Show the login form for the page ``target`` again, with the reason why the login has failed.
+
+    Only the gateway's own messages are shown, because a connection error may contain an internal address.
+    """
+    problem = localize(error)
+    is_explained = isinstance(error, Rejected | Unauthenticated) or error.retry_after_s
+    message = problem.detail if is_explained else _("you cannot be logged in at the moment; try again shortly")
+    if link := APPROVAL_PAGE.fullmatch(target):
+        return await approval.show_login(request, console, link[1], problem.status, message, user=user)
+    return await login_page(request, console, target, problem.status, message, user=user)
