@@ -192,12 +192,12 @@ async def show_login(
         checkout = await _read_checkout(request, console, link)
     except NotFound:
         checkout = None
-    if checkout and checkout.status != _OPEN:
-        return _page(request, "closed", link, checkout)
     providers = [name for name in await list_providers(request, console) if name != STAFF]
     form = {"user": user, "error": error, "providers": providers}
     if checkout is None:  # A recovery may have lost a link that was paid. Only its payer can be shown that.
         return _page(request, "unknown", link, None, 404 if code == 200 else code, offers_login=True, **form)
+    if checkout.status != _OPEN:
+        return _page(request, "closed", link, checkout, code, offers_login=True, **form)
     payee = checkout.payee_account.partition("@")[0]
     working = await working_demo_users(console.gateway, console.demo_users)
     offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]

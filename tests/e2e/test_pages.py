@@ -711,6 +711,42 @@ def test_a_payer_logs_in_and_pays_once_from_the_chosen_account_however_many_tabs
     assert not [log for log in cluster.config.folder.logs.rglob("*.*") if secret in log.read_bytes()]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("capture", ["automatic", "manual"])
+def test_of_two_people_who_pay_one_code_at_once_only_the_payer_ever_sees_a_success(cluster, visit, capture):
+    request, link = ask(cluster, capture=capture)
+    pressed = {user: visit(user).get(link).form(bank="HDFC").submit() for user in ("alice", "bob")}
+    with ThreadPoolExecutor() as threads:
+        pages = dict(zip(pressed, threads.map(lambda page: page.follow(), pressed.values()), strict=True))
+    [payer] = [
+        paid.payer_account.partition("@")[0]
+        for paid in payments_for(cluster, request)
+        if paid.outcome == "committed"
+    ]
+    assert pages.pop(payer).select(".icon.green")
+    [(rival, refusal)] = pages.items()
+    anonymous = Visitor(cluster.url).get(link)
+    for page in (refusal, anonymous, *(visit(user).get(link) for user in (rival, "shop", "eve"))):
+        assert not page.select(".green, .short-reference")
+        assert "You have not paid" in page.text
+    assert anonymous.form(user=payer, password="wrong").submit().select(".notice.red")
+    for user, shown in ((rival, "closed"), (payer, "receipt")):
+        assert state(anonymous.form(user=user, password=f"{user}123").submit().follow()) == shown
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_link_shows_nobody_a_success_after_a_cancellation_a_release_or_a_full_refund(cluster, visit):
+    asked = [ask(cluster, payer="alice", capture=capture) for capture in ("automatic", "manual", "automatic")]
+    cancelled, released, refunded = (request for request, _ in asked)
+    cluster.shop.cancel_payment_request(cancelled.request_id)
+    cluster.shop.void(cluster.alice.approve(released.url, "alice@HDFC").transaction_id)
+    cluster.shop.refund(cluster.alice.approve(refunded.url, "alice@HDFC").transaction_id)
+    for visitor in (visit("alice"), visit("shop"), Visitor(cluster.url)):
+        assert [len(visitor.get(link).select(".icon:not(.green)")) for _, link in asked] == [1, 1, 1]
+
+
 def test_an_approval_with_an_unknown_outcome_waits_and_continues_under_the_same_id(cluster, visit):
     (request, link), payer = ask(cluster), visit("alice")
     form = payer.get(link).form(bank="ICICI")
@@ -896,6 +932,10 @@ def test_a_merchant_creates_one_request_with_the_terms_in_the_form(cluster, visi
 
 
 def test_a_merchant_finds_an_order_and_only_the_merchant_sees_its_metadata(cluster, visit):
+    def read_totals():
+        return [int(re.sub(r"\D", "", text)) for text in visit("shop").get("/account/sales").texts("strong")]
+
+    _, earlier_refunds, _ = read_totals()
     request, _ = ask(cluster, end_to_end_id="A-1042", idempotency_key="cart 7/b", metadata={"SECRET": HOSTILE})
     paid, shop = cluster.alice.approve(request.url, "alice@ICICI").transaction_id, visit("shop")
     refund = cluster.shop.refund(paid, "0.20", "INR", idempotency_key="return-1").transaction_id
@@ -905,8 +945,8 @@ def test_a_merchant_finds_an_order_and_only_the_merchant_sees_its_metadata(clust
     assert not shop.get("/account/requests", q="A-104").select("li code")
     assert ["SECRET" in visit(user).get(f"/payments/{paid}").text for user in ("shop", "alice")] == [True, False]
     assert shop.get(f"/payments/{paid}").follow(f".facts [href$='{refund}']").select(f"[href$='{paid}']")
-    sales, refunds, net = (int(re.sub(r"\D", "", text)) for text in shop.get("/account/sales").texts("strong"))
-    assert (refunds, net) == (20, sales - 20)
+    sales, refunds, net = read_totals()
+    assert (refunds, net) == (earlier_refunds + 20, sales - refunds)
 
 
 @pytest.mark.parametrize(("user", "path"), [("alice", "/account/api-keys"), ("dave", "/users/alice")])
