@@ -27,7 +27,7 @@ from interbank.v1 import account_pb2 as pb
 from interbank.v1.payment_pb2 import AccountStatus, TransactionKind
 from nodes.http_server.problems import to_problem
 from orchestrator.portal.pages import page, receipt
-from orchestrator.portal.sessions import CurrentSession
+from orchestrator.portal.sessions import CurrentSession, requires_role_for
 from orchestrator.portal.state import CurrentConsole
 
 _PAGE_SIZE = 50
@@ -127,7 +127,7 @@ class _Order(_Change):
     reason: str = ""
 
 
-@router.post("/{account}")
+@router.post("/{account}", dependencies=[requires_role_for("AccountService/ChangeAccount")])
 async def change_account(
     request: Request,
     console: CurrentConsole,

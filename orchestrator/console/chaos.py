@@ -20,7 +20,7 @@ from orchestrator.console.overview import show_cluster, stream_cluster
 from orchestrator.console.state import CurrentStaffConsole, StaffConsole
 from orchestrator.output.errors import CommandError
 from orchestrator.portal.pages import toast
-from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.proxy.faults import ANY, FaultKind
 from orchestrator.supervisor.control import (
@@ -54,7 +54,7 @@ async def chaos_stream(request: Request, console: CurrentStaffConsole, session: 
     return await stream_cluster(request, console, "chaos")
 
 
-@router.post("/chaos")
+@router.post("/chaos", dependencies=[requires_role_for("OperatorService/AuthorizeChaos")])
 async def act(
     request: Request,
     console: CurrentStaffConsole,

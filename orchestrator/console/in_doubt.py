@@ -25,7 +25,7 @@ from nodes.core.models import Kind
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.http_server.problems import to_problem
 from orchestrator.portal.pages import page, receipt
-from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
 from orchestrator.portal.state import Console, CurrentConsole
 
 router = APIRouter(prefix="/in-doubt")
@@ -134,7 +134,7 @@ class _Order(_Action):
     reason: str = ""
 
 
-@router.post("/{bank}/{payment_id}")
+@router.post("/{bank}/{payment_id}", dependencies=[requires_role_for("OperatorService/ResolveInDoubt")])
 async def act(
     request: Request,
     console: CurrentConsole,

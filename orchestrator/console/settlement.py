@@ -13,7 +13,7 @@ from nodes.wire.codec import positions_from_proto
 from orchestrator.console.state import CurrentStaffConsole, StaffConsole
 from orchestrator.ops.settlement import Settlement, describe_debt, report_to_json, summary_to_json
 from orchestrator.portal.pages import live, load_page, page, render, toast
-from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
 
 _INTERVAL_S = 2.0
 
@@ -101,7 +101,7 @@ async def close(console: CurrentStaffConsole, session: CurrentSession, number: N
     return load_page(f"/settlement/{number}")
 
 
-@router.post("/{number}/settle")
+@router.post("/{number}/settle", dependencies=[requires_role_for("SettlementService/SettleWindow")])
 async def settle(
     request: Request,
     console: CurrentStaffConsole,

@@ -25,7 +25,7 @@ from nodes.core.registry import Merchant
 from nodes.http_server.problems import to_problem
 from orchestrator.portal.demo_users import has_supplied_password
 from orchestrator.portal.pages import load_page, page, receipt
-from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
 from orchestrator.portal.state import Console, CurrentConsole
 
 _PAGE_SIZE = 50
@@ -194,7 +194,7 @@ class _Order(_Change):
     """Only the confirmation form asks for the name, because a proxy may log the query of the first request."""
 
 
-@router.post("/{name}")
+@router.post("/{name}", dependencies=[requires_role_for("AdminService/ChangeUser")])
 async def change_user(
     request: Request,
     console: CurrentConsole,
@@ -206,8 +206,10 @@ async def change_user(
 
     On success, a receipt replaces the form. Otherwise only the form's message is replaced.
     """
+    if not order.verb:
+        raise InvalidArgument("the form does not say what to change")
     try:
-        fields, arguments = await _translate(console, session, name, order)
+        fields, arguments = await _translate(console, name, order)
         fields |= {"name": name, "reason": order.reason, "idempotency_key": order.idempotency_key}
         report: pb.AddUserResponse | pb.SecureUserResponse | pb.ChangeUserResponse
         if order.verb == "secure":
@@ -224,8 +226,6 @@ async def change_user(
     except ClientError as error:
         problem = to_problem(error)
         return page(request, "users_answer.html.j2", problem.status, problem=problem)
-    if not order.verb:  # only now, so that the gateway has recorded a caller who may not change users
-        raise InvalidArgument("the form does not say what to change")
     user = report.user
     if user.name == session.user and not user.sessions:
         session.has_ended = True  # at once, and so that an outage does not revive it
@@ -237,9 +237,7 @@ async def change_user(
     return receipt(request, "users_receipt.html.j2", user=user, report=report, verb=order.verb, command=command)
 
 
-async def _translate(
-    console: Console, session: Session, name: str, order: _Order
-) -> tuple[dict[str, Any], list[str]]:
+async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[str, Any], list[str]]:
     """Return the fields of the request, and the arguments of `cluster user` that do the same."""
     currency, fields, options = console.config.currency, dict[str, Any](), []
     if order.verb == "invite":
@@ -265,8 +263,6 @@ async def _translate(
         fields["merchant"] = {"name": merchant.name, "origins": merchant.origins}
         options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]
     if order.verb == "enable":
-        # The gateway refuses a customer here, who could otherwise probe for a demo password.
-        await _find_user(console, session, name)
         await _refuse_demo_password(console, name)
     if order.verb in ("disable", "enable"):
         fields["is_disabled"] = order.verb == "disable"

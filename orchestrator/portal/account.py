@@ -47,7 +47,7 @@ from nodes.http_server.statements import download, read_parts
 from orchestrator.portal.amounts import read_amount
 from orchestrator.portal.pages import live, page, receipt, redirect, render
 from orchestrator.portal.problems import localize
-from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
 from orchestrator.portal.state import Console, CurrentConsole
 from orchestrator.portal.transfer import UnseenDuplicate, lead_to_confirmation, repeat_checks
 
@@ -174,7 +174,7 @@ class _Order(BaseModel):
     original_id: str = ""
 
 
-@router.post("/transactions")
+@router.post("/transactions", dependencies=[requires_role_for("PaymentService/Pay")])
 async def transact(
     request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_Order, Form()]
 ) -> Response:

@@ -13,7 +13,7 @@ from orchestrator.portal.amounts import read_amount
 from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import load_page, page, receipt
 from orchestrator.portal.problems import FormError, localize
-from orchestrator.portal.sessions import CurrentSession
+from orchestrator.portal.sessions import CurrentSession, requires_role_for
 from orchestrator.portal.state import CurrentConsole
 
 router = APIRouter(prefix="/account/api-keys")
@@ -45,7 +45,7 @@ class _NewKey(BaseModel):
         return creation_request(self.password.get_secret_value(), self.name, self.scope, limit_minor, expires_in)
 
 
-@router.post("")
+@router.post("", dependencies=[requires_role_for("ApiKeyService/CreateApiKey")])
 async def create_key(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_NewKey, Form()]
 ) -> Response:
@@ -53,8 +53,6 @@ async def create_key(
 
     After an error, only the form's message is replaced.
     """
-    # This call makes the gateway reject and log a caller who is not a customer, even if the form is invalid.
-    await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
     try:
         order = form.to_request(console.config.currency)
         created = await session.call(console, lambda gateway: gateway.api_keys.CreateApiKey, order)

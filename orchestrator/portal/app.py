@@ -108,7 +108,7 @@ async def _respond_with_error(request: Request, error: Exception) -> Response:
     if (isinstance(error, PasskeyPrompt) and is_from_script) or PASSKEY_FIELD in dict(problem.violations):
         return problem.to_response()  # static/passkeys.js reads it
     if request.url.path.startswith(APPROVAL_PATH):
-        return approval.respond_with_error(request, error)
+        return await approval.respond_with_error(request, error)
     if request.method == "POST" and request.url.path.startswith(activation.router.prefix):
         return activation.respond_with_error(request, error)
     return await respond_with_error(request, error)

@@ -24,7 +24,7 @@ import segno
 from fastapi import APIRouter, Form, Path, Request, Response
 from fastapi.responses import PlainTextResponse
 
-from interbank import ClientError, NotFound, NotStarted, PaymentView, Rejected, Unauthenticated
+from interbank import ClientError, NotFound, NotStarted, PaymentView, PermissionDenied, Rejected, Unauthenticated
 from interbank.models import Balances, describe_role, new_payment_id, require_known_outcome
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
@@ -47,6 +47,7 @@ from orchestrator.portal.sessions import (
     end_session,
     list_providers,
     report_activity,
+    requires_role_for,
     wait_in,
 )
 from orchestrator.portal.state import Console, CurrentConsole
@@ -135,7 +136,7 @@ async def activity(request: Request, console: CurrentConsole) -> Response:
         return Response(status_code=to_problem(error).status)
 
 
-@router.post("")
+@router.post("", dependencies=[requires_role_for("CheckoutService/Approve")])
 async def approve(
     request: Request,
     console: CurrentConsole,
@@ -166,11 +167,15 @@ async def log_out(request: Request, console: CurrentConsole, session: CurrentSes
     return await end_session(request, console, session, redirect(APPROVAL_PATH + link))
 
 
-def respond_with_error(request: Request, error: Exception) -> Response:
+async def respond_with_error(request: Request, error: Exception) -> Response:
     """Show an error page. It omits the error's message, which may contain an internal address."""
     code, link = to_problem(error).status, request.path_params.get("link", "")
     if code == HTTPStatus.METHOD_NOT_ALLOWED and request.url.path == APPROVAL_PATH + link:
         return Response(status_code=code, headers={"Allow": "GET, HEAD, POST"})
+    session = getattr(request.state, "session", None)
+    if isinstance(error, PermissionDenied) and session and session.role != "customer":
+        with suppress(ClientError):
+            return await show_login(request, request.app.state.console, link, code)
     if link and request.method == "POST" and code < 429:
         return redirect(APPROVAL_PATH + quote(link))  # a stale form has approved nothing; the page has a new one
     if code < 429:

@@ -19,7 +19,7 @@ from orchestrator.output.mandates import PERIODS
 from orchestrator.portal.amounts import read_amount
 from orchestrator.portal.pages import load_page, page, receipt, redirect
 from orchestrator.portal.problems import localize
-from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
 from orchestrator.portal.state import Console, CurrentConsole
 
 router = APIRouter(prefix="/account")
@@ -80,7 +80,7 @@ class _Charge(BaseModel):
     memo: str = ""
 
 
-@router.post("/mandates/{mandate_id}/charges")
+@router.post("/mandates/{mandate_id}/charges", dependencies=[requires_role_for("CheckoutService/Charge")])
 async def charge(
     request: Request,
     console: CurrentConsole,
@@ -205,7 +205,7 @@ class NewRequest(BaseModel):
         return created.payment_request
 
 
-@router.post("/requests")
+@router.post("/requests", dependencies=[requires_role_for("CheckoutService/CreatePaymentRequest")])
 async def create_request(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewRequest, Form()]
 ) -> Response:

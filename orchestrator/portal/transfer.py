@@ -12,7 +12,7 @@ from typing import Annotated
 from urllib.parse import urlencode
 from uuid import UUID
 
-from fastapi import APIRouter, Depends, Form, Query, Request, Response
+from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel
 
 from interbank import ClientError, InvalidArgument, NotFound
@@ -33,14 +33,14 @@ from orchestrator.portal.amounts import read_amount
 from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import load_page, page, redirect
 from orchestrator.portal.problems import FormError, localize
-from orchestrator.portal.sessions import CurrentSession, Session, require_customer
+from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
 from orchestrator.portal.state import Console, CurrentConsole
 
 _DUPLICATE_WINDOW_S = 600
 """For this long after a payment, the confirmation warns before the same amount goes to the same payee."""
 _DUPLICATE_CANDIDATES_MAX = 500
 
-router = APIRouter(dependencies=[Depends(require_customer)])
+router = APIRouter(dependencies=[requires_role_for("PaymentService/Pay")])
 
 
 class _Draft(BaseModel):

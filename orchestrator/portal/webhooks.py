@@ -14,7 +14,7 @@ import httpx
 from fastapi import APIRouter, Form, Path, Query, Request, Response
 from pydantic import BaseModel, SecretStr
 
-from interbank import ClientError, PermissionDenied, Unauthenticated, Unavailable
+from interbank import ClientError, Unauthenticated, Unavailable
 from interbank.models import EVENT_TYPES
 from interbank.v1 import webhook_pb2
 from nodes.http_server.problems import Problem
@@ -22,12 +22,14 @@ from orchestrator.ops.api_client import request_api
 from orchestrator.portal.i18n import _
 from orchestrator.portal.pages import load_page, page, receipt, toast
 from orchestrator.portal.problems import localize
-from orchestrator.portal.sessions import CurrentSession, Session
+from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
 from orchestrator.portal.state import Console, CurrentConsole
 
 _Id = Annotated[str, Path(pattern="^[0-9A-Za-z_-]{1,64}$")]
 
-router = APIRouter(prefix="/account/webhooks")
+router = APIRouter(
+    prefix="/account/webhooks", dependencies=[requires_role_for("WebhookService/ConfirmEndpointChange")]
+)
 
 
 # -- endpoints ------------------------------------------------------------------
@@ -86,10 +88,9 @@ async def _reveal_secret(
     context: dict[str, Any] = {"is_new": new is not None}
     try:
         await session.call(console, lambda gateway: gateway.webhooks.ConfirmEndpointChange, confirmation)
+    except Unauthenticated:
+        raise
     except ClientError as error:
-        is_for_role = isinstance(error, PermissionDenied) and session.role != "customer"
-        if is_for_role or isinstance(error, Unauthenticated):
-            raise
         problem = localize(error)
         return page(request, "account_webhook_answer.html.j2", problem.status, problem=problem, **context)
     try:

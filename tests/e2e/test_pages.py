@@ -4,6 +4,7 @@ The tests are in one file so that they share one cluster. A test that changes a 
 """
 
 import csv
+import json
 import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
@@ -179,7 +180,8 @@ ACCESS = {
     "(GET|HEAD|POST) /activate(/password|/passkey)?": PUBLIC,
     "(GET|HEAD|POST) /login|POST /login/passkey|GET /login/{provider}(/callback)?": PUBLIC,
     "(GET|HEAD) /pay/{link}(/status|/qr.svg)?|POST /pay/{link}/login": PUBLIC,
-    "(GET|POST) /pay/{link}(/activity|/logout)?": CUSTOMER | STAFF,
+    "POST /pay/{link}": CUSTOMER,
+    "(GET|POST) /pay/{link}/(activity|logout)": CUSTOMER | STAFF,
     "POST /security/mandates/.*": CUSTOMER,
     "(GET|POST) /(|activity|logout|security.*)": CUSTOMER | STAFF,
     "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
@@ -220,7 +222,7 @@ def assert_refused(page, status, code):
     if not path.startswith("/pay/"):
         assert (page.status, page.code) == (status, code), path
     else:  # The approval page answers a refused form by showing itself again.
-        assert page.status == (status if path.endswith("/activity") else 303), path
+        assert page.status == (status if path.endswith("/activity") or code == "permission_denied" else 303), path
     assert "set-cookie" not in page.headers, path
 
 
@@ -247,6 +249,28 @@ def test_every_route_checks_the_session_the_origin_the_csrf_token_and_the_role(c
             visitor = visit(min(users))
             for token in (None, "", "é", visitor.csrf_token(path)[:-1], other_session.csrf_token(path)):
                 assert_refused(send(visitor, method, path, csrf_token=token), 403, "csrf")
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("user", sorted(CUSTOMER | STAFF))
+def test_a_role_that_may_not_use_a_route_is_denied_on_the_record_whatever_its_form_contains(
+    cluster, visit, routes, user
+):
+    payment = {"action": "pay", "payment_id": str(uuid4()), "payee": "bob@HDFC", "amount": "1"}
+    mistakes = {"amount": "much", "verb": "deposit", "per_day": "much", "days": "many"}
+    empty = dict.fromkeys(("action", "reference", "payment_id", "original_id", "bank"))
+
+    def has_new_denial():
+        return ("denied", user) in [(line["action"], line.get("user")) for line in map(json.loads, log)]
+
+    with cluster.config.folder.audit_log("gateway").open() as log:
+        log.read()
+        for method, path, users in routes:
+            if users and user not in users:
+                for fields in (payment, mistakes, empty) if method == "POST" else ({},):
+                    assert_refused(send(visit(user), method, path, **fields), 403, "permission_denied")
+                    wait_until(has_new_denial, f"the denial of {method} {path}")
 
 
 def test_no_route_shows_an_anonymous_visitor_the_address_of_a_gateway_that_is_down(cluster, routes):
@@ -804,8 +828,8 @@ def test_an_attempt_is_not_sent_by_a_prefetch_or_for_another_link_session_or_acc
 
 def test_nobody_but_its_payer_can_approve_a_request_and_not_after_it_is_cancelled(cluster, visit):
     request, link = ask(cluster, payer="bob")
-    for user, shown in (("alice", "another_payer"), ("dave", "login")):
-        assert state(visit(user).copy().post(link, bank="ICICI").follow()) == shown
+    assert state(visit("alice").copy().post(link, bank="ICICI").follow()) == "another_payer"
+    assert state(visit("dave").post(link, bank="ICICI")) == "login"
     form = visit("bob").get(link).form()
     visit("shop").get("/account/requests").form(f"{request.request_id}/cancel").submit()
     assert (state(form.submit().follow()), payments_for(cluster, request)) == ("closed", [])
