@@ -6,6 +6,7 @@ import shlex
 import signal
 import ssl
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
 from uuid import uuid4
 
 import httpx
@@ -21,6 +22,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops.admin_client import connect_bank
 from tests.support.browser import assert_accessible, assert_finished, button
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.silent_proxy import SilentProxy
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -252,6 +254,48 @@ def test_an_operator_closes_one_window_and_settles_it_while_an_auditor_watches(c
 
 def steps(page):
     return page.get_by_role("list", name="The steps of the diagram").get_by_role("listitem")
+
+
+@pytest.mark.ci
+def test_every_kind_of_live_page_replaces_a_silent_connection_and_shows_what_it_missed(cluster, open_page, alice):
+    with cluster.client("shop") as shop, SilentProxy(cluster.console_url) as proxy:
+        link = shop.create_payment_request("shop@HDFC", "7.31", "INR").url
+        rival = open_page(cluster, "bob", proxy.url + urlsplit(link).path)
+        auditor = open_page(cluster, "eve", f"{proxy.url}/payments")
+        home = open_page(cluster, "shop", f"{proxy.url}/account")
+        expect(sales := home.get_by_label("Today").locator("strong").first).to_contain_text("₹")
+        sales_before = sales.inner_text()
+        stall = open_page(cluster, "shop", f"{proxy.url}/account/receive")
+        stall.locator("[name=amount]").fill("12")
+        alice.pay("alice@HDFC", "shop@HDFC", "1", "INR", memo="before the silence")
+        expect(stall.locator(".live")).to_contain_text("before the silence")
+        expect(sales).not_to_have_text(sales_before)
+        sales_before = sales.inner_text()
+        # The browser would try each of these idle connections before it opens a new one.
+        stall.evaluate("Promise.all([...'12345'].map((n) => fetch(`/livez?${n}`).then((got) => got.text())))")
+
+        with proxy.silence():
+            alice.approve(link, "alice@HDFC")
+            for page in (stall, home, auditor):
+                expect(page.locator("#connection")).not_to_be_empty()
+        for page in (stall, home, auditor):
+            expect(page.locator(".live")).to_contain_text("₹7.31")
+            expect(page.locator("#connection")).to_be_empty()
+        expect(sales).not_to_have_text(sales_before)
+        expect(stall.locator("[name=amount]")).to_have_value("12")
+        expect(rival.locator("h1")).to_have_text("You have not paid", timeout=90_000)  # after its long poll
+
+
+@pytest.mark.ci
+def test_a_page_outlasts_the_error_pages_of_a_reverse_proxy(cluster, open_page, api):
+    page = open_page(cluster, "bob", "/security")
+    page.route(re.compile("/(live|actions)$"), lambda route: route.fulfill(status=502, body="Bad Gateway"))
+    page.goto(f"/payments/{send(api, 'alice@HDFC', 'bob@HDFC', 1)}")
+    expect(page.locator("#connection")).not_to_be_empty()
+    expect(page.locator("main")).not_to_contain_text("Bad Gateway")
+    page.unroute_all()
+    expect(button(page, "Refund")).to_be_visible()
+    expect(page.locator("#connection")).to_be_empty()
 
 
 @pytest.mark.ci

@@ -4,7 +4,7 @@
   const REPORT_INTERVAL_MS = 5000;
   const CHECK_INTERVAL_MS = 1000;
   const page = () => document.querySelector("main").dataset; // the approval page replaces this element
-  const send = (options) => fetch(`${page().url ?? ""}/activity`, { signal: AbortSignal.timeout(30000), ...options });
+  const send = (options) => fetchLive(`${page().url ?? ""}/activity`, options);
   let reportedAt = -Infinity, deadline;
 
   function reportActivity({ isTrusted, timeStamp }) {

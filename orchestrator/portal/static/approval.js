@@ -67,14 +67,13 @@ async function approveWithPasskey(form, label) {
 // Fetched rather than reloaded, so that the page outlasts an outage of its own server.
 async function refresh() {
   const { state, url } = main().dataset;
-  if (state === "waiting" || state === "unavailable") {
-    await show(await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) }), [state, "unavailable"]);
-  } else if ((state === "login" || state === "form") && !document.hidden) {
-    const request = (longPoll = new AbortController());
-    setTimeout(() => request.abort(), TIMEOUT_MS);
-    const status = await (await fetch(`${url}/status?wait=true`, { signal: request.signal })).text();
-    if (status === "closed" && !isSent) location.replace(url);
-  }
+  if (state === "login" || state === "form") {
+    if (document.hidden) return;
+    longPoll = new AbortController();
+    const status = await fetchLive(`${url}/status?wait=true`, { signal: longPoll.signal }, TIMEOUT_MS);
+    if ((await status.text()) !== "closed" || isSent) return;
+  } else if (state !== "waiting" && state !== "unavailable") return;
+  await show(await fetchLive(url, {}, TIMEOUT_MS), [state, "unavailable"]);
 }
 
 function poll(lastAt = performance.now()) {

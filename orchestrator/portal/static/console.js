@@ -1,38 +1,55 @@
-// Warns when the page is out of date, removes old messages, and copies text. htmx does the rest.
-const SILENCE_MS = 10000;
+// Keeps the page current or warns that it is not, removes old messages, and copies text. htmx does the rest.
+const RETRY_MS = 2000;
 const texts = document.body.dataset; // from page_parts.html.j2
-const LOST = texts.textLost;
 const banner = document.getElementById("connection");
 const toast = document.getElementById("toast");
-let silence, toastTimer;
+const warnings = new Map(); // for each part of the page, so that one that is current does not speak for the others
+let toastTimer;
 
-function report(text) {
+function report(part, warning) {
+  warnings.set(part, warning);
+  for (const [element, text] of warnings) if (!text || !element.isConnected) warnings.delete(element);
+  const [text = ""] = warnings.values();
   if (banner.textContent !== text) banner.textContent = text;
 }
 
-function expectMessage() {
-  clearTimeout(silence);
-  silence = setTimeout(() => (document.hidden ? expectMessage() : report(LOST)), SILENCE_MS);
+// Repeats the request for a part of the page until the console answers. A proxy's error page never replaces the part.
+async function fetchPart(part, url, request) {
+  while (part.isConnected) {
+    if (!document.hidden) {
+      const response = await fetchLive(url, request).catch(() => null);
+      if (response && response.status < 500 && response.status !== 429) return response;
+      response?.body?.cancel().catch(() => {});
+      report(part, texts.textLost);
+    }
+    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+  }
+  report(part, "");
+  throw new DOMException("", "AbortError");
 }
 
-if (document.querySelector(".live")) expectMessage();
-document.addEventListener("visibilitychange", () => silence && expectMessage());
-document.addEventListener("htmx:sse:after:message", ({ detail: { message } }) => {
-  if (message.event === "logged-out") location.reload(); // which leads to the login, and back
-  report(message.event === "stale" ? texts.textStale.replace("{reason}", () => message.data) : "");
-  expectMessage();
+document.addEventListener("htmx:config:request", ({ detail: { ctx } }) => {
+  if (ctx.request.method !== "GET") return;
+  ctx.request.timeout = 0;
+  ctx.fetch = (url, request) => fetchPart(ctx.sourceElement, url, request);
 });
-document.addEventListener("htmx:sse:error", ({ detail }) => (detail.status === 401 ? location.reload() : report(LOST)));
+document.addEventListener("htmx:sse:after:message", ({ target, detail: { connection, message } }) => {
+  if (message.event === "logged-out") location.reload(); // which leads to the login, and back
+  report(target, message.event === "stale" ? texts.textStale.replace("{reason}", () => message.data) : "");
+  // A browser opens only six connections to a server, so hidden tabs must not occupy them.
+  if (document.hidden) connection.abortController.abort();
+});
+document.addEventListener("htmx:sse:error", ({ target }) => report(target, texts.textLost));
 // The answer to the first click of a double click may put another form or link under the pointer.
 document.addEventListener("click", (event) => {
   if (event.detail > 1 && event.target.closest("button, .receipt a")) event.preventDefault();
 });
 document.addEventListener("htmx:error", ({ detail }) => {
-  if (detail.ctx?.request.method === "GET") return report(LOST);
+  if (detail.ctx?.request.method === "GET") return report(detail.ctx.sourceElement, texts.textLost);
   toast.innerHTML = '<div class="toast is-error"><p></p></div>';
   toast.querySelector("p").textContent = texts.textSendAgain;
 });
-document.addEventListener("htmx:after:request", () => banner.textContent === LOST && report(""));
+document.addEventListener("htmx:after:request", ({ target }) => report(target, ""));
 new MutationObserver(() => {
   clearTimeout(toastTimer);
   if (toast.firstChild) toastTimer = setTimeout(() => toast.replaceChildren(), 8000);

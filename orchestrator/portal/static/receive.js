@@ -7,7 +7,7 @@
 
   function stayAwake() {
     if (document.hidden) return;
-    fetch("/activity", { method: "POST", body }).catch(() => {});
+    fetchLive("/activity", { method: "POST", body }).catch(() => {});
     if (wakeLock?.released !== false) navigator.wakeLock?.request("screen").then((lock) => (wakeLock = lock), () => {});
   }
 
