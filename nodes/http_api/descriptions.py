@@ -45,6 +45,8 @@ tells you whether and how to repeat the request. A declined transaction is also 
 A list response contains its objects in `data`. If `has_more` is `true`, send `next_cursor` as the `cursor` query
 parameter to get the next page."""
 
+RECEIVER_TAG = "Webhook receiver"
+"""The tag of the requests that the API sends. A generator would lose any route that shared this tag."""
 TAGS = {
     "Sessions": (
         "Log in with a password and a client certificate, and manage your sessions. A program that uses an API key"
@@ -85,6 +87,7 @@ TAGS = {
         "Webhooks deliver your events to your own server as signed POST requests, following the Standard Webhooks"
         " specification. Failed deliveries are retried for about three days."
     ),
+    RECEIVER_TAG: "The requests that your webhook endpoint receives. Your own server implements these operations.",
 }
 
 ENUMS = {

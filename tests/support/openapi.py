@@ -29,7 +29,8 @@ def breaking_changes(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
                 found.append((place, "was removed"))
         elif "response" in place[1:2]:
             found += [(place, "is no longer always present")] * ("required" in was - after[place])
-            found += [(place, f"can now be {each}") for each in after[place] - was if each.startswith("of type")]
+            added = after[place] - was if was else ()  # A response without a schema could already be anything.
+            found += [(place, f"can now be {each}") for each in added if each.startswith("of type")]
         elif any(each != "required" for each in after[place]):
             found += [(place, f"can no longer be {each}") for each in was - after[place] - {"required"}]
     for place, now in after.items():

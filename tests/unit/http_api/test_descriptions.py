@@ -70,7 +70,9 @@ def test_every_value_of_an_open_enum_is_explained():
 async def test_the_sidebar_lists_each_tag_and_each_operation_once(document):
     async with httpx.AsyncClient(transport=httpx.ASGITransport(create_app(None))) as client:
         sidebar, body = (await client.get("https://api/docs")).text.split("</nav>")
-    assert re.findall("<b>(.*?)</b>", sidebar)[:-1] == list(descriptions.TAGS)
+    assert re.findall("<b>(.*?)</b>", sidebar)[:-1] == [
+        tag for tag in descriptions.TAGS if tag != descriptions.RECEIVER_TAG
+    ]
     for path in document["paths"].values():
         for name in (operation["operationId"] for operation in path.values()):
             assert sidebar.count(f'"#{name}"') == body.count(f'id="{name}"') == 1
