@@ -25,13 +25,14 @@ _sym_db = _symbol_database.Default()
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18interbank/v1/clock.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\"\x10\n\x0eGetTimeRequest\"G\n\x0fGetTimeResponse\x12\x0f\n\x07time_us\x18\x01 \x01(\x03\x12\x0f\n\x07jump_us\x18\x02 \x01(\x03\x12\x12\n\nis_trusted\x18\x03 \x01(\x08\x32\x66\n\x0c\x43lockService\x12V\n\x07GetTime\x12\x1c.interbank.v1.GetTimeRequest\x1a\x1d.interbank.v1.GetTimeResponse\"\x0e\x90\x02\x01\xaa\xbb\x18\x07\n\x03\x04\x03\x06\x1a\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18interbank/v1/clock.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\"\x10\n\x0eGetTimeRequest\"G\n\x0fGetTimeResponse\x12\x0f\n\x07time_us\x18\x01 \x01(\x03\x12\x0f\n\x07jump_us\x18\x02 \x01(\x03\x12\x12\n\nis_trusted\x18\x03 \x01(\x08\x32\x66\n\x0c\x43lockService\x12V\n\x07GetTime\x12\x1c.interbank.v1.GetTimeRequest\x1a\x1d.interbank.v1.GetTimeResponse\"\x0e\x90\x02\x01\xaa\xbb\x18\x07\n\x03\x04\x03\x06\x1a\x00\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.clock_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\014interbank.v1Z\030interbank/v1;interbankv1'
   _globals['_CLOCKSERVICE'].methods_by_name['GetTime']._loaded_options = None
   _globals['_CLOCKSERVICE'].methods_by_name['GetTime']._serialized_options = b'\220\002\001\252\273\030\007\n\003\004\003\006\032\000'
   _globals['_GETTIMEREQUEST']._serialized_start=69

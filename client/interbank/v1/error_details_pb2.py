@@ -27,13 +27,14 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n interbank/v1/error_details.proto\x12\x0cinterbank.v1\x1a\x19google/protobuf/any.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1ainterbank/v1/payment.proto\"/\n\x06Status\x12%\n\x07\x64\x65tails\x18\x03 \x03(\x0b\x32\x14.google.protobuf.Any\";\n\tRetryInfo\x12.\n\x0bretry_delay\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\"D\n\nBadRequest\x12\x36\n\x10\x66ield_violations\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.FieldViolation\"\x1b\n\tErrorInfo\x12\x0e\n\x06reason\x18\x01 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n interbank/v1/error_details.proto\x12\x0cinterbank.v1\x1a\x19google/protobuf/any.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1ainterbank/v1/payment.proto\"/\n\x06Status\x12%\n\x07\x64\x65tails\x18\x03 \x03(\x0b\x32\x14.google.protobuf.Any\";\n\tRetryInfo\x12.\n\x0bretry_delay\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\"D\n\nBadRequest\x12\x36\n\x10\x66ield_violations\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.FieldViolation\"\x1b\n\tErrorInfo\x12\x0e\n\x06reason\x18\x01 \x01(\tB(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.error_details_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\014interbank.v1Z\030interbank/v1;interbankv1'
   _globals['_STATUS']._serialized_start=137
   _globals['_STATUS']._serialized_end=184
   _globals['_RETRYINFO']._serialized_start=186

@@ -26,13 +26,14 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import bank_pb2 as interbank_dot_v1_dot_bank__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/registry.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\"4\n\x13RegisterBankRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"%\n\x14RegisterBankResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\"I\n\x13GetDecisionsRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\"Q\n\x14GetDecisionsResponse\x12*\n\tdecisions\x18\x01 \x01(\x0b\x32\x17.interbank.v1.Decisions\x12\r\n\x05proof\x18/ \x01(\x0c\")\n\x12ReadHistoryRequest\x12\x13\n\x05query\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\")\n\x13ReadHistoryResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x32\xb1\x02\n\x0fRegistryService\x12^\n\x0cRegisterBank\x12!.interbank.v1.RegisterBankRequest\x1a\".interbank.v1.RegisterBankResponse\"\x07\xaa\xbb\x18\x03\n\x01\x03\x12^\n\x0cGetDecisions\x12!.interbank.v1.GetDecisionsRequest\x1a\".interbank.v1.GetDecisionsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x03\x12^\n\x0bReadHistory\x12 .interbank.v1.ReadHistoryRequest\x1a!.interbank.v1.ReadHistoryResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/registry.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\"4\n\x13RegisterBankRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"%\n\x14RegisterBankResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\"I\n\x13GetDecisionsRequest\x12\x32\n\x0ctransactions\x18\x01 \x03(\x0b\x32\x1c.interbank.v1.TransactionKey\"Q\n\x14GetDecisionsResponse\x12*\n\tdecisions\x18\x01 \x01(\x0b\x32\x17.interbank.v1.Decisions\x12\r\n\x05proof\x18/ \x01(\x0c\")\n\x12ReadHistoryRequest\x12\x13\n\x05query\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\")\n\x13ReadHistoryResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x32\xb1\x02\n\x0fRegistryService\x12^\n\x0cRegisterBank\x12!.interbank.v1.RegisterBankRequest\x1a\".interbank.v1.RegisterBankResponse\"\x07\xaa\xbb\x18\x03\n\x01\x03\x12^\n\x0cGetDecisions\x12!.interbank.v1.GetDecisionsRequest\x1a\".interbank.v1.GetDecisionsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x03\x12^\n\x0bReadHistory\x12 .interbank.v1.ReadHistoryRequest\x1a!.interbank.v1.ReadHistoryResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.registry_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\014interbank.v1Z\030interbank/v1;interbankv1'
   _globals['_READHISTORYREQUEST'].fields_by_name['query']._loaded_options = None
   _globals['_READHISTORYREQUEST'].fields_by_name['query']._serialized_options = b'\260\273\030\001'
   _globals['_READHISTORYRESPONSE'].fields_by_name['page']._loaded_options = None

@@ -25,13 +25,14 @@ _sym_db = _symbol_database.Default()
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/replica.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\"<\n\x0e\x46orwardRequest\x12*\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.ForwardedCall\"^\n\rForwardedCall\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x16\n\x08metadata\x18\x03 \x03(\tB\x04\xb0\xbb\x18\x01\x12\x15\n\x07request\x18\x04 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\"A\n\x0f\x46orwardResponse\x12.\n\x07results\x18\x01 \x03(\x0b\x32\x1d.interbank.v1.ForwardedResult\"W\n\x0f\x46orwardedResult\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x18\n\x08response\x18\x02 \x01(\x0c\x42\x04\xb0\xbb\x18\x01H\x00\x12\x10\n\x06status\x18\x03 \x01(\x0cH\x00\x42\x08\n\x06result2g\n\x0eReplicaService\x12U\n\x07\x46orward\x12\x1c.interbank.v1.ForwardRequest\x1a\x1d.interbank.v1.ForwardResponse\"\t\xaa\xbb\x18\x05\n\x03\x04\x03\x06(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/replica.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\"<\n\x0e\x46orwardRequest\x12*\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.ForwardedCall\"^\n\rForwardedCall\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x16\n\x08metadata\x18\x03 \x03(\tB\x04\xb0\xbb\x18\x01\x12\x15\n\x07request\x18\x04 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\"A\n\x0f\x46orwardResponse\x12.\n\x07results\x18\x01 \x03(\x0b\x32\x1d.interbank.v1.ForwardedResult\"W\n\x0f\x46orwardedResult\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x18\n\x08response\x18\x02 \x01(\x0c\x42\x04\xb0\xbb\x18\x01H\x00\x12\x10\n\x06status\x18\x03 \x01(\x0cH\x00\x42\x08\n\x06result2g\n\x0eReplicaService\x12U\n\x07\x46orward\x12\x1c.interbank.v1.ForwardRequest\x1a\x1d.interbank.v1.ForwardResponse\"\t\xaa\xbb\x18\x05\n\x03\x04\x03\x06(\x01\x30\x01\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.replica_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\014interbank.v1Z\030interbank/v1;interbankv1'
   _globals['_FORWARDEDCALL'].fields_by_name['metadata']._loaded_options = None
   _globals['_FORWARDEDCALL'].fields_by_name['metadata']._serialized_options = b'\260\273\030\001'
   _globals['_FORWARDEDCALL'].fields_by_name['request']._loaded_options = None
