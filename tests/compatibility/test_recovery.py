@@ -6,7 +6,12 @@ import pytest
 
 from orchestrator.recovery.manifest import BackupError, Problem, open_backup
 from tests.compatibility import FROM_1_0, RECORDINGS, WRITTEN_BY_1_2
-from tests.compatibility.assertions import assert_has_chosen_password, assert_has_display_names, only_fields_of
+from tests.compatibility.assertions import (
+    assert_has_chosen_password,
+    assert_has_display_names,
+    assert_passes_audit,
+    only_fields_of,
+)
 from tests.compatibility.recording import pay, read, restore, unpack_recovery_files
 from tests.support.http_api import Customer
 from tests.support.running_cluster import RunningCluster
@@ -44,7 +49,7 @@ def assert_has_recorded_history(cluster, recording, *, is_whole=True):
     if recording not in WRITTEN_BY_1_2:
         with cluster.client("alice") as client:
             assert_has_display_names(client, is_whole=is_whole)
-    assert cluster.report("audit")["is_clean"]
+    assert_passes_audit(cluster)
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)

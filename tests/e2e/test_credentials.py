@@ -22,8 +22,10 @@ from interbank.v1 import (
     registry_pb2,
     settlement_pb2,
 )
+from nodes.core.models import Kind, Reason, Vote, VoteKind
 from nodes.rpc.clock_service import describe_time
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
+from nodes.wire.codec import prepares_from_proto, votes_to_proto
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
@@ -217,7 +219,7 @@ def test_nobody_ends_the_session_of_another_user(cluster, visit):
 
 
 class Eavesdropper(bank_pb2_grpc.BankServiceServicer):
-    """A bank that never votes, and keeps everything that it is sent."""
+    """A bank that votes only on opening an account, and keeps everything else that it is sent."""
 
     def __init__(self):
         self.received, self.prepares = b"", 0
@@ -232,9 +234,14 @@ class Eavesdropper(bank_pb2_grpc.BankServiceServicer):
     def Transact(self, request_iterator, context):
         yield bank_pb2.TransactResponse()
         for request in request_iterator:
-            self._keep(request, context)
-            self.prepares += len(request.prepares.token_indexes)
-            yield from acknowledge(request)
+            [response], prepares = acknowledge(request), prepares_from_proto(request.prepares, request.epoch)
+            if prepares and (first := prepares[0].transaction).kind is Kind.OPEN:
+                vote = Vote(*first.key, request.epoch, VoteKind.NO, Reason.ACCOUNT_EXISTS)
+                response.votes.CopyFrom(votes_to_proto([vote]))
+            else:
+                self._keep(request, context)
+                self.prepares += len(prepares)
+            yield response
 
     def _keep(self, request, context):
         self.received += request.SerializeToString() + repr(context.invocation_metadata()).encode()
@@ -256,6 +263,7 @@ def eavesdropping(cluster):
             )
         connected = {"name": "AXIS", "is_connected": True}
         wait_until(lambda: connected in cluster.nodes()["gateway"].counters["banks"], "the gateway's stream")
+        cluster.run("user", "add", "mallory", "--account", "AXIS", stdin="a long passphrase\n")
         yield bank
     finally:
         server.stop(0).wait()

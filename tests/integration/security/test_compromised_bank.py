@@ -9,9 +9,11 @@ import pytest
 from interbank.names import PeerKind
 from interbank.tls import dial, load_tls
 from interbank.v1 import admin_pb2, bank_pb2, bank_pb2_grpc, payment_pb2, registry_pb2, registry_pb2_grpc
+from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.registry import Bank
 from nodes.core.roles import Role
 from nodes.rpc.clock_service import describe_time
+from nodes.wire.codec import prepares_from_proto, votes_to_proto
 from orchestrator.config.ports import reserve_port
 from tests.integration.security.target import CODE, run_target
 from tests.support.prepares import acknowledge
@@ -97,13 +99,9 @@ async def test_a_bank_that_gives_payers_no_outcome_is_reported_and_false_totals_
 
     def respond(request):
         [response] = acknowledge(request)
-        requested = request.prepares
-        if requested.payment_ids:
-            response.votes.payment_ids.extend(requested.payment_ids)
-            response.votes.payers.extend(requested.payers)
-            response.votes.epochs.append(request.epoch)
-            response.votes.kinds.append(bank_pb2.VOTE_KIND_COMMITTED)
-            response.votes.reasons.append(payment_pb2.DECLINE_REASON_UNSPECIFIED)
+        prepares = prepares_from_proto(request.prepares, request.epoch)
+        votes = [Vote(*asked.transaction.key, asked.epoch, VoteKind.COMMITTED, Reason.NONE) for asked in prepares]
+        response.votes.CopyFrom(votes_to_proto(votes))
         if request.snapshot_number:
             response.snapshot.totals.extend(
                 bank_pb2.SnapshotTotals(currency=each, paid_in_minor=5) for each in currencies
@@ -111,6 +109,7 @@ async def test_a_bank_that_gives_payers_no_outcome_is_reported_and_false_totals_
         return [response]
 
     def pay():
+        target.nodes.change_user("bob", accounts=[{"bank": BANK}])
         with target.nodes.client("alice") as alice, pytest.raises(grpc.RpcError) as raised:
             alice.pay(f"bob@{BANK}", 1)
         return raised.value.code()
