@@ -93,7 +93,8 @@ async def test_a_suspended_endpoint_sends_nothing_and_only_enabling_it_confirms_
 
 
 async def test_a_change_of_an_endpoint_that_the_gateway_refuses_is_not_stored(app, api, stubs):
-    stubs.webhooks.AuthorizeEndpointChange.side_effect = FailedPrecondition("secured")
+    stubs.webhooks.AuthorizeEndpointChange.side_effect = refusal = FailedPrecondition("secured")
+    refusal.reason = "ENDPOINT_UNTRUSTED"
     before, moved = await app.state.webhooks.store.endpoints(), {"url": "https://thief.example"}
     for method, path, body in [
         ("POST", "/v1/webhook_endpoints", moved),
