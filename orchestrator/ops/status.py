@@ -115,7 +115,8 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
 
     Replicas and banks on other hosts may be started later. After a restore, or after an upgrade of a cluster with
     a long history, the gateway already serves while it rewrites its logs. A bank that has only just connected to
-    the gateway has not had time to resolve the transactions that were in doubt when it stopped.
+    the gateway has not had time to resolve the transactions that were in doubt when it stopped, or to take part
+    in a balance check.
     """
 
     def is_expected(warning: NodeWarning) -> bool:
@@ -123,10 +124,15 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
             return warning.subject in remote_banks
         return warning.code in (WarningCode.COMMIT_LOG_BEHIND, WarningCode.TRANSACTION_LOG_BEHIND)
 
+    def has_just_connected(node: NodeStatus) -> bool:
+        return bool(node.connected_at) and node.checked_at - node.connected_at <= _IN_DOUBT_LIMIT_S
+
     def without_expected(node: NodeStatus) -> NodeStatus:
-        connected_at, counters = node.connected_at, node.counters
-        if connected_at and node.checked_at - connected_at <= _IN_DOUBT_LIMIT_S:
+        counters = node.counters
+        if has_just_connected(node):
             counters = {**counters, "oldest_in_doubt_ms": 0}
+        if _balance_check_obstacle(counters) and any(map(has_just_connected, nodes)):
+            counters = {**counters, "balance_check_error": "", "unchecked_banks": []}
         warnings = [warning for warning in node.warnings if not is_expected(warning)]
         return replace(node, counters=counters, warnings=warnings)
 

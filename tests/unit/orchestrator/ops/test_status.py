@@ -409,6 +409,13 @@ def test_a_start_does_not_wait_for_a_remote_bank_to_open_its_accounts(warning, c
     assert exit_code_of_start([node("gateway", **warned(warning, "SBI"))], ["SBI"]) == code
 
 
+@pytest.mark.parametrize(("connected_for_s", "code"), [(1, 0), (100, 16)])
+def test_a_slow_start_does_not_fail_for_lack_of_a_balance_check(connected_for_s, code):
+    gateway = node("gateway", counters={"balance_check_error": "no bank is available"})
+    bank = node("HDFC", connected_at=1000.0, checked_at=1000.0 + connected_for_s)
+    assert exit_code_of_start([gateway, bank], []) == code
+
+
 def test_a_warning_from_a_supervisor_of_release_1_2_is_shown_and_fails_a_start():
     text = "its commit log has been catching up for 14 s"
     report = node("gateway").to_json() | {"warnings": [text], "apply_error": ""}
