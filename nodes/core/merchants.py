@@ -34,8 +34,8 @@ These are the full form of the letter ra in Bengali and Kannada, and touching le
 """
 _KANA_VOICING_MARKS = "\u3099\u309a"
 _LOOKALIKES = str.maketrans(
-    "авсԁенһіјкӏморԛѕтԝхуαβεηικμνορτχυζıɑɡ0",
-    "abcdehhijklmopqstwxyabehikmnoptxyziago",
+    "авсԁенһіјкӏморԛѕтԝхуαβεηικμνορτχυζıɑɡ01",
+    "abcdehhijklmopqstwxyabehikmnoptxyziagol",
 )
 """Maps Cyrillic, Greek and other characters to the Latin letters that they resemble in lower or upper case."""
 _CAPITAL_I = re.compile("[I\u0399\u0406\u04c0]")
