@@ -183,7 +183,7 @@ class UserImport:
                     differences.append(f"{quote(title)} was {before!r} and is now {cell!r}")
             if differences:
                 remedy = (
-                    f"run `cluster user invite {name}` for a new link, which voids the old one"
+                    f"run `cluster user invite {name}` to void the old link, send the new link that it prints"
                     if user.needs_password
                     else f"check who has activated the account (if it was somebody else, run `cluster user secure"
                     f" {name}`, and `cluster user invite {name}` for a new link)"

@@ -93,6 +93,8 @@ def _require_usable(target: Path) -> None:
             f"a backup cannot replace the mount point {target}: choose a new directory inside it, such as"
             f" {target / 'backup'}"
         )
+    if link := next((path for path in target.parents if path.is_symlink() and not path.exists()), None):
+        raise CommandError(f"{link} is a link to {link.readlink()}, which does not exist: mount that disk")
     with suppress(OSError):
         target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (target.parent.is_dir() and os.access(target.parent, os.W_OK)):

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 
 from orchestrator.cli.backup import backup as backup_command
 from orchestrator.ops.doctor import run_checks
+from orchestrator.output.errors import CommandError
 from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.backup import delete_old_backups
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
@@ -121,6 +122,13 @@ def test_all_backups_of_a_rewritten_history_stay_and_raise_only_one_alarm(folder
     assert "history_rewritten" in back_up(folder, "2004-01-01T00-00-00Z").warnings
     new, _ = run_backup(folder, "--keep=1")
     assert sorted(folder.backups.glob("2*")) == [*lost, new]
+
+
+def test_a_link_into_a_disk_that_is_not_mounted_is_reported_and_nothing_is_created(folder, tmp_path):
+    folder.backups.symlink_to(tmp_path / "mnt/backups")
+    with pytest.raises(CommandError, match="mnt/backups"):
+        back_up(folder, "monday")
+    assert not (tmp_path / "mnt").exists()
 
 
 def test_backup_and_doctor_warn_for_as_long_as_the_backups_disk_is_not_mounted(folder, tmp_path):
