@@ -40,6 +40,10 @@ def approval(link, **changes):
     return {"payment_id": str(uuid4()), "link": link, "payer_account": "alice@HDFC", **changes}
 
 
+def assert_fields(message, **expected):
+    assert {name: getattr(message, name) for name in expected} == expected
+
+
 async def refusal(call) -> str:
     """Return the status code with which a call fails, followed by the fields that the error names."""
     with pytest.raises(RpcError) as raised:

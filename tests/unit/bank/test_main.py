@@ -10,6 +10,7 @@ from nodes.bank import main as main_module
 from nodes.bank.batch import Received, process_batch
 from nodes.core.models import DecisionMessage, Prepare
 from tests.support.every_kind import opening
+from tests.support.prepares import make_prepare
 
 OPTIONS = "--name SBI --gateway pay.example:1 --database d --ca c --certificate c --key k --log l --audit a"
 
@@ -48,3 +49,19 @@ async def test_the_status_counts_a_customer_once_the_open_has_committed(engine):
     bank, status = Mock(_customers=2, _currency="INR"), GetStatusResponse()
     main_module.Bank._describe_ledger(bank, engine, Mock(is_connected=lambda: True), Mock(), status)
     assert (status.bank.customers, status.bank.in_doubt) == (3, 1)
+
+
+@pytest.mark.slow
+async def test_the_status_has_the_net_debt_to_all_banks_and_the_age_of_the_oldest_hold(engine, monkeypatch):
+    paid = [make_prepare(payer_bank="HDFC", payee_bank="SBI", amount_minor=30), make_prepare(amount_minor=7)]
+    decisions = [DecisionMessage(*prepare.transaction.key, 1, True) for prepare in paid]
+
+    async def pay(state):
+        await process_batch(state, [Received([*paid, make_prepare()], [True] * 3, [], None)], 1000, Mock())
+        await process_batch(state, [Received([make_prepare()], [True], decisions, None)], 5000, Mock())
+
+    await engine.query(pay)
+    monkeypatch.setattr(main_module.clock, "now_us", lambda: 9000)
+    status = GetStatusResponse()
+    main_module.Bank._describe_ledger(Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(), status)
+    assert (status.bank.net_due_minor, status.bank.currency, status.bank.oldest_in_doubt_ms) == (23, "INR", 8)

@@ -7,9 +7,10 @@ from unittest.mock import DEFAULT, Mock
 
 import pytest
 
-from interbank.connector import CLEARING, SUSPENSE, UNAPPLIED, Transfer
+from interbank.connector import CLEARING, SUSPENSE, UNAPPLIED, Account, Transfer
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
+from interbank.v1.payment_pb2 import ACCOUNT_STATUS_FROZEN
 from nodes.audit.checks import check_journal
 from nodes.bank import service
 from nodes.bank.connector import LedgerClient, LedgerError
@@ -17,9 +18,11 @@ from nodes.bank.reconciliation import NotApproved, reconcile, wait_for_correctio
 from nodes.core import outbox
 from nodes.core.models import Reason
 from nodes.core.own_ledger import Lookup
-from nodes.rpc.errors import Unavailable
+from nodes.rpc.context import set_caller
+from nodes.rpc.errors import FailedPrecondition, Unavailable
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
+from tests.support.gateway.engine import OPERATOR
 from tests.support.own_ledger_node import authorization, balances, payment
 from tests.support.own_ledger_node import ledger as ledger
 from tests.support.own_ledger_node import node as node
@@ -238,3 +241,41 @@ async def test_totals_do_not_count_net_flows_as_balances(node):
     await node.pay(payment(10))
     [totals] = (await service_of(node).GetTotals(pb.GetTotalsRequest(), None)).totals
     assert (totals.customers_minor, totals.external_flow_minor) == (0, -10)
+
+
+@pytest.mark.slow
+async def test_a_comparison_sums_every_page_and_every_unapplied_credit_of_a_customer(node, ledger, monkeypatch):
+    await node.pay(payment(10))
+    incoming = [payment(amount_minor, "carol@SBI", "bob@COOP") for amount_minor in (1, 2)]
+    for transaction in incoming:
+        await node.vote(transaction)
+    ledger.statuses["bob"] = "closed"
+    for transaction in incoming:
+        await node.decide(transaction, True)
+    await node.drain()
+    for name in "connector.PAGE", "reconciliation.PAGE", "reconciliation.RECORDS_PAGE":
+        monkeypatch.setattr(f"nodes.bank.{name}", 1)
+    found = await compare(node)
+    assert (found.transfers, found.difference_count, found.findings) == (len(ledger.applied), 0, [])
+    assert found.unapplied_minor == {"bob": "3"}
+
+
+@pytest.mark.slow
+async def test_a_balance_combines_the_nodes_reservations_with_the_ledgers_holds_and_status(node, ledger):
+    await node.pay(authorization(20))
+    ledger.accounts = lambda _: [Account("alice", "INR", "frozen", balance_minor=80, available_minor=75)]
+    [shown] = (await service_of(node).GetBalances(pb.GetBalancesRequest(user="alice"), None)).balances
+    assert (shown.posted_minor, shown.reserved_minor, shown.held_minor, shown.available_minor) == (100, 20, 5, 75)
+    assert shown.status == ACCOUNT_STATUS_FROZEN
+
+
+@pytest.mark.slow
+async def test_a_call_corrects_nothing_without_the_reviewed_digest_and_the_banks_approval(node, ledger, tmp_path):
+    await forget(node, ledger, payment(10))
+    set_caller(OPERATOR)
+    request = pb.ReconcileRequest(correct=True, actor="eve", reason="restored")
+    with pytest.raises(FailedPrecondition):
+        await service.BankService("COOP", node.engine, None, Mock(), tmp_path).Reconcile(request, None)
+    request.digest = "of another comparison"
+    assert not (await service_of(node).Reconcile(request, None)).is_corrected
+    assert balances(ledger) == {"alice": 100}

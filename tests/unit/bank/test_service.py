@@ -10,12 +10,14 @@ import pytest
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import engine as engine_module
 from nodes.bank import service as service_module
-from nodes.bank.batch import open_accounts
+from nodes.bank.batch import Received, open_accounts, process_batch
 from nodes.bank.service import BankService, merge_responses
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, LedgerChanges
+from nodes.core.models import DecisionMessage, Kind
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
+from tests.support.prepares import make_prepare
 
 
 def stating(epoch=""):
@@ -177,3 +179,24 @@ async def test_a_newer_epoch_ends_the_stream_of_an_older_one_and_refuses_its_mes
             [response async for response in deposed]
     assert service.is_connected()
     await new.aclose()
+
+
+@pytest.mark.slow
+async def test_balances_totals_and_traces_tell_posted_reserved_and_held_money_apart(service, engine):
+    prepare = partial(make_prepare, payer_bank="HDFC", payee_bank="SBI")
+    committed = [prepare(amount_minor=1), prepare(amount_minor=2, kind=Kind.AUTHORIZATION, expires_at_us=2**60)]
+    held = [prepare(amount_minor=4), prepare(amount_minor=8, payer="bob")]
+    decisions = [DecisionMessage(*sent.transaction.key, 1, True) for sent in committed]
+    events = [Received(committed + held, [True] * 4, [], None), Received([], [], decisions, None)]
+    await engine.query(lambda state: process_batch(state, events, 1, lambda _: None))
+
+    [alice] = (await service.GetBalances(pb.GetBalancesRequest(user="alice"), None)).balances
+    assert (alice.posted_minor, alice.reserved_minor, alice.held_minor, alice.available_minor) == (99, 2, 4, 93)
+    assert (await service.ListBalances(pb.ListBalancesRequest(limit=1), None)).balances == [alice]
+    [totals] = (await service.GetTotals(pb.GetTotalsRequest(), None)).totals
+    assert (totals.customers_minor, totals.held_minor, totals.due_to_minor) == (199, 12, {"SBI": 1})
+    for sent in committed + held:
+        found = await service.GetTransactions(
+            pb.GetTransactionsRequest(payment_id=sent.transaction.payment_id), None
+        )
+        assert [record.amount_minor for record in found.transactions] == [sent.transaction.amount_minor]

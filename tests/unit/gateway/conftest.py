@@ -10,6 +10,7 @@ from nodes.common.tasks import cancel_all
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.batch import begin_epoch
 from tests.support.fake_provider import fake_provider
+from tests.support.gateway.calling import Services
 from tests.support.gateway.engine import make_engine, settle
 from tests.support.gateway.enrolling import Enrolling
 from tests.support.gateway.fixtures import administered as administered
@@ -47,3 +48,8 @@ async def gateway(store):
     await settle(parts.engine)
     yield parts
     await cancel_all(running)
+
+
+@pytest.fixture
+async def services(enrolling):
+    return await Services(enrolling).start()

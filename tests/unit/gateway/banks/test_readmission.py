@@ -12,6 +12,7 @@ from nodes.bank.roll_forward import roll_forward
 from nodes.core.coordinator import Request
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import BY_OPERATOR, THE_BANK, AttemptKey, Consent, Kind, Transaction
+from nodes.core.registry import Bank
 from nodes.core.settlement import Clearing, clearing_of
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.readmission import BankBusy, LedgerDiffers, LedgerSummary, readmit, sum_openings
@@ -19,8 +20,10 @@ from nodes.gateway.batch import Begin, close_window
 from nodes.recovery.bank_history import BankHistory
 from nodes.storage import database_at
 from nodes.storage.copy import current_totals
+from tests.support.every_kind import opening
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import declare_accounts
+from tests.support.registry import declare, seed_registry
 
 
 @pytest.fixture
@@ -186,3 +189,13 @@ def test_the_totals_of_release_1_2_are_recomputed(cluster):
     old = json.encode({name: value for name, value in to_builtins(totals).items() if name not in added})
     store._execute("UPDATE totals SET sums = ?, checksum = ?", (old.decode(), crc32(old)))
     assert complete(current_totals(store, UTC)) == totals
+
+
+@pytest.mark.slow
+def test_an_opening_balance_counts_as_undecided_only_at_a_bank_that_has_no_open_for_it(cluster):
+    dan = declare("dan", accounts={"HDFC": 5, "SBI": 7})
+    complete(seed_registry(cluster.gateway.store, [dan], map(Bank, BANKS), cluster.gateway.chain))
+    cluster.submit(opening("dan", 7, "SBI"))
+    for bank, minor in ("HDFC", 2 * OPENING_MINOR + 5), ("SBI", 2 * OPENING_MINOR):
+        assert complete(sum_openings(bank, "", cluster.gateway)) == (minor, minor, "dan")
+        admit(cluster, rebuild(cluster, bank), bank)

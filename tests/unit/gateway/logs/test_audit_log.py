@@ -1,12 +1,16 @@
 """The gateway's audit log: a line for each payment request, written before the payment can be decided."""
 
 import asyncio
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from interbank.v1.admin_pb2 import ListUsersRequest
 from nodes.core.activation import Activation
-from nodes.core.models import Transaction
+from nodes.core.followups import void_of
+from nodes.core.models import BY_OPERATOR, Transaction
 from nodes.core.registry import User
 from nodes.core.roles import Role
 from nodes.gateway.logs.audit_log import PaymentAuditLog
@@ -68,3 +72,38 @@ async def test_every_payment_is_logged_however_many_denials_there_are(audit, tmp
         audit.record_payments(ALICE, [PAYMENT])
     audit.flush()
     assert sum(line["action"] == "pay" for line in read_lines(tmp_path)) == 5000
+
+
+@pytest.mark.slow
+async def test_only_an_exact_repeat_of_a_read_at_the_console_is_left_out(audit, tmp_path):
+    other_session = ALICE._replace(principal=ALICE.principal._replace(token_id="session-2"))
+    usual = {"authenticated_caller": ALICE, "method": "/s/ListUsers", "request": ListUsersRequest(prefix="a")}
+    changes = [
+        {},
+        {"authenticated_caller": other_session},
+        {"authenticated_caller": ALICE._replace(host="192.0.2.1")},
+        {"method": "/s/Other"},
+        {"request": ListUsersRequest(prefix="b")},
+    ]
+    for is_read in True, False:
+        for change in changes * 2:
+            audit.record_console_call(SimpleNamespace(**usual | change), is_read=is_read)
+    audit.flush()
+    assert [line["action"] for line in read_lines(tmp_path)] == ["read"] * 5 + ["request"] * 10
+
+
+@pytest.mark.slow
+async def test_an_operators_void_is_logged_with_its_original_its_actor_and_its_reason(audit, tmp_path):
+    audit.record_payments(ALICE, [PAYMENT])
+    audit.record_request(ALICE, replace(void_of(PAYMENT, bytes(16), BY_OPERATOR, "stuck"), actor="eve"))
+    audit.flush()
+    paid, void = read_lines(tmp_path)
+    about = {"action": "void", "original_id": paid["payment_id"], "actor": "eve", "reason": "stuck"}
+    assert void == paid | about | {"payment_id": "00000000-0000-0000-0000-000000000000"}
+
+
+@pytest.mark.slow
+async def test_the_time_of_the_last_backup_outlasts_a_restart(audit, tmp_path, clock):
+    audit.record_backup(ALICE)
+    with closing(PaymentAuditLog(tmp_path / "audit.log")) as restarted:
+        assert audit.last_backup_s == restarted.last_backup_s == int(clock())

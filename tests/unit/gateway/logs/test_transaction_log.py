@@ -12,14 +12,17 @@ from msgspec.structs import replace
 
 from nodes.common.errors import ConfigError
 from nodes.common.tasks import cancel_all
+from nodes.core.followups import capture_of
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.logs import transaction_log
 from nodes.gateway.logs.transaction_log import TransactionLog
 from nodes.telemetry import archives
 from nodes.telemetry.archives import list_archives, list_logs, read_log
+from tests.support import every_kind
 from tests.support.archives import archive_now
 from tests.support.gateway.engine import make_engine, store_decisions
+from tests.support.in_process_cluster import InProcessCluster
 from tests.support.processes import file_size_limit
 from tests.support.statuses import codes_from
 from tests.support.timing import until
@@ -268,3 +271,22 @@ async def test_a_restore_sets_aside_only_the_archives_that_end_after_its_backup(
     assert await sequences_after_start(path, restored) == [1, 2, 3]
     aside = [json.loads(line)["sequence"] for log in list_logs(path.parent)[1:] for line in read_log(log)]
     assert sorted(aside) == [3, 4, 5]
+
+
+@pytest.mark.slow
+async def test_lines_have_the_references_of_a_payment_and_the_terms_of_other_kinds(path, tmp_path):
+    cluster, held = InProcessCluster(tmp_path), every_kind.authorization(9)
+    references = {"end_to_end_id": "INV-1", "creditor_reference": "RF18539007547034"}
+    for transaction in every_kind.payment(1, **references), held, capture_of(held, every_kind.new_id(), 5):
+        cluster.submit(transaction)
+    every_kind.settle(cluster, every_kind.close(cluster))
+    await sequences_after_start(path, cluster.gateway.store)
+    cluster.stop()
+    expected = [
+        references,
+        {"expires_at": "1970-01-01T01:23:20.000000Z"},
+        {"initiator": "bob", "released_minor": 4},
+        {"window": 1, "debtor": "ICICI", "creditor": "HDFC", "actor": "eve"},
+    ]
+    for line, fields in zip(read_log(path), expected, strict=True):
+        assert fields.items() <= json.loads(line).items()

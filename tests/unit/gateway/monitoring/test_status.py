@@ -6,6 +6,7 @@ import pytest
 
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.clocks import Verdict
+from nodes.core.models import Reason
 from nodes.gateway.monitoring.balance_monitor import BalanceCheck
 from nodes.gateway.monitoring.status import GatewayStatusReporter
 from tests.support.gateway.engine import make_engine
@@ -59,3 +60,12 @@ def test_a_stale_database_is_a_warning(reporter):
 def test_payments_that_a_bank_contradicts_are_a_warning(reporter):
     reporter.engine.coordinator.contradicted[bytes(16), "alice"] = "HDFC"
     assert codes_from(reporter.describe) == ["decisions_missing HDFC"]
+
+
+@pytest.mark.slow
+def test_declines_by_a_users_limit_and_by_a_cap_are_counted_apart(reporter):
+    reporter.engine.statistics.decline_reasons.update(
+        {Reason.USER_LIMIT_EXCEEDED: 2, Reason.BANK_LIMIT_EXCEEDED: 3}
+    )
+    gateway = describe(reporter).gateway
+    assert (gateway.declined_by_user_limit, gateway.declined_by_cap) == (2, 3)

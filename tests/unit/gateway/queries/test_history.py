@@ -138,3 +138,27 @@ async def test_the_cursor_of_a_filtered_feed_passes_the_other_events(gateway, si
 async def test_a_misspelt_event_type_is_an_error(gateway):
     with pytest.raises(InvalidArgument, match="types"):
         await list_events(gateway, types=["payment.succeeded"])
+
+
+@pytest.mark.slow
+async def test_a_page_token_and_a_cursor_remember_their_filters(gateway):
+    request = pb.ListPaymentsRequest(page_size=1, filter={"counterparty": "bob@SBI"})
+    first = await history.list_payments(gateway.engine, request, "alice")
+    rest = await history.list_payments(
+        gateway.engine, pb.ListPaymentsRequest(page_token=first.next_page_token), "alice"
+    )
+    assert [payment.end_to_end_id for payment in rest.payments] == ["INV-1"]
+    page = await list_events(gateway, page_size=1, types=["payment.declined", "authorization.committed"])
+    assert [event.payment.end_to_end_id for event in (await list_events(gateway, after=page.cursor)).events] == [
+        "INV-5"
+    ]
+
+
+@pytest.mark.slow
+async def test_each_payment_has_its_direction(gateway):
+    page = await history.list_payments(gateway.engine, pb.ListPaymentsRequest(), "alice")
+    assert [payment.direction for payment in page.payments[-4:-1]] == [
+        pb.DIRECTION_BETWEEN_OWN_ACCOUNTS,
+        pb.DIRECTION_INCOMING,
+        pb.DIRECTION_OUTGOING,
+    ]

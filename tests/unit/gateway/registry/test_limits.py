@@ -1,14 +1,22 @@
 """A net debit cap bounds what a bank can come to owe, and a daily limit follows a clock that is corrected."""
 
+from zoneinfo import ZoneInfo
+
 import pytest
 from msgspec.structs import replace
 
+from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.core.coordinator import Request
 from nodes.core.followups import capture_of, refund_of
+from nodes.core.limits import UserLimits
 from nodes.core.models import Consent, Reason
+from nodes.core.registry import Bank, User
+from nodes.core.roles import Role
 from nodes.gateway.batch import Begin, Voted, begin_epoch
+from nodes.gateway.registry.limits import ConfiguredLimits
 from tests.support.every_kind import authorization, close, new_id, payment, settle
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.statuses import warning_codes
 
 CAP = 100
 
@@ -123,3 +131,34 @@ def test_a_corrected_clock_resets_daily_limits_the_next_day_and_not_before(clust
             restart(cluster)
         cluster.pay(amount_minor) if amount_minor else cluster.process_batch([])
         assert (hours, cluster.gateway.coordinator.limiter.used_today_minor("alice")) == (hours, expected_minor)
+
+
+@pytest.mark.slow
+def test_the_status_ranks_users_and_warns_of_banks_by_the_share_of_their_limit(cluster):
+    limits = ConfiguredLimits(cluster.gateway.coordinator.limiter, "INR")
+    limits.use_banks({name: Bank(name, net_debit_cap_minor=CAP) for name in BANKS})
+    for name, bank, limit_minor, paid_minor in ("alice", "ICICI", 900, 80), ("bob", "SBI", 50, 40):
+        limits.use_user(User(name, Role.CUSTOMER, "", "", limits=UserLimits(None, limit_minor)))
+        cluster.pay(paid_minor, payer=name, payer_bank=bank)
+    limits.describe(status := GetStatusResponse())
+    assert [(row.name, row.used_minor, row.limit_minor) for row in status.gateway.daily_limits] == [
+        ("bob", 40, 50),
+        ("alice", 80, 900),
+    ]
+    assert (status.gateway.users_near_daily_limit, warning_codes(status)) == (1, ["cap_nearly_reached ICICI"])
+    limits.use_banks({name: Bank(name) for name in BANKS})
+    assert cluster.submit(payment(2 * CAP)).decision.is_committed
+
+
+@pytest.mark.slow
+def test_a_restart_counts_the_payments_of_the_local_day_from_every_page(cluster, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.batch.RECORDS_PAGE", 2)
+    for hour, amount_minor in (14, 1), (16, 2), (17, 4):  # Midnight in Tokyo is at 15:00 UTC.
+        cluster.now_us = hour * 3600 * 10**6
+        cluster.pay(amount_minor)
+    cluster.gateway = complete(begin_epoch(cluster.gateway.store, ZoneInfo("Asia/Tokyo"), timeout_ms=1000))
+    cluster.gateway.coordinator.connected = dict.fromkeys(BANKS, True)
+    for hour, used_minor in (38, 16), (39, 10), (62, 20), (63, 10):
+        cluster.now_us = hour * 3600 * 10**6
+        cluster.pay(10)
+        assert cluster.gateway.coordinator.limiter.used_today_minor("alice") == used_minor

@@ -4,6 +4,8 @@ from functools import partial
 from unittest.mock import Mock
 from uuid import uuid4
 
+import pytest
+
 from interbank.v1 import bank_pb2
 from nodes.core.models import Kind, Reason
 from tests.support.gateway.calling import payment, refusal
@@ -62,3 +64,31 @@ async def test_a_new_user_cannot_take_a_name_from_any_page_of_a_banks_accounts(s
     bank = services.gateway.engine.banks.connections["ICICI"]
     bank.balances = [{"account": "carol@ICICI"}, {"account": "frank@ICICI"}]
     assert await refusal(services.gateway.add("frank", accounts=[{"bank": "HDFC"}])) == "FAILED_PRECONDITION"
+
+
+@pytest.mark.slow
+async def test_a_display_name_is_erased_only_when_the_last_account_is_known_to_be_closed(services):
+    await services.gateway.change("alice", display_name="Alice Berg")
+    banks = services.gateway.engine.banks.connections
+    banks["HDFC"].balances = [{"account": "alice@HDFC", "status": "ACCOUNT_STATUS_ACTIVE"}]
+    for kind, other_status, error, name in [
+        (Kind.CLOSE, "ACTIVE", None, "Alice Berg"),
+        (Kind.CLOSE, "FROZEN", None, "Alice Berg"),
+        (Kind.CLOSE, "CLOSED", ConnectionError(), "Alice Berg"),
+        (Kind.FREEZE, "CLOSED", None, "Alice Berg"),
+        (Kind.CLOSE, "CLOSED", None, ""),
+    ]:
+        banks["ICICI"].balances = [{"account": "alice@ICICI", "status": f"ACCOUNT_STATUS_{other_status}"}]
+        banks["ICICI"].error = error
+        await services.order(OPERATOR, "ChangeAccount", kind=kind, account="alice@HDFC", currency="INR", **WHY)
+        assert (await services.gateway.users())["alice"].display_name == name
+
+
+@pytest.mark.slow
+async def test_a_customer_reads_the_operators_reason_for_a_deposit_but_not_for_a_void(services):
+    held = await services.order("alice", "Authorize", **payment())
+    await services.order(OPERATOR, "VoidAuthorization", original_id=held.transaction_id, **WHY)
+    await services.order(OPERATOR, "ChangeAccount", **DEPOSIT)
+    assert [shown.memo for shown in (await services.call("bob", "ListPayments")).payments] == ["why", "", ""]
+    _, void, _ = await services.gateway.store.history_after("bob", 0, 9)
+    assert (void.transaction.actor, void.transaction.memo) == ("root", "why")

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from nodes.rpc.errors import Unauthenticated
-from tests.support.gateway.calling import payment, refusal
+from tests.support.gateway.calling import assert_fields, payment, refusal
 
 
 async def create_key(services, **fields):
@@ -36,3 +36,22 @@ async def test_an_operator_revokes_one_key_of_the_named_user(services):
     assert services.as_token(kept.token)
     with pytest.raises(Unauthenticated):
         services.as_token(stolen.token)
+
+
+@pytest.mark.slow
+async def test_a_key_shows_its_terms_and_all_accounts_of_its_user(services):
+    key = await create_key(
+        services, scopes=["SCOPE_PAY", "SCOPE_READ"], daily_limit_minor=9, expires_in={"seconds": 600}
+    )
+    current = await services.call(key, "GetCurrentApiKey")
+    assert (sorted(current.accounts), current.merchant.name) == (["alice@HDFC", "alice@ICICI"], "Attic")
+    [listed] = (await services.call("dave", "ListUserApiKeys", user="Alice")).api_keys
+    assert_fields(listed, name="till", daily_limit_minor=9, currency="INR")
+    assert (len(listed.scopes), listed.expires_at.seconds - listed.created_at.seconds) == (2, 600)
+
+
+@pytest.mark.slow
+async def test_securing_a_user_reports_the_sessions_and_only_the_keys_that_still_worked(services):
+    active, revoked = [(await create_key(services, scopes=["SCOPE_READ"])).principal.api_key_id for _ in range(2)]
+    await services.call("alice", "RevokeApiKey", id=revoked)
+    assert_fields(await services.secure(), ended_api_key_ids=[active], ended_sessions=3)

@@ -1,18 +1,22 @@
 """The guards of requests and mandates that depend on the registry, the clock or a restart."""
 
 import time
+from datetime import datetime
 from functools import partial
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pytest
 
+from interbank.names import payment_id_from_key
 from interbank.v1 import checkout_pb2
 from nodes.common.clock import clock
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Reason
 from nodes.core.roles import Role
+from nodes.gateway.services.checkout import CheckoutService
 from nodes.storage.search.reader import search_requests
-from tests.support.gateway.calling import approval, payment, refusal
+from tests.support.gateway.calling import approval, assert_fields, payment, refusal
 from tests.support.gateway.switch import TERMS
 
 
@@ -150,3 +154,124 @@ async def test_pages_list_each_mandate_once(services):
     first = await services.call("alice", "ListMandates", page_size=2)
     rest = await services.call("alice", "ListMandates", page_token=first.next_page_token)
     assert [mandate.mandate_id for mandate in (*first.mandates, *rest.mandates)] == granted[::-1]
+
+
+@pytest.mark.slow
+async def test_a_request_and_its_link_show_every_term_that_the_merchant_chose(services):
+    await services.gateway.change(
+        "bob",
+        merchant={"name": "Shop", "origins": ["https://a.example", "https://b.example"]},
+        accounts=[{"bank": "ICICI"}],
+    )
+    public = {"payee_account": "bob@ICICI", "amount_minor": 7, "description": "tea", "is_manual_capture": True}
+    terms = public | {"request_id": str(uuid4()), "end_to_end_id": "INV-1", "return_url": "https://b.example"}
+    before_s = int(time.time())
+    created = await services.call(
+        "bob", "CreatePaymentRequest", payer="Alice", expires_in={"seconds": 600}, **terms
+    )
+    asked = created.payment_request
+    assert_fields(asked, **terms, payer="alice", currency="INR")
+    assert before_s <= asked.expires_at.seconds - 600 <= time.time()
+    shown = (await services.call("alice", "GetOwnCheckout", link=f" {asked.url}?from=mail\n")).checkout
+    assert_fields(shown, **public, url=asked.url, expires_at=asked.expires_at)
+    assert shown.return_url == f"https://b.example?payment_request={asked.request_id}"
+
+    await services.gateway.change("bob", merchant={"name": "Shop", "origins": ["https://a.example"]})
+    assert not (await services.call("alice", "GetOwnCheckout", link=asked.url)).checkout.return_url
+
+
+@pytest.mark.slow
+async def test_a_request_that_is_created_again_after_its_payment_is_shown_as_paid(services):
+    create = partial(
+        services.call, "bob", "CreatePaymentRequest", request_id=str(uuid4()), amount_minor=5, mandate=TERMS
+    )
+    paid = await services.order(
+        "alice", "Approve", **approval((await create()).payment_request.url, grants_mandate=True)
+    )
+    assert_fields(
+        (await create()).payment_request,
+        status=checkout_pb2.PAYMENT_REQUEST_STATUS_PAID,
+        payer_account="alice@HDFC",
+        payment_transaction_id=paid.transaction_id,
+        mandate_id=paid.mandate_id,
+        ended_at=paid.decided_at,
+    )
+
+
+@pytest.mark.slow
+async def test_the_period_of_a_mandate_begins_at_midnight_in_the_clusters_time_zone(services, monkeypatch):
+    gateway, zone = services.gateway, ZoneInfo("Asia/Kolkata")
+    parts = gateway.engine, gateway.audit, gateway.submitter, gateway.access
+    services.checkout = CheckoutService(*parts, time_zone=zone, base_url="https://pay.example/")
+    assert (await services.ask()).startswith("https://pay.example/pay/")
+    mandate_id = await services.grant()
+    await services.order("bob", "Charge", mandate_id=mandate_id, amount_minor=3)
+    today = (await services.call("alice", "GetMandate", mandate_id=mandate_id)).mandate
+    assert f"{datetime.fromtimestamp(today.period_starts_at.seconds, zone):%H:%M}" == "00:00"
+    monkeypatch.setattr(clock, "now_us", today.period_ends_at.ToMicroseconds)
+    tomorrow = (await services.call("alice", "GetMandate", mandate_id=mandate_id)).mandate
+    assert_fields(tomorrow, period_starts_at=today.period_ends_at, period_charged_minor=0)
+
+
+@pytest.mark.slow
+async def test_each_listed_mandate_has_its_own_merchant_charges_and_status(services):
+    granted, received = await services.grant(), await services.grant("bob", "alice")
+    for amount_minor in (1, 2, 5):  # The last charge exceeds the limit.
+        await services.order("bob", "Charge", mandate_id=granted, amount_minor=amount_minor)
+    await services.call("alice", "RevokeMandate", mandate_id=received)
+    newer, older = (await services.call("alice", "ListMandates")).mandates
+    assert_fields(
+        newer, payer_account="bob@HDFC", merchant_name="Attic", period_charged_minor=0, revoked_by="alice"
+    )
+    assert_fields(older, payee_account="bob@HDFC", merchant_name="Shop", period_charged_minor=3, revoked_by="")
+    assert (await services.call("alice", "ListMandates", granted_only=True)).mandates == [older]
+    as_operator = partial(services.call, "dave", "ListUserMandates", user="alice", page_size=1)
+    assert (await as_operator(page_token=(await as_operator()).next_page_token)).mandates == [older]
+
+
+@pytest.mark.slow
+async def test_a_charge_keeps_its_details_and_its_refund_names_the_same_order(services):
+    details = {
+        "mandate_id": await services.grant(),
+        "memo": "May",
+        "end_to_end_id": "INV-5",
+        "metadata": {"a": "b"},
+        "idempotency_key": "may",
+    }
+    charged = await services.order(
+        "bob", "Charge", payment_id=payment_id_from_key("may"), amount_minor=5, **details
+    )
+    assert_fields(charged, **details)
+    refund = await services.order("bob", "Refund", original_idempotency_key="may", memo="sorry")
+    assert_fields(
+        refund, memo="sorry", description="May", end_to_end_id="INV-5", original_mandate_id=charged.mandate_id
+    )
+
+
+@pytest.mark.slow
+async def test_links_of_two_merchants_with_the_same_request_id_stay_apart(services):
+    key = str(uuid4())
+    links = [await services.ask(merchant, request_id=key, amount_minor=5) for merchant in ("alice", "bob")]
+    assert (await services.order("alice", "Approve", **approval(links[1]))).payee_account == "bob@HDFC"
+    assert (await services.call("alice", "CheckLinks", links=links)).is_open == [True, False]
+    assert (await services.call("bob", "GetCheckout", link=links[0])).checkout.merchant_name == "Attic"
+
+
+@pytest.mark.slow
+async def test_a_link_shows_an_approval_in_flight_only_to_its_payer_and_only_on_that_link(services):
+    link, other = await services.ask(), await services.ask()
+    approving = await services.begin_approval(await services.log_in("alice"), link)
+    vote, services.vote = services.vote, lambda: None
+    for user, url, is_shown in ("alice", link, True), ("alice", other, False), ("bob", link, False):
+        assert (await services.call(user, "GetOwnCheckout", link=url)).HasField("payment") == is_shown
+    vote()
+    await approving
+
+
+@pytest.mark.slow
+async def test_a_page_token_of_requests_remembers_its_filter(services):
+    links = [await services.ask(amount_minor=5, end_to_end_id=text) for text in "ABA"]
+    first = await services.call("bob", "ListPaymentRequests", end_to_end_id="A", page_size=1)
+    rest = partial(services.call, "bob", "ListPaymentRequests", page_token=first.next_page_token)
+    assert [request.url for request in (await rest()).payment_requests] == links[:1]
+    assert await refusal(rest(end_to_end_id="B")) == "INVALID_ARGUMENT page_token"

@@ -353,3 +353,15 @@ async def test_a_later_restore_leaves_a_name_with_its_first_owner_who_has_change
         await carry_over_users(gateway.store, logged[::order])
         restored = (await gateway.store.registry.load_users(["frank"]))["frank"]
         assert (restored.enrolled_by, restored.is_disabled) == ("", True)
+
+
+@pytest.mark.slow
+async def test_a_batch_that_repeats_a_disabled_customer_still_enrols_and_names_the_others(enrolling):
+    await enrolling.enrol("HDFC", carol="carol")
+    await enrolling.administered.change("carol", is_disabled=True)
+    customers = [
+        {"name": name, "subject": name.lower(), "display_name": f"{name} Berg"} for name in ("Carol", "Chris")
+    ]
+    enrolled = await enrolling.as_bank("HDFC", "EnrolCustomers", customers=customers, reason="why")
+    users = await enrolling.administered.users()
+    assert [users[customer.name].display_name for customer in enrolled.customers] == ["", "Chris Berg"]

@@ -1,19 +1,22 @@
 """How the gateway resolves the accounts of a payment file, and makes sure that the file is paid only once."""
 
 import asyncio
+from datetime import datetime, timedelta
 from functools import partial
 from types import SimpleNamespace
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from interbank.payment_files import file_payment_id
+from interbank.v1.file_pb2 import ResolveAccountsRequest
 from nodes.core.records import RegisteredFile
 from nodes.core.registry import Bank
 from nodes.core.validation import parse_payment_id
-from nodes.gateway.services.files import find_duplicate
+from nodes.gateway.services.files import FileService, find_duplicate
 from nodes.rpc.errors import RpcError
 from tests.support.gateway.administered import BANKS, entry
-from tests.support.gateway.calling import payment
+from tests.support.gateway.calling import assert_fields, payment
 
 HOUR_US = 3600 * 10**6
 
@@ -106,3 +109,23 @@ async def test_an_account_resolves_by_name_iban_or_bic_only_if_it_exists(service
     unknown = ["carol@ICICI", "zed@HDFC", "carol@bic:HDFCINBB123", f"iban:{iban[:-1]}1"]
     found = await services.call("bob", "ResolveAccounts", accounts=known + unknown)
     assert [result.account for result in found.results] == ["carol@HDFC"] * 3 + [""] * 4
+
+
+@pytest.mark.slow
+async def test_a_declined_payment_of_a_file_is_found_with_its_reason(services):
+    order = payment(payee="nobody", payment_id=file_payment_id("alice", "wages", 1), end_to_end_id="INV-1")
+    submit = partial(services.call, "alice", "RegisterFile", name="wages", sha256=bytes(32), count=2)
+    assert not (await submit()).has_outcomes
+    declined = await services.call("alice", "Pay", **order)
+    assert (await submit()).has_outcomes
+    [found] = (await services.call("alice", "FindOutcomes", payments=[order])).results
+    assert_fields(found, outcome=declined.outcome, reason=declined.reason, transaction_id=declined.transaction_id)
+
+
+@pytest.mark.slow
+async def test_a_file_is_checked_against_the_clusters_currency_local_time_and_bics(gateway):
+    registry = SimpleNamespace(banks={"HDFC": Bank("HDFC", bic="HDFCINBBXXX")})
+    service = FileService(gateway.engine, gateway.audit, registry, "JPY", ZoneInfo("Asia/Tokyo"))
+    found = await service.ResolveAccounts(ResolveAccountsRequest(), None)
+    assert_fields(found, currency="JPY", bics={"HDFC": "HDFCINBBXXX"})
+    assert datetime.fromisoformat(found.local_time).utcoffset() == timedelta(hours=9)

@@ -193,3 +193,51 @@ async def test_a_uuid_traces_only_a_customers_own_transaction_but_all_of_them_fo
     await gateway.record(of_others := replace(PAYMENT, payer="carol"))
     with pytest.raises(NotFound):
         await trace(format_transaction_id(*of_others.key))
+
+
+@pytest.mark.slow
+async def test_the_holds_of_all_banks_are_listed_oldest_first_and_only_stuck_ones_need_resolution(
+    service, gateway
+):
+    in_flight, aborted, stuck = record("HDFC", epoch=2), record("HDFC", epoch=1), record("SBI")
+    in_flight.at_us, aborted.at_us, stuck.at_us = 1, 2, 3
+    aborted.key.payer, stuck.key.payer = "carol", "dave"
+    gateway.engine.begin([Request(PAYMENT, lambda _: None)])
+    for bank, holds in ("HDFC", [in_flight, aborted]), ("SBI", [stuck]):
+        gateway.banks[bank].list_in_doubt = AsyncMock(return_value=bank_pb2.ListInDoubtResponse(holds=holds))
+    gateway.banks["ICICI"].list_in_doubt = AsyncMock(side_effect=ConnectionError("down"))
+    found = await service.CollectInDoubt(pb.CollectInDoubtRequest(), None)
+    assert [(row.hold, row.needs_resolution) for row in found.transactions] == [
+        (in_flight, False),
+        (aborted, False),
+        (stuck, True),
+    ]
+    assert (found.total, found.unavailable_banks) == (3, ["ICICI"])
+    found = await service.CollectInDoubt(
+        pb.CollectInDoubtRequest(payment_id=format_transaction_id(*PAYMENT.key)), None
+    )
+    assert [row.hold for row in found.transactions] == [in_flight]
+
+
+@pytest.mark.slow
+async def test_a_customers_trace_omits_the_operators_name_and_the_internals_of_the_banks(service, gateway):
+    await gateway.record(replace(PAYMENT, actor="eve"))
+    of_another = record("HDFC")
+    of_another.key.payer = "carol"
+    gateway.banks["HDFC"].transactions = [record("HDFC", COMMITTED), of_another]
+    gateway.banks["SBI"].error = ConnectionError("10.0.0.7 is down")
+    request = pb.TracePaymentRequest(payment_id=format_payment_id(PAYMENT.payment_id))
+    for caller in OPERATOR, ALICE:
+        set_caller(caller)
+        [trace] = (await service.TracePayment(request, None)).traces
+        assert [found.state for found in trace.banks[0].transactions] == [COMMITTED]
+        assert {text in str(trace) for text in ('"eve"', "10.0.0.7", "@SBI/INR")} == {caller is OPERATOR}
+
+
+@pytest.mark.slow
+async def test_staff_see_the_state_of_a_request_but_not_its_link_or_metadata(services):
+    await services.ask(amount_minor=5, metadata={"cart": "7"})
+    service = OperatorService(services.gateway.engine, services.gateway.audit)
+    [found] = (await service.SearchPayments(pb.SearchPaymentsRequest(), None)).payments
+    assert found.payment_request.status
+    assert not any([found.payment_request.url, found.payment_request.metadata, found.payment.metadata])

@@ -67,3 +67,11 @@ async def test_the_gateway_accepts_any_spelling_of_an_account_at_a_known_bank(se
     for account, error in ("bob", InvalidArgument), ("bob@NOWHERE", NotFound):
         with pytest.raises(error):
             await services.call("alice", "LookUpPayee", account=account)
+
+
+@pytest.mark.slow
+async def test_looking_up_ones_own_account_works_after_the_limit():
+    campus = Campus()
+    for number in range(30):
+        await campus.look_up(f"m{number}")
+    assert await campus.look_up("mallory") == (pb.PAYEE_KIND_PERSON, "Anna S.")

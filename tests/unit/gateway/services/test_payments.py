@@ -32,6 +32,7 @@ from nodes.rpc.errors import (
     Unauthenticated,
     Unavailable,
 )
+from tests.support.gateway.calling import assert_fields, refusal
 from tests.support.gateway.engine import ALICE, settle
 from tests.support.timing import run_ready_tasks
 
@@ -437,3 +438,39 @@ async def test_a_list_of_accounts_by_status_continues_until_it_has_one(gateway):
     request = ListAccountsRequest(status=pb.ACCOUNT_STATUS_FROZEN, page_size=1)
     listed = await AccountService(gateway.engine, None).ListAccounts(request, None)
     assert [balance.account for balance in listed.accounts] == ["alice@SBI"]
+
+
+@pytest.mark.slow
+async def test_a_payment_on_a_stream_keeps_its_references(streams, call):
+    references = {"memo": "rent", "end_to_end_id": "INV-1", "creditor_reference": "RF18539007547034"}
+    call.send(order := request(**references))
+    await run_ready_tasks()
+    assert_fields(streams.in_flight[0].transaction, **references)
+    assert_fields(streams.service.parse_payment(order, ALICE), **references)  # as forwarded by a replica
+    await streams.commit_all()
+    assert (await call.finish())[order.payment_id].transaction_id == transaction_id_from_key(
+        order.payment_id, "alice"
+    )
+
+
+@pytest.mark.slow
+async def test_a_user_ends_another_session_of_their_own_but_none_of_another_user(services):
+    here, lost, of_bob = [await services.log_in(user) for user in ("alice", "alice", "bob")]
+    assert await refusal(services.call(here, "Logout", session_id=of_bob.principal.token_id)) == "NOT_FOUND"
+    await services.call(here, "Logout", session_id=lost.principal.token_id)
+    listed = await services.call(here, "ListSessions")
+    assert ([session.id for session in listed.sessions], listed.merchant_name) == (
+        [here.principal.token_id],
+        "Attic",
+    )
+
+
+@pytest.mark.slow
+async def test_the_other_balances_arrive_before_the_deadline_although_a_bank_hangs(service, gateway):
+    await gateway.register("alice", "HDFC", "SBI")
+    gateway.banks["HDFC"].balances = [pb.Balance(account="alice@HDFC")]
+    gateway.banks["SBI"].may_respond.clear()
+    reading = service.GetBalance(pb.GetBalanceRequest(), SimpleNamespace(time_remaining=lambda: 0.01))
+    assert_fields(
+        await asyncio.wait_for(reading, 20), balances=gateway.banks["HDFC"].balances, unavailable_banks=["SBI"]
+    )

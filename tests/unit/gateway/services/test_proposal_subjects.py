@@ -5,6 +5,7 @@ from uuid import uuid4
 import pytest
 
 from interbank.v1 import proposal_pb2 as pb
+from nodes.common.clock import clock
 from nodes.core.models import Kind, Reason, VoteKind
 from tests.support.gateway.desk import AS_DAVE, DEPOSIT
 from tests.support.gateway.desk import desk as desk
@@ -87,3 +88,16 @@ async def test_a_duplicate_from_before_a_restart_or_from_the_certificate_is_repo
     assert second.duplicate_transaction_ids == [first.transaction_id]
     await run(desk, form(kind))
     assert len((await newest(desk)).duplicate_transaction_ids) == 2
+
+
+@pytest.mark.slow
+async def test_a_deposit_at_another_bank_or_a_day_later_and_a_withdrawal_are_no_duplicates(desk, monkeypatch):
+    made = await run(desk, form())
+    for other in form(account="bob@ICICI"), form(Kind.WITHDRAWAL):
+        assert not (await desk.propose("ChangeAccount", **other)).duplicate_transaction_ids
+    await desk.propose("ChangeAccount", **form())
+    for hours, duplicates in (23, [made.transaction_id]), (24, []):
+        monkeypatch.setattr(
+            clock, "now_us", lambda hours=hours: made.decided_at.ToMicroseconds() + hours * 3600 * 10**6
+        )
+        assert (await newest(desk)).duplicate_transaction_ids == duplicates

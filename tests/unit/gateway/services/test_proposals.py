@@ -1,6 +1,7 @@
 """Where a second approver is required, no operator at the console moves money or grants access alone."""
 
 import asyncio
+import re
 from functools import partial
 from unittest.mock import AsyncMock
 from uuid import uuid4
@@ -12,6 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from interbank.v1 import access_pb2, admin_pb2, bank_pb2
 from interbank.v1 import proposal_pb2 as pb
+from interbank.v1.operator_pb2 import GetStatusResponse
 from interbank.v1.payment_pb2 import (
     TRANSACTION_KIND_FREEZE,
     TRANSACTION_KIND_PAYMENT,
@@ -20,6 +22,7 @@ from interbank.v1.payment_pb2 import (
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Reason, VoteKind
 from nodes.core.roles import Role
+from nodes.core.totals import Flow
 from nodes.gateway.auth.second_approver import may_need_approval
 from nodes.gateway.services.proposals import (
     LIFETIME_S,
@@ -506,3 +509,43 @@ async def test_of_two_waiting_proposals_with_one_key_only_the_first_is_done(desk
     proposals += [await desk.propose("ChangeAccount", **DEPOSIT | {"amount_minor": minor}) for minor in (1, 2)]
     states = [(await desk.accept(proposal)).state for proposal in proposals]
     assert states == [pb.PROPOSAL_STATE_DONE, pb.PROPOSAL_STATE_REFUSED] * 2
+
+
+@pytest.mark.slow
+async def test_the_approver_reads_the_right_accounts_debtors_and_limits(desk):
+    withdrawal = await desk.propose("ChangeAccount", **DEPOSIT | {"kind": TRANSACTION_KIND_WITHDRAWAL})
+    assert "bob@HDFC" in withdrawal.title
+
+    await desk.gateway.change("bob", limits={"per_payment_minor": 100, "per_day_minor": 200})
+    raised = await desk.propose(
+        "ChangeUser", name="bob", limits={"per_payment_minor": 0, "per_day_minor": 900}, **AS_DAVE
+    )
+    assert re.findall(r"\d\.00", str(raised.details)) == ["0.00", "1.00", "9.00", "2.00"]
+
+    desk.gateway.engine.coordinator.totals.flows["SBI"] = {
+        "HDFC": Flow("INR", 1, 300),
+        "ICICI": Flow("INR", 1, 400),
+    }
+    await desk.call(OPERATOR, "CloseWindow", number=1, actor="root")
+    settlement = await desk.propose("SettleWindow", number=1, reference="wire")
+    assert re.findall(r"[A-Z]{3,}|\d\.00", str(settlement.details)) == [
+        "SBI",
+        "HDFC",
+        "3.00",
+        "SBI",
+        "ICICI",
+        "4.00",
+    ]
+    assert (await desk.accept(settlement)).state == pb.PROPOSAL_STATE_UNCONFIRMED  # SBI is not there to vote.
+    desk.proposals.describe(status := GetStatusResponse())
+    assert status.gateway.waiting_proposals == 2
+
+
+@pytest.mark.slow
+async def test_a_declined_closure_keeps_the_display_name(desk):
+    await desk.gateway.change("bob", display_name="Bob Berg")
+    closure = await desk.propose(
+        "ChangeAccount", **DEPOSIT | {"kind": "TRANSACTION_KIND_CLOSE", "amount_minor": 0}
+    )
+    await desk.accept(closure, VoteKind.NO, Reason.ACCOUNT_NOT_EMPTY)
+    assert (await desk.gateway.users())["bob"].display_name == "Bob Berg"

@@ -11,11 +11,13 @@ from nodes.common.clock import clock
 from nodes.core.coordinator import BankUnknown
 from nodes.core.followups import void_of
 from nodes.core.models import BY_OPERATOR, Consent, Kind, Reason, Transaction, Vote, VoteKind
+from nodes.core.registry import Bank
 from nodes.gateway.batch import Voted, close_window
 from nodes.rpc.errors import NotFound, PermissionDenied, Unauthenticated
 from orchestrator.recovery.access import keep_retired
 from orchestrator.recovery.rules import RecoveryError
 from tests.support.gateway.administered import BANKS
+from tests.support.gateway.calling import payment
 from tests.support.gateway.engine import settle
 from tests.support.registry import banks_request
 
@@ -135,3 +137,45 @@ async def test_retiring_a_bank_erases_the_display_names_of_users_who_have_no_oth
     await gateway.change("dave", display_name="Dave Stays")
     assert await retire(gateway, "ICICI") == []
     assert [user.display_name for user in (await gateway.users()).values()] == ["", "", "Dave Stays", ""]
+
+
+@pytest.mark.slow
+async def test_money_on_a_later_page_of_accounts_prevents_the_retirement(services, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.retirement.PAGE_SIZE", 1)
+    bank = services.gateway.engine.banks.connections["ICICI"]
+    bank.flush = AsyncMock()
+    for minor, obstacles in (1, ["balances"]), (0, []):
+        bank.balances = [
+            {"account": "a@ICICI"},
+            {"account": "b@ICICI", "posted_minor": minor},
+            {"account": "c@ICICI"},
+        ]
+        assert await retire(services.gateway, "ICICI") == obstacles
+
+
+@pytest.mark.slow
+async def test_a_retirement_ends_nothing_in_a_dry_run_when_it_is_refused_or_at_another_bank(services, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.retirement.PAGE_SIZE", 1)
+    for bank in services.gateway.engine.banks.connections.values():
+        bank.flush = AsyncMock()
+    revoked, *active = [await services.grant() for _ in range(3)]
+    await services.call("alice", "RevokeMandate", mandate_id=revoked)
+    links = [
+        await services.ask("alice", payee_account=f"alice@{bank}", amount_minor=5)
+        for bank in ("HDFC", "HDFC", "ICICI")
+    ]
+    preview = await services.call("dave", "RetireBank", bank="HDFC", actor="dave", reason="why", dry_run=True)
+    assert (preview.mandates, preview.payment_requests, preview.obstacles) == (2, 2, [])
+    await services.order("alice", "Authorize", **payment())
+    assert [await retire(services.gateway, bank) for bank in BANKS] == [["authorizations"], []]
+    assert await services.active_mandates() == set(active)
+    assert (await services.call("bob", "CheckLinks", links=links)).is_open == [True, True, False]
+    assert await services.ask("alice", payee_account="", amount_minor=5)  # Only one of her accounts remains.
+
+
+@pytest.mark.slow
+async def test_debts_between_other_banks_do_not_prevent_the_retirement(gateway, enrolling):
+    await enrolling.declare(BANKS | {"SBI": Bank("SBI")})
+    gateway.engine.coordinator.opening.clear()
+    await commit(gateway, transfer())
+    assert await retire(gateway, "SBI", leave_balances=True) == []

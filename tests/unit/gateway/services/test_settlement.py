@@ -18,6 +18,7 @@ from nodes.gateway.actions.window_schedule import close_windows, next_close_us, 
 from nodes.gateway.batch import close_window
 from nodes.gateway.services.settlement import SettlementService
 from nodes.rpc.errors import Unavailable
+from tests.support.gateway.calling import assert_fields
 from tests.support.gateway.engine import settle
 from tests.support.timing import run_ready_tasks
 
@@ -127,3 +128,41 @@ async def test_a_bank_cannot_keep_its_claim_by_voting_that_it_is_already_settled
     service, _ = await close_with_debt(gateway, 5, Mock(submit=AsyncMock(return_value=declined)))
     response = await service.SettleWindow(SETTLE, None)
     assert (response.window.state, len(response.remaining)) == (pb.WINDOW_STATE_CLOSED, 1)
+
+
+@pytest.mark.slow
+async def test_a_banks_position_sums_its_counterparties_and_keeps_internal_payments_apart(gateway):
+    gateway.coordinator.totals.flows.update(
+        SBI={"HDFC": Flow("INR", 1, 10), "ICICI": Flow("INR", 2, 20), "SBI": Flow("INR", 4, 40)},
+        HDFC={"SBI": Flow("INR", 8, 80)},
+        ICICI={"SBI": Flow("INR", 16, 160)},
+    )
+    window = (await SettlementService(gateway.engine, gateway.audit, None).CloseWindow(CLOSE, None)).window
+    assert_fields(window.banks[2], out_count=3, in_count=24, within_count=4)
+    assert_fields(window.banks[2], out_minor="30", in_minor="240", within_minor="40", net_minor="210")
+    assert window.transfers == 31
+
+
+@pytest.mark.slow
+async def test_pages_list_each_window_once_with_who_closed_and_settled_it(gateway):
+    service = SettlementService(gateway.engine, gateway.audit, None)
+    for number in (1, 2):
+        await service.CloseWindow(pb.CloseWindowRequest(number=number, actor="ravi"), None)
+    await service.SettleWindow(SETTLE, None)
+    for before, numbers in (0, [3, 2]), (2, [1]):
+        page = await service.ListWindows(pb.ListWindowsRequest(page_size=2, before=before), None)
+        assert [window.number for window in page.windows] == numbers
+    assert_fields(page.windows[0], closed_by="ravi", settled_by="priya", reference="RTGS 1")
+
+
+@pytest.mark.slow
+async def test_the_schedule_follows_the_clusters_time_zone(gateway, monkeypatch):
+    gateway.coordinator.time_zone = ZoneInfo("Asia/Kolkata")
+    await gateway.engine.query(lambda state: close_window(state, "priya", 1))
+    monkeypatch.setattr("nodes.gateway.actions.window_schedule.clock", Clock(lambda: DAY_US // 2))  # 17:30 there
+    monkeypatch.setattr(
+        "nodes.gateway.actions.window_schedule.asyncio", Mock(sleep=AsyncMock(side_effect=TimeoutError))
+    )
+    with pytest.raises(TimeoutError):
+        await close_windows(gateway.engine, gateway.audit, parse_times("17:00"))
+    assert len(await gateway.store.windows()) == 2

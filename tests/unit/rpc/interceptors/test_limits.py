@@ -112,3 +112,22 @@ def test_a_concurrency_limit_can_also_bound_the_total():
     with limit.hold("a"), limit.hold("b"), pytest.raises(ResourceExhausted, match="this node has too many logins"):
         limit.acquire("c")
     limit.acquire("c")
+
+
+@pytest.mark.slow
+def test_visitors_of_the_console_have_a_quota_for_each_address_and_a_refusal_keeps_no_slot(clock):
+    interceptor = LimitsInterceptor(Limits(1, rate_limit=1), clock)
+    console = Caller(Identity(CLUSTER, PeerKind.CLIENT, "console"), "", None)
+
+    def visit(host):
+        context = SimpleNamespace(peer=lambda: f"ipv6:%5B{host}%5D:1")
+        interceptor.release(
+            interceptor.acquire(SimpleNamespace(authenticated_caller=console, method="", context=context))
+        )
+
+    for _ in range(2):
+        visit("2001:db8:1::1")
+        visit("2001:db8:2::1")
+        with pytest.raises(ResourceExhausted):
+            visit("2001:db8:1::2")
+        clock.now_s += 1

@@ -1,0 +1,17 @@
+"""The gateway's command line."""
+
+import pytest
+
+from nodes.gateway.main import GatewayOptions, main
+
+
+@pytest.mark.slow
+def test_the_closing_times_of_both_options_are_merged_in_order():
+    files = [
+        f"--{name}=file"
+        for name in ("database", "ca", "certificate", "key", "log", "audit", "token-key", "transactions")
+    ]
+    context = main.make_context(
+        "gateway", [*files, "--listen=localhost:1", "--close-at=17:30,9:00", "--close-every=43200"]
+    )
+    assert [time_s / 3600 for time_s in GatewayOptions(**context.params).closing_times_s] == [0, 9, 12, 17.5]
