@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from interbank.names import payment_id_from_key, transaction_id_from_key
 
 
@@ -40,3 +42,26 @@ def test_the_latest_payments_of_a_user_are_listed_first(run, tmp_path):
     assert rows[0].endswith("₹1.00  declined: insufficient funds")
     listed = json.loads(run("payment", "ls", "--of", "bob", "-o", "json").stdout)["payments"]
     assert [each["payment_id"] for each in listed] == [payment_id_from_key(f"id-{n}") for n in (3, 2, 1, 0)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "events"),
+    [
+        ("", "abcd"),
+        ("-n 1", "d"),
+        ("-n 0", ""),
+        ("hdfc api", "bd"),
+        ("--grep SBI|api", "cd"),
+        ("--since 2026-12-02T05:00:00+05:30", "bcd"),
+        (f"--payment {transaction_id_from_key('c', 'alice')}", "c"),
+    ],
+)
+def test_each_option_of_logs_selects_its_lines(run, tmp_path, options, events):
+    (tmp_path / "cluster.yaml").write_text("banks: {}")
+    (tmp_path / "logs").mkdir()
+    for day, (node, event) in enumerate({"gateway": "a", "HDFC": "b", "SBI-2": "c", "api": "d"}.items(), 1):
+        line = {"ts": f"2026-12-0{day}T00:00:00.000000Z", "node": node, "event": event}
+        (tmp_path / f"logs/{node}.log").write_text(json.dumps(line | {"id": payment_id_from_key(event)}) + "\n")
+    lines = run("logs", *options.split(), "-o", "json").stdout.splitlines()
+    assert "".join(json.loads(line)["event"] for line in lines) == events

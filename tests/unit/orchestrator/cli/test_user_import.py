@@ -6,6 +6,7 @@ import json
 import stat
 from contextlib import nullcontext
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -62,6 +63,12 @@ class Operator:
         arguments = ["import", self.folder / "members.csv", "--links", self.links, "-o", "json", "--by", "priya"]
         arguments += ["-f", self.folder / "cluster.yaml", *options]
         return await asyncio.to_thread(CliRunner().invoke, user, [*map(str, arguments)])
+
+    async def invoke(self, line):
+        """Run another subcommand of `cluster user`, and return its JSON output."""
+        arguments = [*line.split(), "-o", "json", "-f", str(self.folder / "cluster.yaml")]
+        done = await asyncio.to_thread(CliRunner().invoke, user, arguments, catch_exceptions=False)
+        return json.loads(done.stdout)
 
     async def interrupt(self, text, *options, after):
         """Lose the response to a request that the gateway has committed."""
@@ -228,3 +235,44 @@ async def test_an_interrupted_import_can_be_completed_with_another_reason(operat
     await operator.interrupt(NAMED, after=1)
     assert json.loads((await operator.run(NAMED, "--reason", "again")).stdout)["added"] == ["frank", "grace"]
     assert all("/activate#" in row["link"] for row in operator.rows().values())
+
+
+@pytest.mark.slow
+async def test_each_member_gets_their_own_name_and_bank_and_is_listed_on_some_page(operator, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.admin.USERS_PAGE", 1)
+    await operator.run("name,bank,display_name\nm1,HDFC,Ann Li\nm2,ICICI,Bo Wu\nm3,HDFC,\nzoe,HDFC,\n")
+    listed = (await operator.invoke("ls m"))["users"]
+    assert [(row["name"], row["banks"], row["display_name"], row["status"]) for row in listed] == [
+        ("m1", ["HDFC"], "Ann Li", "invited"),
+        ("m2", ["ICICI"], "Bo Wu", "invited"),
+        ("m3", ["HDFC"], "", "invited"),
+    ]
+
+
+@pytest.mark.slow
+async def test_an_invited_user_has_the_given_settings_and_a_link_to_the_console_for_their_role(operator):
+    consoles = "console: {replicas: [{address: localhost:1003, audience: customers}, localhost:1004]}"
+    (operator.folder / "cluster.yaml").write_text(CONFIG + consoles)
+    for options, port in ("frank --merchant Books --display-name Frank", 1003), ("olga --role auditor", 1004):
+        assert f":{port}/activate#" in (await operator.invoke(f"add --invite {options}"))["link"]
+    frank = (await operator.gateway.users())["frank"]
+    assert (frank.merchant.name, frank.display_name) == ("Books", "Frank")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "fields"),
+    [
+        ("invite alice", {"invite": True}),
+        ("invite alice --keep-mandates", {"invite": True, "keep_mandates": True}),
+        ("set alice --no-subject", {"subject": ""}),
+        ("set alice --subject a-1", {"subject": "a-1"}),
+        ("set alice --account ICICI=7", {"accounts": [{"bank": "ICICI", "opening_minor": 700}]}),
+    ],
+)
+async def test_the_gateway_is_asked_for_exactly_the_change_that_the_options_describe(operator, line, fields):
+    operator.change_user = Mock(return_value=admin_pb2.ChangeUserResponse())
+    await operator.invoke(f"{line} --by priya --reason why")
+    [sent] = operator.change_user.call_args.args
+    sent.ClearField("idempotency_key")
+    assert sent == admin_pb2.ChangeUserRequest(name="alice", actor="priya", reason="why", **fields)

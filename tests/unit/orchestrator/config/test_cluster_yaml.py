@@ -348,3 +348,21 @@ def test_a_public_url_must_be_a_secure_origin(read, url):
 def test_staff_passkeys_cannot_be_required_without_a_console_at_which_they_work(read, console):
     message = "\n".join(errors(read, f"{MINIMAL}require_staff_passkeys: true\n{console}"))
     assert re.search(r"\b3\b.*require_staff_passkeys.*needs a console at which passkeys work.*public_url", message)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("keys", "origins"),
+    [
+        ("address: Pay.example:443", ["https://pay.example"]),
+        ("public_url: 'https://pay.example'", ["https://pay.example", "http://localhost:5080"]),
+        (f"address: lb:443, {PAIR}", ["https://lb", "https://localhost:1", "https://localhost:2"]),
+        ("replicas: [staff:1, {address: pay:1, audience: customers}]", ["https://pay:1", "https://staff:1"]),
+        (
+            "audience: customers, replicas: [{address: a:1, audience: everyone}, b:1]",
+            ["https://b:1", "https://a:1"],
+        ),
+    ],
+)
+def test_the_origins_of_a_console_begin_with_the_one_for_customers(read, keys, origins):
+    assert read(f"{MINIMAL}console: {{{keys}}}").console.origins == origins

@@ -4,6 +4,7 @@ import errno
 import json
 import socket
 from contextlib import closing
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ import apsw
 import pytest
 from click.testing import CliRunner
 
+from interbank.v1.admin_pb2 import User
 from nodes.audit.unlisted import UnlistedAccount
 from nodes.security.passwords import hash_password
 from orchestrator.cli.monitoring import doctor
@@ -254,3 +256,42 @@ def test_a_provider_that_cannot_be_used_or_has_a_weakened_check_is_reported(fold
     lines = [f"{result.status}: {result.detail}; {result.advice}" for result in problems(folder)]
     assert any(line.startswith(status) and words in line for line in lines), lines
     assert "hunter2" not in str(lines)
+
+
+@pytest.mark.slow
+def test_a_commit_log_on_the_disk_of_the_databases_is_reported(folder, monkeypatch):
+    monkeypatch.setattr("orchestrator.ops.disks._find_device", lambda _: 1)
+    assert [(result.check, result.status) for result in problems(folder)] == [("commit log", "warn")]
+
+
+@pytest.mark.slow
+def test_a_certificate_that_expires_soon_is_reported(folder, monkeypatch):
+    monkeypatch.setattr("orchestrator.pki.certificates.LEAF_LIFETIME", timedelta(days=20))
+    folder.certificate("HDFC").unlink()
+    list(ensure_certificates(load_config(folder.config)))
+    assert [(result.check, result.detail[:4]) for result in problems(folder)] == [("certificates", "HDFC")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("in_force", [True, False])
+def test_users_without_a_usable_passkey_and_a_missing_second_approver_are_reported(folder, monkeypatch, in_force):
+    settings = "console: {}\nrequire_staff_passkeys: true\nsecond_approver: true"
+    folder.config.write_text(folder.config.read_text() + settings)
+    here, old = {"host": "localhost"}, {"host": "old.example"}
+    users = [
+        User(name="ann", role="ROLE_CUSTOMER"),
+        User(name="bob", role="ROLE_CUSTOMER", passkeys=[old]),
+        User(name="cyd", role="ROLE_OPERATOR", passkeys=[old, here]),
+        User(name="dan", role="ROLE_OPERATOR", is_disabled=True),
+        User(name="eve", role="ROLE_AUDITOR"),
+        User(name="fay", role="ROLE_OPERATOR", needs_password=in_force),
+    ]
+    gateway = node("gateway")
+    gateway.counters["second_approver"] = in_force
+    answers = {"describe_nodes": [gateway], "find_unlisted_running": [], "is_running": True, "list_users": users}
+    for name, answer in answers.items():
+        monkeypatch.setattr(checks, name, lambda _, answer=answer: answer)
+    found = problems(folder)
+    assert [result.detail.split(": ")[-1] for result in found if result.check == "passkeys"] == ["bob", "eve, fay"]
+    [advice] = [result.advice for result in found if result.check == "approver"]
+    assert ("cluster user add" if in_force else "cluster apply") in advice

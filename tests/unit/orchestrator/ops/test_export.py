@@ -77,5 +77,25 @@ def test_a_remote_replica_gets_its_files_and_database_but_not_the_password(tmp_p
     assert (flags["--database"], flags["--database-password-file"]) == (config.gateway.database, "db.password")
     for flag in ("--token-key", "--key", "--certificate", "--ca"):
         assert (tmp_path / "export" / flags[flag]).is_file()
+    assert list(tmp_path.glob("export/**/commit-log.key"))
     assert not list(tmp_path.glob("export/**/users.json"))
     assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.glob("export/**/*.*"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "extra"), [([], set()), (["--with-ca-key"], {"ca.key"})])
+def test_an_operator_gets_the_authoritys_key_only_on_request(config, run, tmp_path, options, extra):
+    prepare(config)
+    assert [run("export", "operator", target, *options).code for target in ("out", "out", "certs")] == [0, 0, 1]
+    assert {path.name for path in tmp_path.glob("out/**/*.key")} == {"operator.key", "backup.key", *extra}
+    assert run("up", "--force", "--dry-run", folder=tmp_path / "out").code == 1
+
+
+@pytest.mark.slow
+def test_a_bank_on_another_host_gets_a_firewall_that_admits_the_gateway(config, tmp_path):
+    config.folder.config.write_text(BANKS.replace("127.0.0.2", "10.0.0.2") + "gateway: {address: 10.0.0.1:1000}")
+    config = load_config(config.folder.config)
+    list(ensure_certificates(config))
+    script = export_bank(config, "SBI", tmp_path / "export")
+    assert "10.0.0.1" in script.with_name("firewall").read_text()
+    assert "--approvals" in script.read_text(), "only its own staff may approve a correction of its ledger"

@@ -1,5 +1,6 @@
 """The operator's commands on the files of a cluster in which SBI has its own ledger."""
 
+import io
 import json
 import shutil
 from contextlib import nullcontext
@@ -203,3 +204,26 @@ def test_the_command_corrects_an_outbox_that_is_stuck_although_nothing_differs(b
 def test_an_amount_that_is_no_integer_is_rejected():
     with pytest.raises(ProtocolError):
         validate_reconciliation(ReconcileResponse(unapplied_minor={"bob": "1e9"}))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reply", ["y\n", "n\n", ""])
+def test_a_correction_is_shown_and_confirmed_and_reports_only_what_is_newly_unapplied(
+    bank, run, monkeypatch, reply
+):
+    differences = [{"account": "bob", "missing_minor": "-900"}, {"account": "eve", "missing_minor": "5"}]
+    before = {"differences": differences, "difference_count": 2, "unapplied_minor": {"bob": "-1", "dan": "3"}}
+    after = ReconcileResponse(unapplied_minor={"bob": "-901", "dan": "3"})
+    bank.reconcile.side_effect = [
+        ReconcileResponse(**before),
+        ReconcileResponse(**before, is_corrected=True),
+        after,
+    ]
+    monkeypatch.setattr("sys.stdin", io.StringIO(reply))
+    code, stdout, stderr = run("reconcile", "SBI", "--correct", "--reason", "restored", "-o", "json")
+    assert "bob -₹9.00 eve +₹0.05" in " ".join(stderr.split())
+    assert (code, bank.reconcile.call_count) == ((0, 3) if reply == "y\n" else (1, 1))
+    if not code:
+        report = json.loads(stdout)
+        assert (report["corrected_minor"], report["differences_minor"]) == ({"bob": -900, "eve": 5}, {})
+        assert report["newly_unapplied_minor"] == {"bob": -900}

@@ -87,3 +87,27 @@ def test_closing_waits_for_a_gateway_that_has_just_started_without_a_bank(tmp_pa
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
     done = CliRunner().invoke(settlement, ["close", "7", "--by=eve", "--file", str(tmp_path / "cluster.yaml")])
     assert done.exit_code == 0
+
+
+@pytest.mark.slow
+def test_a_net_position_is_the_sum_over_all_other_banks_even_if_they_are_absent():
+    positions = {"HDFC": {"JPY": Clearing(0, {"ICICI": 70, "SBI": -5})}}
+    found = Settlement("2026-12-17T18:00:00Z", 2, positions, ["ICICI", "SBI"])
+    rows = [row.split() for row in found.describe()[1:3]]
+    assert rows == [["HDFC", "-", "-70", "+5", "-65", "JPY"], ["sum", "-65", "JPY"]]
+
+
+@pytest.mark.slow
+def test_a_window_that_is_settled_in_part_fails_and_shows_who_has_yet_to_pay(run, tmp_path, monkeypatch):
+    paid, waiting = ({"debtor": bank, "creditor": "HDFC", "amount_minor": "5", "currency": "EUR"} for bank in "AB")
+    window = {"debts": [paid, waiting], "settled_debts": [paid]}
+    gateway = Mock(
+        settle_window=lambda *_: settlement_pb2.SettleWindowResponse(window=window, remaining=[waiting])
+    )
+    monkeypatch.setattr("orchestrator.cli.settlement._connect", lambda _: nullcontext(gateway))
+    (tmp_path / "cluster.yaml").touch()
+    command = "settlement", "settle", "7", "--reference", "wire"
+    code, stdout, _ = run(*command)
+    assert (code, stdout.splitlines()[1:]) == (1, ["A paid HDFC €0.05", "B pays HDFC €0.05"])
+    report = json.loads(run(*command, "-o", "json").stdout.splitlines()[0])
+    assert report["settled_debts"] == [paid | {"amount_minor": 5}]

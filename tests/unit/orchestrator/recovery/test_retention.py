@@ -148,3 +148,11 @@ def test_backup_and_doctor_warn_for_as_long_as_the_backups_disk_is_not_mounted(f
         assert diagnose(folder) == "warn", "the disk hides Tuesday's backup"
         warns("wednesday")
         assert (diagnose(folder), warns("thursday")) == ("ok", False)
+
+
+def test_the_command_builds_on_a_backup_elsewhere_and_never_deletes_it(folder, run, tmp_path):
+    previous = take(folder, 2001)
+    options = f"--previous={folder.backups}", f"--into={tmp_path / 'nas'}", "--keep=1"
+    result = json.loads(run("backup", *options, "-o", "json", folder=folder.root).stdout)
+    assert (result["previous"], Path(result["backup"]).parent) == (str(previous), tmp_path / "nas")
+    assert (result["is_incremental"], previous.exists()) == (True, True)

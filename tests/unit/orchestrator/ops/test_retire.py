@@ -1,0 +1,45 @@
+"""What `cluster retire` changes in the cluster's directory, depending on the answers of the nodes."""
+
+from contextlib import nullcontext
+from unittest.mock import Mock
+
+import pytest
+
+from interbank.tls import load_revocations
+from interbank.v1.admin_pb2 import RetireBankResponse
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import init_folder
+from orchestrator.ops import retire
+from orchestrator.pki.certificates import ensure_certificates
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    """Stand in for a gateway that sees no obstacle, and for the bank."""
+    list(ensure_certificates(load_config(init_folder(tmp_path, has_web=False)[0])))
+    node = Mock()
+    node.retire_bank.return_value = RetireBankResponse()
+    node.status().bank.own_ledger.outbox = 0
+    for name in ("connect_gateway", "connect_bank"):
+        monkeypatch.setattr(retire, name, lambda *_: nullcontext(node))
+    return node
+
+
+def retired_and_revoked(root):
+    config = load_config(root / "cluster.yaml")
+    return config.retired_banks, {identity.name for identity in load_revocations(config.folder.revoked)}
+
+
+def test_a_second_retirement_keeps_the_first(node, run, tmp_path):
+    assert [run("retire", bank, "--reason=merged").code for bank in ("sbi", "ICICI")] == [0, 0]
+    assert retired_and_revoked(tmp_path) == (("SBI", "ICICI"), {"SBI", "ICICI"})
+
+
+@pytest.mark.parametrize(("option", "unapplied", "code"), [("--dry-run", 0, 0), ("--reason=merged", 2, 1)])
+def test_a_dry_run_or_a_ledger_that_lacks_transfers_retires_nothing(node, run, tmp_path, option, unapplied, code):
+    node.status().bank.own_ledger.outbox = unapplied
+    assert run("retire", "SBI", option).code == code
+    assert node.retire_bank.call_args.args[0].dry_run
+    assert retired_and_revoked(tmp_path) == ((), set())
