@@ -8,12 +8,15 @@ from orchestrator.shell.commands import Interpreter, execute
 from orchestrator.shell.parser import Pay, parse
 from orchestrator.shell.rendering import render_payment
 from orchestrator.shell.session import Passwords, ShellSession
+from tests.support.client_samples import client_with
 from tests.support.fake_gateway import FakeGateway
 
 
 class Shell:
-    def __init__(self, path, *, is_json=False, is_interactive=False, passwords=None, answers=(), **options):
-        self.gateway = FakeGateway()
+    def __init__(
+        self, path, gateway=None, *, is_json=False, is_interactive=False, passwords=None, answers=(), **options
+    ):
+        self.gateway = gateway or FakeGateway()
         passwords = passwords or Passwords("alice123")
         self.session = ShellSession(
             self.gateway, Outbox(path / "outbox.db"), "INR", passwords=passwords, **options
@@ -86,3 +89,12 @@ class SessionDriver:
     def close(self):
         self.gateway.hold.set()
         self.session.close()
+
+
+def shell_with(path, *responses, **options):
+    """Return alice's shell on a real client, whose calls after the login get these responses."""
+    client, gateway = client_with(*responses), FakeGateway()
+    client.login, client.hold = gateway.login, gateway.hold
+    shell = Shell(path, client, **options)
+    shell.run("login alice")
+    return shell

@@ -209,3 +209,34 @@ def test_an_account_without_balances_is_left_out_by_name_or_else_refused():
     assert b"<!-- Left out: COOP keeps its own ledger" in document
     with pytest.raises(InvalidArgument, match="COOP keeps its own ledger"):
         statements_to_camt053([unknown])
+
+
+@pytest.mark.slow
+def test_a_charge_is_a_direct_debit_that_the_merchant_has_initiated(version):
+    charge = payment("payment", "a@HDFC", "shop@SBI", 5, mandate_id="m", description="Club")
+    document = statements_to_camt053([statement("shop@SBI", [charge], owner_name="Gym")], version)
+    paths = "Ntry/BkTxCd/Domn/Fmly/Cd", "InitgPty//Nm", "Ownr/Nm", "Ustrd"
+    assert [find(document, path) for path in paths] == [["IDDT"], ["Gym"], ["Gym"], ["Club"]]
+
+
+@pytest.mark.slow
+def test_a_refund_is_booked_when_it_was_decided_and_names_what_it_returns():
+    ids = {"transaction_id": "t", "original_transaction_id": "o", "request_transaction_id": "r"}
+    refund = payment("refund", "shop@SBI", "a@HDFC", 5, created_at=START - timedelta(seconds=1), **ids)
+    document = statements_to_camt053([statement("a@HDFC", [refund])])
+    assert find(document, "BookgDt/Dt") + find(document, "AddtlTxInf") == ["2020-04-01", "t original=o request=r"]
+    assert find(document, "FrDtTm") + find(document, "ToDtTm") == [
+        "2020-04-01T00:00:00+05:30",
+        "2020-04-30T23:59:59+05:30",
+    ]
+
+
+@pytest.mark.slow
+def test_each_account_and_each_period_has_its_own_statement_id():
+    first = statement("a@HDFC")
+    others = (
+        statement("a@SBI"),
+        replace(first, start=START + timedelta(1)),
+        replace(first, end=START + timedelta(1)),
+    )
+    assert len({find(statements_to_camt053([each]), "Stmt/Id")[0] for each in (first, *others)}) == 4

@@ -189,3 +189,13 @@ def test_the_server_passes_no_invalid_value_in_either_direction(certs):
         status, body = request(server, certs, "POST", "/v1/accounts/lookup", {"names": ["alice"]})
     assert (status, not memory.answered) == (500, True)
     assert "accounts[0].balance_minor must be int, but is Decimal('1')" in body["error"]
+
+
+@pytest.mark.slow
+def test_the_journal_is_read_in_pages_and_a_url_keeps_its_path(certs):
+    transfers = [replace(TRANSFER, id=letter * 32, amount_minor=1) for letter in "abcd"]
+    with serving(MemoryLedger(alice=0), certs) as (_, url), connect(f"{url}/", certs) as ledger:
+        ledger.transfer(transfers)
+        assert [posting.transfer for posting in ledger.transfers(1, 2)] == transfers[1:3]
+        with connect(f"{url}/other", certs) as other, pytest.raises(HttpConnectorError, match="404"):
+            other.transfers(0, 1)

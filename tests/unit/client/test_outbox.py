@@ -327,3 +327,28 @@ def test_an_item_keeps_its_metadata_and_its_key_as_written(outbox):
     assert outbox.find("alice", "Order 17").request.to_proto() == saved.to_proto()
     with pytest.raises(IdempotencyConflict):
         outbox.save("alice", replace(saved, metadata={"cart": "other"}))
+
+
+@pytest.mark.slow
+def test_a_user_neither_sees_nor_changes_the_items_of_another_with_the_same_key(outbox):
+    mine, theirs = (outbox.save(user, request("rent")) for user in ("alice", "bob"))
+    assert outbox.items("alice") == outbox.unacknowledged("alice") == [mine]
+    assert outbox.find("alice", theirs.transaction_id) is None
+    outbox.acknowledge(outbox.cancel("alice", "rent"))
+    assert (outbox.unacknowledged("alice"), outbox.unacknowledged("bob")) == ([], [theirs])
+
+
+@pytest.mark.parametrize("state", OutboxState)
+@pytest.mark.slow
+def test_only_an_item_that_ended_without_being_started_can_be_discarded(outbox, state):
+    outbox.settle(item := outbox.save("alice", request()), state, "")
+    outbox.discard_unstarted("alice", item.request.payment_id)
+    assert (not outbox.all_items()) == (state.name in ("REJECTED", "EXPIRED", "CANCELLED"))
+
+
+@pytest.mark.slow
+def test_the_newest_items_are_listed_and_an_outcome_that_nobody_saw_counts_for_a_day(outbox):
+    for key in "abc":
+        outbox.settle(item := outbox.save("alice", request(key)), OutboxState.COMMITTED, "")
+    assert [each.request.idempotency_key for each in outbox.items("alice", 2)] == ["b", "c"]
+    assert Outbox(outbox.path, clock=lambda: item.saved_at + 25 * 3600).unacknowledged("alice") == []

@@ -4,6 +4,7 @@ import csv
 import os
 import re
 import sys
+from dataclasses import replace
 from datetime import date
 from hashlib import sha256
 from pathlib import Path
@@ -535,3 +536,28 @@ def test_a_banks_sample_is_refused_for_each_defect_and_accepted_when_mended(name
         assert words in refusal(text).message
         text = re.sub(*mend, text)
     assert read_payment_file(text.encode()).count == text.count("<CdtTrfTxInf>")
+
+
+@pytest.mark.slow
+def test_a_csv_report_repeats_each_column_of_its_file_and_adds_the_transaction_id():
+    row = {"payer": "a@A", "payee": "b@B", "amount": "1234.500", "currency": "KWD", "creditor_reference": "RF18"}
+    file = read_payment_file(f"{','.join(row)}\n{','.join(row.values())}".encode(), "k", "INR")
+    [reported] = csv.DictReader(
+        FileResult(file, [replace(PAID, transaction_id="t")]).report().decode().splitlines()
+    )
+    assert (row | {"transaction_id": "t"}).items() <= reported.items()
+
+
+@pytest.mark.slow
+def test_each_of_three_batches_is_checked_against_its_own_totals():
+    head, _, last = pain001().rpartition("<PmtInf>")
+    head = head.replace("<NbOfTxs>3", "<NbOfTxs>4").replace(">15.5<", ">18.5<")
+    text = f"{head}<PmtInf>{last.partition('</PmtInf>')[0]}</PmtInf><PmtInf>{last}"
+    assert read_payment_file(text.encode()).total_minor == 1850
+
+
+@pytest.mark.slow
+def test_each_payment_has_its_own_creditor_reference():
+    text = pain001().replace("</RmtInf>", "<Strd><CdtrRefInf><Ref>RF19</Ref></CdtrRefInf></Strd></RmtInf>", 1)
+    references = [each.creditor_reference for each in read_payment_file(text.encode()).instructions]
+    assert references == ["RF19", "RF18539007547034", ""]

@@ -25,3 +25,13 @@ def test_a_printed_session_shows_neither_token_nor_password():
     printed = repr(log_in(SessionState(), Session()))
     assert "alice" in printed
     assert "secret" not in printed
+
+
+@pytest.mark.parametrize(
+    ("renew", "renewal"), [(True, pb.LoginRequest(user="alice", password="new")), (False, None)]
+)
+@pytest.mark.slow
+def test_a_session_is_renewed_with_the_new_password_and_only_if_that_was_wanted(renew, renewal):
+    state, request = SessionState(), pb.LoginRequest(password="old", new_password="new")
+    state.accept_login(state.current, request, pb.LoginResponse(user="alice"), renew=renew)
+    assert state.renewal(state.current) == renewal

@@ -1,5 +1,6 @@
 """An unusable certificate is reported with what to do, before anything starts."""
 
+import json
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -210,3 +211,15 @@ def test_a_clients_files_are_given_as_paths_or_as_their_content(authority, give)
 def test_a_client_without_its_files_is_told_what_to_copy(tmp_path):
     with pytest.raises(CertificateError, match=r"ca\.crt: .* copy certs/ca/ca\.crt from the cluster's directory"):
         load_client_tls(str(tmp_path), "till", [None] * 3, None)
+
+
+@pytest.mark.slow
+def test_a_client_obeys_the_latest_revocation_in_its_directory_or_in_a_given_file(authority, tmp_path):
+    files, gateway = (
+        authority.leaf(authority.identity(PeerKind.CLIENT, "till")),
+        authority.identity(PeerKind.GATEWAY),
+    )
+    (path := tmp_path / "certs/ca/revoked.json").parent.mkdir(parents=True)
+    path.write_text(json.dumps({"revoked": [{"identity": gateway.uri, "before": at} for at in (9, 5)]}))
+    for certs, revoked in (tmp_path / "certs", None), (None, path):
+        assert load_client_tls(certs, "till", files[:3], revoked).revoked == {gateway: 9}

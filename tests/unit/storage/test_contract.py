@@ -45,13 +45,13 @@ from nodes.core.roles import Role
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
 from nodes.storage import database_at, turnover
-from nodes.storage.copy import copy_bank, copy_gateway
+from nodes.storage.copy import copy_bank, copy_gateway, current_totals
 from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain, TamperDetected
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Counters
 from nodes.storage.postgres import lease
-from nodes.storage.registry_change import erase_display_names, store_registry_change
+from nodes.storage.registry_change import erase_departed, erase_display_names, store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.turnover import DAY_US
 from tests.support import checkout
@@ -413,6 +413,7 @@ async def test_a_removed_bank_is_forgotten_unless_it_took_part_in_a_payment(gate
     for bank in ("HDFC", "ICICI", "SBI", "AXIS"):
         await gateway.store.save_bank(bank, "localhost:1")
     await commit_gateway(gateway.store, [decision(1), decision(2, Outcome.DECLINED, payee_bank="SBI")])
+    assert await gateway.store.banks_with_payments(["ICICI", "SBI"]) == ["ICICI"]
     await gateway.stop()
     assert gateway.database.unknown_banks_with_payments(["HDFC"]) == ["ICICI"]
     assert await (await gateway.restart()).forget_banks(["AXIS"]) == ["SBI"]
@@ -1067,6 +1068,8 @@ async def test_an_opened_account_keeps_its_iban_and_is_not_pending_again_when_it
     assert await registry.load_pending(["alice", "nobody"]) == {"alice": ["SBI"]}
     assert await registry.read_pending("HDFC", "", 9) == ["bob"]
     assert await registry.read_pending("SBI", "", 1) == ["alice"]
+    pages = ("HDFC", "", 9), ("HDFC", "", 1), ("HDFC", "alice", 9), ("AXIS", "", 9)
+    assert [await registry.read_holders(*page) for page in pages] == [["alice", "bob"], ["alice"], ["bob"], []]
 
 
 async def test_passwords_and_notes_are_overwritten(gateway):
@@ -1163,6 +1166,8 @@ async def test_display_names_and_their_erasures_reach_a_lagging_log_and_a_copy(g
     shop = replace(user("shop"), merchant=Merchant("Shop"))
     await change_registry(gateway.store, [user("alice"), shop], {})
     assert await gateway.store.registry.read_merchants() == [shop]
+    await change_registry(gateway.store, [user("shop")])
+    assert await gateway.store.registry.read_merchants() == []
     rows = [DisplayName("alice", "Alice O'Weiß", 5), DisplayName("bob", "Bob Berg", 5)]
     await gateway.store.commit(with_serial(GatewayChanges(registry=RegistryWrites(display_names=rows)), 1, 1))
     await erase_display_names(gateway.store, ["bob", "carol"], now_us=1)
@@ -1208,3 +1213,48 @@ async def test_an_external_account_may_be_negative_and_its_copy_is_stopped(start
         await copy_bank(records, copy.store)
     assert await copy.store.read_accounts("", 9) == accounts
     assert Outbox(await copy.store.outbox(), "new", has_journal=False).link.stopped
+
+
+@pytest.mark.slow
+async def test_a_user_who_moves_to_another_provider_is_found_only_there(gateway):
+    for provider, subject in ("HDFC", "1"), ("SBI", "2"):
+        await change_registry(
+            gateway.store, [moved := enrol("ivan", ProviderIdentity(provider, "https://id", subject), None)]
+        )
+    registry = gateway.store.registry
+    assert [await registry.find_subjects(*each) for each in (("HDFC", ["1"]), ("SBI", ["2"]))] == [[], [moved]]
+
+
+@pytest.mark.slow
+async def test_the_names_of_departed_users_are_erased_on_every_page(gateway, monkeypatch):
+    monkeypatch.setattr("nodes.storage.registry_change.RECORDS_PAGE", 2)
+    await change_registry(gateway.store, [user(name, is_disabled=name != "aa") for name in NAMES])
+    rows = [DisplayName(name, "Name", 5) for name in NAMES]
+    await gateway.store.commit(GatewayChanges(registry=RegistryWrites(display_names=rows)))
+    for retired, kept in (["SBI"], {"aa": "Name"}), (["HDFC", "SBI"], {}):
+        await erase_departed(gateway.store, retired, 9)
+        assert await gateway.store.registry.load_display_names(NAMES) == kept
+
+
+@pytest.mark.slow
+async def test_a_snapshot_and_a_copy_have_every_page(gateway, new_database, start, monkeypatch):
+    for module in ("gateway_tables", "copy", "postgres.reader"):
+        monkeypatch.setattr(f"nodes.storage.{module}.RECORDS_PAGE", 2)
+    files, decisions = [replace(FILE, name=name) for name in NAMES], [decision(n) for n in range(1, 6)]
+    users, passwords = [user(name) for name in NAMES], {name: StoredPassword(name) for name in NAMES}
+    await commit_gateway(gateway.store, decisions, checkpoints=dict.fromkeys(("HDFC", "ICICI", "SBI"), PEER))
+    await change_registry(gateway.store, users, passwords)
+    await gateway.store.commit(GatewayChanges(files=files))
+    cleared, *pages = [change async for change in gateway.store.tables.snapshot(["registered_file"])]
+    assert (cleared.is_cleared, [row for page in pages for row in page.rows]) == (True, files)
+    assert (await current_totals(gateway.store, ZoneInfo("UTC"))).spent == {"alice": 500}
+    await gateway.stop()
+    copy = await start(GATEWAY, new_database("copy"))
+    with gateway.database.read_gateway() as records:
+        await copy_gateway(records, copy.store)
+    store = await copy.restart()
+    assert (await store.read_decisions(0, END), await store.read_files(0, 9)) == (decisions, files)
+    assert (await store.registry.read_users("", 9), await store.registry.read_passwords(0, 9)) == (
+        users,
+        passwords,
+    )

@@ -2,14 +2,17 @@
 
 import re
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 
-from interbank import Checkout, Mandate, MandateTerms, OutcomeUnknown, Page
+from interbank import Checkout, Mandate, MandateTerms, OutcomeUnknown, Page, PermissionDenied
 from interbank.v1 import checkout_pb2 as pb
+from interbank.v1.payment_pb2 import ListPaymentsResponse
 from orchestrator.shell.parser import AskedMandate, CreateRequest, ListRequests, ParseError, parse
 from orchestrator.shell.session import Passwords
-from tests.support.shell import PAY, Shell, view
+from tests.support.client_samples import assert_sent
+from tests.support.shell import PAY, Shell, shell_with, view
 
 TERMS = MandateTerms(per_charge_minor=20_000, per_period_minor=90_000, period="month")
 APPROVE = "approve https://pay.example/pay/secret from ICICI"
@@ -138,3 +141,71 @@ def test_a_line_is_parsed(line, command):
 def test_a_wrong_line_is_told_its_form(line, message):
     with pytest.raises(ParseError, match=re.escape(message)):
         parse(line)
+
+
+ASKED = {"status": pb.PAYMENT_REQUEST_STATUS_OPEN, "amount_minor": 500, "currency": "INR"}
+
+
+@pytest.mark.parametrize(
+    ("response", "code"),
+    [
+        ({"checkout": ASKED | {"status": pb.PAYMENT_REQUEST_STATUS_CANCELLED}}, 1),
+        ({"checkout": ASKED, "is_for_another_payer": True}, 1),
+        ({"checkout": ASKED, "payment": {"outcome": "OUTCOME_PENDING"}}, 7),
+    ],
+)
+@pytest.mark.slow
+def test_a_request_that_is_closed_foreign_or_being_paid_is_not_approved(tmp_path, closed_at_end, response, code):
+    shell = closed_at_end(shell_with(tmp_path, pb.GetOwnCheckoutResponse(**response)))
+    assert shell.run(f"{APPROVE} accept 5") == code
+
+
+@pytest.mark.slow
+def test_a_declined_approval_fails_the_script(tmp_path, closed_at_end):
+    responses = (
+        pb.GetOwnCheckoutResponse(checkout=ASKED),
+        pb.ApproveResponse(payment={"outcome": "OUTCOME_DECLINED"}),
+    )
+    shell = closed_at_end(shell_with(tmp_path, *responses))
+    assert shell.run(f"{APPROVE} accept 5") == 3
+    assert_sent(shell.gateway, payer_account="alice@ICICI")
+
+
+@pytest.mark.parametrize(
+    ("line", "method"), [(f"{APPROVE} accept 5", "approve"), ("request create 5 to SBI", "create_payment_request")]
+)
+@pytest.mark.slow
+def test_a_line_without_an_id_is_retried_under_one_key(open_shell, line, method):
+    shell, call = open_shell(patience_s=60), Mock(side_effect=[OutcomeUnknown("lost"), PermissionDenied("no")])
+    setattr(shell.gateway, method, call)
+    shell.run(line)
+    first, second = (each.kwargs["idempotency_key"] for each in call.call_args_list)
+    assert first
+    assert first == second
+
+
+@pytest.mark.parametrize(("count", "has_more"), [(1, True), (2, False)])
+@pytest.mark.slow
+def test_a_list_of_requests_shows_what_was_captured_and_refunded_and_whether_it_is_complete(
+    tmp_path, closed_at_end, capsys, count, has_more
+):
+    paid = ASKED | {
+        "status": pb.PAYMENT_REQUEST_STATUS_PAID,
+        "is_manual_capture": True,
+        "captured_minor": 400,
+        "refunded_minor": 100,
+    }
+    closed_at_end(shell_with(tmp_path, pb.ListPaymentRequestsResponse(payment_requests=[paid] * 2))).run(
+        f"request ls -n {count}"
+    )
+    shown = capsys.readouterr().out
+    assert (re.findall(r"₹(\d)", shown), "-n COUNT" in shown) == (["5", "4", "1"] * count, has_more)
+
+
+@pytest.mark.slow
+def test_the_history_asks_only_for_the_payments_that_it_still_lacks(tmp_path, closed_at_end):
+    shell = closed_at_end(
+        shell_with(tmp_path, ListPaymentsResponse(payments=[{}], next_page_token="a"), ListPaymentsResponse())
+    )
+    shell.run("history -n 3 ref e of bob")
+    assert_sent(shell.gateway, page_size=2, page_token="a", user="bob", filter={"end_to_end_id": "e"})

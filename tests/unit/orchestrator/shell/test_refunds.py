@@ -8,7 +8,7 @@ import pytest
 
 from interbank import Balance, Balances, NotStarted, OutcomeUnknown
 from orchestrator.shell.parser import Authorize, FollowUp, ParseError, Pay, complete, parse
-from orchestrator.shell.rendering import render_balances, render_history
+from orchestrator.shell.rendering import render_balances, render_history, render_lookup, render_transaction
 from tests.support.shell import Shell, view
 
 
@@ -116,3 +116,26 @@ def test_an_interrupted_command_shows_its_id(void, capsys):
 def test_a_script_retries_under_one_id_until_it_has_an_outcome(void):
     code, keys = void(OutcomeUnknown("lost"), NotStarted("down"), view("void", outcome="declined"), patience_s=60)
     assert (code, len(keys), len(set(keys))) == (3, 3, 1)
+
+
+@pytest.mark.slow
+def test_a_payment_is_shown_with_every_related_transaction():
+    ids = {
+        "original_transaction_id": "o",
+        "ended_by_transaction_id": "e",
+        "request_transaction_id": "q",
+        "mandate_id": "m",
+    }
+    lines = render_lookup("alice", view("capture", refund_transaction_ids=("r1", "r2"), **ids)).lines
+    assert [line.split()[-1] for line in lines[2:]] == ["o", "e", "r1", "r2", "q", "m"]
+
+
+@pytest.mark.slow
+def test_a_partial_capture_shows_what_was_taken_and_what_was_released():
+    [line] = render_transaction(view("capture", released_minor=100)).lines
+    assert re.findall(r"₹\d|\w+@", line) == ["₹5", "bob@", "alice@", "₹1"]
+
+
+@pytest.mark.slow
+def test_an_unavailable_bank_is_named_beside_the_other_balances():
+    assert "HDFC" in render_balances(Balances((Balance("alice@SBI", 9, 0, 9, "INR"),), ("HDFC",))).lines[-1]

@@ -4,6 +4,7 @@ import json
 import time
 from contextlib import suppress
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -308,7 +309,9 @@ def test_a_line_that_cannot_be_remembered_is_not_sent(machine, tmp_path):
     assert (machine.run(PAY), machine.run(f"{PAY} --force"), machine.paid) == (1, 1, [])
 
 
-@pytest.mark.parametrize("line", ["refund a 5", "capture a 5", "void a", "authorize bob@HDFC 5 from ICICI"])
+@pytest.mark.parametrize(
+    "line", ["refund a 5", "capture a 5", "void a", "charge a 5", "authorize bob@HDFC 5 from ICICI"]
+)
 @pytest.mark.parametrize(("is_response_lost", "answer"), [(False, None), (True, None), (True, "")])
 def test_no_kind_of_transaction_is_made_again_unless_forced(machine, line, is_response_lost, answer):
     keys = []
@@ -330,3 +333,23 @@ def test_a_paid_line_that_is_given_an_id_is_refused_with_the_id_that_it_had(mach
     advice = f"id {machine.gateway.sent[1]}"
     assert (machine.run(f"{PAY} id new"), f"`{advice}`" in capsys.readouterr().err) == (1, True)
     assert (machine.run(f"{PAY} id old", f"{PAY} {advice}"), machine.paid) == (0, [77, 77])
+
+
+@pytest.mark.slow
+def test_a_line_that_differs_in_any_detail_is_no_repeat(machine):
+    for verb in ("refund", "capture", "authorize"):
+        setattr(
+            machine.gateway, verb, lambda *_, idempotency_key, **__: keys.append(idempotency_key) or view("refund")
+        )
+    keys, reserve = [], "authorize bob@HDFC 77 from ICICI"
+    lines = "refund a", "refund b", "refund a 5", "refund a of bob", "refund a memo m", "capture a", reserve
+    for line in (*lines, f"{reserve} for 1d", reserve.replace("bob", "eve")):
+        assert machine.run(line, "payment unknown") == 1
+    assert len(set(keys)) == 9
+
+
+@pytest.mark.slow
+def test_a_declined_refund_is_tried_again_under_a_new_id(machine):
+    machine.gateway.refund = Mock(return_value=view("refund", outcome="declined"))
+    assert machine.run("refund a") == machine.run("refund a") == 3
+    assert len({each.kwargs["idempotency_key"] for each in machine.gateway.refund.call_args_list}) == 2

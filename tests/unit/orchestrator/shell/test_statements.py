@@ -1,5 +1,7 @@
 """The shell prints a statement completely or not at all."""
 
+import re
+from dataclasses import replace
 from datetime import UTC, datetime
 from unittest.mock import Mock
 
@@ -51,3 +53,15 @@ def test_a_statement_that_is_repeated_after_a_new_login_is_printed_once(capsysbi
 def test_a_long_table_is_aligned_like_one_in_memory():
     rows = [("A", "B", "C", "D"), *((str(n**2), "x" if n == 550 else str(n), "-", "\x1b") for n in range(600))]
     assert list(render_long_table(rows)) == render_table(rows)
+
+
+@pytest.mark.slow
+def test_a_table_runs_from_the_opening_to_the_closing_balance_of_each_account_in_local_time(capsys):
+    payment = replace(PAYMENT, decided_at=datetime(2020, 1, 1, 20, tzinfo=UTC), creditor_reference="RF18")
+    paid = Statement("a@A", "INR", "Asia/Tokyo", NOW, NOW, 900, 700, (Movement(payment, -200, 700),))
+    received = Statement("b@B", "INR", "Asia/Tokyo", NOW, NOW, 0, 200, (Movement(payment, 200, 200),))
+    client = Mock(statement_parts=lambda *_, **__: (part for part in statements_to_parts([paid, received])))
+    print_statements(Mock(query=lambda call: call(client)), ShowStatement(), "table")
+    shown = capsys.readouterr().out
+    assert " ".join(re.findall(r"\w@\w|[-+]?₹\d", shown)) == "a@A ₹9 b@B -₹2 ₹7 ₹7 b@B ₹0 a@A +₹2 ₹2 ₹2"
+    assert shown.count("2020-01-02 05:00:00") == shown.count("é RF18") == 2

@@ -3,6 +3,8 @@
 from contextlib import aclosing, closing
 from pathlib import Path
 
+import pytest
+
 from orchestrator.supervisor.events import EventRecorder
 
 
@@ -22,3 +24,12 @@ async def test_a_follower_misses_nothing_during_the_history(tmp_path):
             texts += [(await anext(follower))["text"] for _ in range(2)]
             recorder.write("HDFC", "started", "later")
             assert [*texts, (await anext(follower))["text"]] == ["history", "first", "second", "later"]
+
+
+@pytest.mark.slow
+async def test_only_the_newest_events_are_read(tmp_path):
+    recorder = EventRecorder(tmp_path / "supervisor.log")
+    written = [recorder.write("HDFC", "started", text) for text in "abc"]
+    for count in range(4):
+        assert [entry async for entry in recorder.read(count, follow=False)] == written[3 - count :]
+    recorder.close()

@@ -105,28 +105,43 @@ async def checker(authority):
 
 
 async def test_a_banks_counters_and_the_reason_that_it_is_not_ready_are_reported(bank, checker):
+    ledger = {"outbox": 3, "oldest_ms": 4, "error": "down", "stopped": "restored", "redirected": 5}
+    machine = {"disk_free_bytes": 6, "disk_size_bytes": 7, "clock_error_s": -8}
+    ends = {"not_after": {"seconds": 1}, "authority_not_after": {"seconds": 2}, "caller_expiries": {"gateway": 3}}
     bank.response = pb.GetStatusResponse(
+        **machine,
         instance="i1",
         not_ready_reason="the gateway is unavailable",
-        bank=pb.BankStatus(in_doubt=2, net_due_minor=-5, currency="INR"),
-        certificate=pb.CertificateStatus(serial="7f", has_stale_streams=True),
+        bank=pb.BankStatus(in_doubt=2, net_due_minor=-5, currency="INR", own_ledger=ledger),
+        certificate=pb.CertificateStatus(serial="7f", has_stale_streams=True, **ends),
     )
     checker.watch(bank.port)
     result = await checker.result("responder", "i1")
     assert (result["is_ready"], result["reason"]) == (False, "the gateway is unavailable")
-    expected = {"in_doubt": 2, "net_due_minor": -5, "gateway_is_connected": False}
+    expected = {"in_doubt": 2, "net_due_minor": -5, "gateway_is_connected": False, "own_ledger": ledger}
+    assert machine.items() <= result.items()
+    expiries = [result["certificate"][name] for name in ("ends_at", "authority_ends_at", "caller_expiries")]
+    assert expiries == ["1970-01-01T00:00:01Z", "1970-01-01T00:00:02Z", {"gateway": 3}]
     assert expected.items() <= result["counters"].items()
     assert (result["certificate"]["serial"], result["certificate"]["has_stale_streams"]) == ("7f", True)
 
 
 async def test_the_gateways_counters_and_diverged_banks_are_reported(bank, checker):
     status = pb.GatewayStatus(committed=7, banks=[pb.BankConnectionStatus(name="HDFC")], diverged_banks=["HDFC"])
-    bank.response = pb.GetStatusResponse(instance="i1", gateway=status)
+    status.net_debit_caps.add(**(cap := {"name": "HDFC", "limit_minor": 9, "used_minor": 8}))
+    status.daily_limits.add(**(limit := cap | {"name": "alice"}))
+    rejections = [{"identity": "client/shell", "limit": "rate", "count": 2}]
+    bank.response = pb.GetStatusResponse(
+        instance="i1", gateway=status, rejections=rejections, commit_log_lag_ms=5, last_backup_at={"seconds": 1}
+    )
     await bank.stop()
     bank.authority.leaf(bank.authority.identity(PeerKind.GATEWAY), file_name="node")
     await bank.start()
     checker.watch(bank.port, node="gateway")
-    detail = (await checker.result("responder"))["counters"]
+    result = await checker.result("responder")
+    assert (result["commit_log_lag_ms"], result["last_backup_at"]) == (5, "1970-01-01T00:00:01Z")
+    detail = result["counters"]
+    assert (detail["net_debit_caps"], detail["daily_limits"], detail["rejections"]) == ([cap], [limit], rejections)
     assert (detail["committed"], detail["diverged_banks"]) == (7, ["HDFC"])
     assert detail["banks"] == [{"name": "HDFC", "is_connected": False}]
 

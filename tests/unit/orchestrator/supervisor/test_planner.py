@@ -8,6 +8,7 @@ from interbank.deadlines import deadlines
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.planner import addable_banks, make_plan
+from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.described import node
 
 BANKS = "banks:\n  HDFC: {address: localhost:1001}\n  SBI: {address: localhost:1002}\n"
@@ -144,3 +145,69 @@ def test_the_gateway_gets_each_origin_of_the_console_as_a_browser_writes_it(conf
 def test_the_gateway_requires_passkeys_of_staff_only_if_the_cluster_does(config, setting):
     command = make_plan(config(f"console: {{}}\nrequire_staff_passkeys: {setting}")).nodes[0].command
     assert ("--require-staff-passkeys" in command) == (setting == "true")
+
+
+SETTINGS = """\
+  AXIS: {address: localhost:1003, database: "postgresql://axis@db/axis", require_standby: true, lease_duration: 4s}
+currency: EUR
+time_zone: Asia/Tokyo
+max_clock_offset: 20s
+retention: 400d
+settlement: {close_at: "17:00"}
+outgoing_proxy: {url: "http://proxy:3128", credentials_file: proxy.secret}
+gateway: {monitoring: localhost:1004, limits: {max_concurrent_calls: 7, rate_limit: 9}}
+api:
+  public_url: https://api.example
+  trusted_proxies: [10.0.0.0/8, 11.0.0.0/8]
+  webhooks: {allow: [12.0.0.0/8]}
+console: {idle_timeout: 5m, trusted_proxies: [11.0.0.0/8]}
+restart: {backoff: 2s, max_backoff: 3s, give_up_after: 4 starts in 50s}
+liveness: {interval: 2s, hung_after: 60s}
+"""
+
+
+@pytest.mark.slow
+def test_each_setting_reaches_exactly_the_processes_that_it_concerns(config, tmp_path):
+    plan = make_plan(config(SETTINGS))
+    expected = {
+        "--currency EUR": "gateway",
+        "--time-zone Asia/Tokyo": "gateway",
+        "--close-at 17:00": "gateway",
+        "--monitoring localhost:1004": "gateway",
+        "--max-concurrent-calls 7": "gateway",
+        "--rate-limit 9": "gateway",
+        "--require-standby": "AXIS",
+        "--lease-duration 4s": "AXIS",
+        "--retention-days 400": "gateway HDFC SBI AXIS",
+        "--max-clock-offset 20s": "gateway HDFC SBI AXIS api console",
+        f"--revoked {plan.folder.revoked}": "gateway HDFC SBI AXIS api console",
+        "--outgoing-proxy http://proxy:3128": "gateway api",
+        f"--outgoing-proxy-credentials {tmp_path}/proxy.secret": "gateway api",
+        "--public-url https://api.example": "api",
+        "--webhook-allow 12.0.0.0/8": "api",
+        "--trusted-proxy 10.0.0.0/8": "api",
+        "--trusted-proxy 11.0.0.0/8": "api console",
+        "--idle-timeout 300s": "console",
+        "--clock-fault": "",
+    }
+    for flag, names in expected.items():
+        assert [
+            node.name for node in plan.nodes if f"{flag} " in " ".join([*node.command, ""])
+        ] == names.split(), flag
+    assert plan.policy == RestartPolicy(
+        backoff_s=2, max_backoff_s=3, start_limit=4, start_limit_window_s=50, hung_after_s=60
+    )
+    assert ("--interval", "2.0") in pairwise(plan.health_check_command)
+
+
+@pytest.mark.parametrize(
+    ("extra", "is_refused"),
+    [
+        ("", False),
+        ("console: {listen: 0.0.0.0}", True),
+        ("console: {listen: 0.0.0.0}\nallow_demo_passwords: true", False),
+    ],
+)
+@pytest.mark.slow
+def test_demo_passwords_are_refused_once_other_machines_can_connect(config, extra, is_refused):
+    assert ("--refuse-demo-passwords" in make_plan(config(extra)).nodes[0].command) == is_refused

@@ -187,3 +187,25 @@ def test_an_unreachable_database_prevents_only_the_first_start_of_its_bank(folde
     messages = []
     assert prepare(config, messages.append).nodes
     assert any(message.startswith("SBI: ") for message in messages)
+
+
+@pytest.mark.slow
+def test_a_node_with_data_in_a_file_does_not_start_on_an_empty_server(folder):
+    folder.state.mkdir()
+    folder.database("gateway").touch()
+    require_databases(configure(folder, "HDFC"))
+    with pytest.raises(CommandError, match=r"gateway\.db"):
+        require_databases(
+            configure(folder, "HDFC", extra="gateway: {database: 'postgresql://gateway@db/gateway'}")
+        )
+
+
+@pytest.mark.slow
+def test_the_options_of_a_ledger_are_made_private(folder):
+    (options := folder.root / "ledger.json").write_text("{}")
+    options.chmod(0o644)
+    folder.config.write_text(
+        "banks: {HDFC: {address: 'localhost:1001', ledger: {connector: 'a:B', options_file: ledger.json}}}"
+    )
+    list(restrict_access(load_config(folder.config)))
+    assert mode(options) == 0o640
