@@ -7,7 +7,7 @@ from functools import partial
 import grpc
 import pytest
 
-from interbank import IdempotencyConflict, PaymentOrder
+from interbank import IdempotencyConflict, MandateTerms, PaymentOrder
 from interbank.names import PeerKind
 from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2, file_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.core.registry import Bank
@@ -96,4 +96,13 @@ def test_accounts_resolve_by_an_applied_iban_and_by_bic_within_the_rate_limit(no
         read = partial(feed_pb2_grpc.FeedServiceStub(channel).GetStatements, metadata=token, timeout=DEADLINE_S)
         identifiers = {(part.account, part.iban, part.bic) for part in read(feed_pb2.GetStatementsRequest())}
     assert identifiers == {("bob@HDFC", iban, "HDFCINBB"), ("bob@ICICI", "", "")}
+    # The other services of this gateway have the same time zone.
+    nodes.change_user("bob", merchant={"name": "Bob's Teas"})
+    with connect(nodes) as bob:
+        bob.login("bob", "bob123")
+        terms = MandateTerms(per_charge_minor=1, per_period_minor=1, period="day")
+        assert (
+            bob.create_payment_request("bob@HDFC", "1", "INR", mandate=terms).mandate.time_zone == "Asia/Kolkata"
+        )
+        assert bob.statements()[0].time_zone == "Asia/Kolkata"
     assert 1 < len(resolve(*["bob@HDFC"] * 1000)) <= 201

@@ -1,8 +1,11 @@
 """The gateway's command line."""
 
+from unittest.mock import AsyncMock, Mock
+from zoneinfo import ZoneInfo
+
 import pytest
 
-from nodes.gateway.main import GatewayOptions, main
+from nodes.gateway.main import Gateway, GatewayOptions, main
 
 
 @pytest.mark.slow
@@ -15,3 +18,10 @@ def test_the_closing_times_of_both_options_are_merged_in_order():
         "gateway", [*files, "--listen=localhost:1", "--close-at=17:30,9:00", "--close-every=43200"]
     )
     assert [time_s / 3600 for time_s in GatewayOptions(**context.params).closing_times_s] == [0, 9, 12, 17.5]
+
+
+@pytest.mark.slow
+async def test_daily_limits_and_closing_times_get_the_configured_time_zone(store):
+    options = Mock(time_zone=ZoneInfo("Asia/Kolkata"), payment_timeout=2)
+    state = await Gateway._begin_epoch(AsyncMock(_options=options), store)
+    assert state.coordinator.time_zone == options.time_zone
