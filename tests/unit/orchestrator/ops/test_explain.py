@@ -2,12 +2,15 @@
 
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
 
 from interbank import OutboxItem, OutboxState, PaymentOrder
 from interbank.v1 import bank_pb2
+from interbank.v1.operator_pb2 import PaymentTrace
+from nodes.core.kinds import Kind
 from nodes.core.models import Outcome, Reason
 from orchestrator.ops.explain import (
     Evidence,
@@ -15,6 +18,7 @@ from orchestrator.ops.explain import (
     TimelineEvent,
     audit_log_events,
     conclude,
+    describe_transaction,
     make_timeline,
     read_node_events,
 )
@@ -197,3 +201,28 @@ def test_a_supervisors_event_is_classified_by_its_codes(tmp_path, code, reason_c
     recorder.write("HDFC", code, "any text", reason_code)
     recorder.close()
     assert [found.step for found in read_node_events(tmp_path)] == [step]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "fields", "facts"),
+    [
+        (
+            Kind.PAYMENT,
+            {"refunded_minor": 7, "refund_ids": ["a", "b"], "refund_transaction_ids": ["txn_a", "txn_b"]},
+            "₹1,000.00 alice@ICICI bob@HDFC ₹0.07 txn_a txn_b",
+        ),
+        (
+            Kind.CAPTURE,
+            {"released_minor": 9, "original_transaction_id": "txn_a", "request_transaction_id": "txn_b"},
+            "₹1,000.00 alice@ICICI bob@HDFC txn_a txn_b ₹0.09",
+        ),
+        (Kind.REFUND, {"original_mandate_id": "txn_a"}, "₹1,000.00 alice@ICICI bob@HDFC txn_a"),
+        (Kind.SETTLEMENT, {"payer_account": "@ICICI", "payee_account": "@HDFC"}, "HDFC ICICI ₹1,000.00"),
+    ],
+)
+def test_a_description_has_the_parties_the_amounts_and_the_related_transactions(kind, fields, facts):
+    known = trace(Outcome.COMMITTED)
+    known.MergeFrom(PaymentTrace(kind=kind, payment=fields))
+    text = " ".join(describe_transaction(known))
+    assert re.findall(r"₹\S+|txn_\w|\S*(?:HDFC|ICICI)", text) == facts.split()

@@ -1,6 +1,7 @@
 """The status table and its exit code, for every state of a node."""
 
 import json
+import re
 import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -462,3 +463,21 @@ def test_a_gateway_that_was_never_backed_up_has_no_backup_date():
 def test_a_slow_start_gives_a_bank_time_to_resolve_old_transactions_after_it_connects(connected_at, code):
     nodes = [node("gateway"), node("HDFC", checked_at=100.0, connected_at=connected_at, **OLD)]
     assert (exit_code(nodes), exit_code_of_start(nodes, [])) == (4, code)
+
+
+@pytest.mark.slow
+def test_the_summary_has_the_oldest_transaction_in_doubt_and_counts_no_replica_twice():
+    leader = replace(node(replica={"is_leader": True}, counters={"in_doubt": 2}), name="HDFC-1")
+    frozen = replace(
+        node(is_responding=False, counters={"in_doubt": 2, "oldest_in_doubt_ms": 99_000}), name="HDFC-2"
+    )
+    assert summarize([leader, frozen, node("SBI", **OLD)]).endswith("| 3 in doubt (oldest 10 s)")
+
+
+@pytest.mark.slow
+def test_every_user_near_a_daily_limit_is_shown_in_the_clusters_currency():
+    limits = [{"name": name, "used_minor": 90, "limit_minor": 120} for name in ("alice", "bob")]
+    lines = render_status([node("gateway", counters={"currency": "JPY", "daily_limits": limits})])
+    assert [re.findall(r"^\w+|\d+", line) for line in lines[2:-1]] == [
+        [name, "90", "120", "75"] for name in ("alice", "bob")
+    ]

@@ -18,7 +18,7 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite import SqliteDatabase, reader
-from nodes.storage.webhooks import WebhookStore
+from nodes.storage.webhooks import Endpoint, WebhookStore
 from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import cluster_lock, file_lock
@@ -382,3 +382,51 @@ def test_only_files_that_were_edited_after_the_last_apply_can_undo_it(site, edit
     with open_store(site.paths["gateway"]) as store:
         bob = complete(store.registry.load_users(["bob"]))["bob"]
     assert merge(bob, replace(entry, accounts={}), [], "eve", "INR").is_enabled == is_enabled
+
+
+@pytest.mark.parametrize("source", ["backup", "log", "own copy", "ledgers"])
+@pytest.mark.slow
+def test_the_recovered_spending_counts_until_midnight_in_the_clusters_time_zone(site, source):
+    site.folder.config.write_text(site.folder.config.read_text() + "time_zone: Asia/Kolkata\n")
+    site.lose("backups", *["commit-log"] if source == "ledgers" else [])
+    if source == "backup":
+        site.back_up("second")
+    site.suffer(gateway="late" if source == "own copy" else "lost")
+    site.recover(choice=KEEP)
+    with open_store(site.paths["gateway"]) as store:
+        totals = complete(store.totals())
+    assert (totals.spent, totals.day_ends_at_us) == ({"alice": 32}, 18.5 * 3600 * 1e6)
+
+
+@pytest.mark.slow
+def test_the_finished_payments_of_the_outbox_return_but_not_in_a_dry_run(site):
+    outbox, order = Outbox(site.folder.outbox), PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 1, "INR")
+    outbox.save("alice", order)
+    cancelled = outbox.cancel("alice", order.payment_id)
+    site.back_up("second"), site.folder.outbox.unlink()
+    assert (site.recover(dry_run=True).recovered, site.folder.outbox.exists()) == (["outbox"], False)
+    site.recover()
+    assert [(item.request, item.state) for item in Outbox(site.folder.outbox).all_items()] == [
+        (order, cancelled.state)
+    ]
+
+
+@pytest.mark.slow
+def test_the_endpoints_come_from_the_newest_backup_and_one_that_was_disabled_keeps_its_reason(site):
+    for name in ("we_2", "we_3"):
+        endpoint = Endpoint(name, "alice", "https://shop.example", "old", "", 1.0)
+        site.webhooks(lambda store, endpoint=endpoint: store.add_endpoint(endpoint))
+    site.webhooks(lambda store: store.update_endpoint("we_2", disabled_reason="account_secured"))
+    site.back_up("second"), site.lose("state")
+    assert site.recover().disabled_webhooks == 2
+    reasons = {endpoint.id: endpoint.disabled_reason for endpoint in site.webhooks(WebhookStore.endpoints)}
+    assert reasons == {"we_1": "recovered", "we_2": "account_secured", "we_3": "recovered"}
+
+
+@pytest.mark.slow
+def test_an_old_cluster_yaml_does_not_bring_back_a_login_provider(site):
+    config = site.folder.config
+    config.write_text(config.read_text() + "staff_oidc: {issuer: 'https://old.example', client_id: pay}\n")
+    os.utime(config, (-1, -1))
+    site.lose("state")
+    site.assert_refused("https://old.example")
