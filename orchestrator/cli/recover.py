@@ -264,11 +264,15 @@ def _next_steps(result: "RecoveryResult") -> Iterator[str]:
 
 
 def _gateway_recovery_notes(result: Mapping[str, Any]) -> Iterator[str]:
-    yield from (
-        _lossy_recovery_notes(result)
-        if result["uncertain"]
-        else ["The commit log is complete, so the result is exact."]
-    )
+    if result["uncertain"]:
+        yield from _lossy_recovery_notes(result)
+    elif end := result["unconfirmed_end"]:
+        yield (
+            f"The commit log is intact and ends at {end}, so the result is exact unless the log's disk had failed."
+            " If `cluster status` was warning about that disk, any later changes are lost."
+        )
+    else:
+        yield "The commit log is complete, so the result is exact."
     yield from (f"unknown: {payment}" for payment in result["unknown"])
     if result["unknown"]:
         yield "Unknown payments stay in doubt: start the cluster, then run `cluster indoubt ls` and `resolve`."

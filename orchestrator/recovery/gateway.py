@@ -124,6 +124,8 @@ class GatewayRecoveryResult(Struct, kw_only=True):
     """Maps the number of each settlement window that replaces lost windows to whether it is settled."""
     uncertain: UncertainAccess | None = None
     without_password: list[str] = []
+    unconfirmed_end: str = ""
+    """Where the log ends, if no file on another disk rules out that the log's disk had stopped responding."""
 
 
 class Start(Struct):
@@ -315,6 +317,8 @@ async def _finish(
         replayed=position.head.last_sequence,
         epoch=await raise_epoch(store, rebuilt.epoch),
     )
+    if start.log and not all(location.head_files[1].exists() for location in heads.locations):
+        result.unconfirmed_end = describe_position(position.head, start.log.at_us)
     edited_at_us = order.users_edited_at_us
     if order.is_users_file_old or (edited_at_us and await was_users_file_applied_after(store, edited_at_us)):
         await outdate_users_file(store, order.declared, order.actor)

@@ -85,5 +85,5 @@ def test_a_full_or_frozen_disk_stops_no_payment_and_the_log_is_durable_once_the_
             wait_until(lambda: not cluster.warnings(), "the log has caught up")
         acknowledged.append(pay(client))
         cut_power_and_lose_the_first_disk(cluster, disk)
-    cluster.run("recover", "--reason", "power cut")
+    assert cluster.report("recover", "--reason", "power cut")["gateway"]["unconfirmed_end"]
     assert_committed(cluster, acknowledged)
