@@ -347,13 +347,9 @@ class ClusterFolder:
         return self.state / "restoring"
 
     @property
-    def last_backup(self) -> Path:
-        """The file that contains the path of the most recent backup."""
-        return self.state / "last-backup-path"
-
-    def read_last_backup(self) -> Path | None:
-        """Return the path that is stored in `last_backup`, or None if no backup has been taken here."""
-        return Path(os.fsdecode(self.last_backup.read_bytes())) if self.last_backup.exists() else None
+    def backup_place(self) -> Path:
+        """The file that records the directory of the most recent backup, and the mount point of its disk."""
+        return self.state / "backup-place.json"
 
     @property
     def shell_history(self) -> Path:

@@ -1,8 +1,20 @@
 """Finds out whether a commit log or a backup would survive the loss of the disk that contains the databases."""
 
+import json
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
+from orchestrator.config.files import atomic_write
+from orchestrator.config.paths import ClusterFolder
+
+
+class BackupPlace(NamedTuple):
+    """A directory of backups, and the mount point of the disk on which that directory belongs."""
+
+    directory: Path
+    mount_point: Path
 
 
 def is_beside_databases(config: ClusterConfig, path: Path) -> bool:
@@ -25,9 +37,38 @@ def explain_misplaced_backups(config: ClusterConfig, directory: Path) -> str:
             f"{directory} is on the same disk as the databases, so one failure can destroy both: mount the"
             " backups' disk, or choose another disk with `cluster backup --into`"
         )
-    if (last := folder.read_last_backup()) and last.parent == directory and not last.exists():
-        return f"the last backup is no longer at {last}: unless you moved it, check that the right disk is mounted"
+    if mount_point := _find_missing_mount(folder, directory):
+        return (
+            f"{directory} used to be on the disk at {mount_point}: mount that disk, or delete"
+            f" {folder.backup_place} if you have removed the disk on purpose"
+        )
     return ""
+
+
+def read_backup_place(folder: ClusterFolder) -> BackupPlace | None:
+    """Return where the most recent backup was written, or None if that is unknown."""
+    with suppress(FileNotFoundError, ValueError, TypeError):
+        return BackupPlace(*map(Path, json.loads(folder.backup_place.read_bytes())))
+    return None
+
+
+def record_backup_place(folder: ClusterFolder, directory: Path) -> None:
+    """Remember the directory of a new backup. A disk that is missing stays on record until it returns."""
+    with suppress(OSError):  # The backup is good even if the cluster's own disk is full.
+        mount_point = _find_missing_mount(folder, directory) or _find_mount_point(directory)
+        atomic_write(folder.backup_place, json.dumps([str(directory), str(mount_point)]).encode())
+
+
+def _find_missing_mount(folder: ClusterFolder, directory: Path) -> Path | None:
+    last = read_backup_place(folder)
+    if last and last.directory == directory and _find_mount_point(directory) in last.mount_point.parents:
+        return last.mount_point
+    return None
+
+
+def _find_mount_point(path: Path) -> Path:
+    path = path.resolve()
+    return next(filter(Path.is_mount, (path, *path.parents)))
 
 
 def _find_device(path: Path) -> int:

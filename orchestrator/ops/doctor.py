@@ -35,7 +35,7 @@ from orchestrator.config.safeguards import require_choices
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
 from orchestrator.ops.admin_client import connect_gateway, load_operator_tls
 from orchestrator.ops.audit import find_unlisted_running, find_unlisted_stopped
-from orchestrator.ops.disks import explain_misplaced_backups, is_beside_databases
+from orchestrator.ops.disks import explain_misplaced_backups, is_beside_databases, read_backup_place
 from orchestrator.ops.drift import check_drift
 from orchestrator.ops.providers import declare_provider
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
@@ -156,11 +156,11 @@ def _check_commit_log(config: ClusterConfig) -> Iterator[CheckResult]:
 
 
 def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
-    if last := config.folder.read_last_backup():
-        if problem := within_timeout(last, partial(explain_misplaced_backups, config, last.parent)):
+    if last := read_backup_place(config.folder):
+        if problem := within_timeout(last.directory, partial(explain_misplaced_backups, config, last.directory)):
             yield _from_message("backups", "warn", problem)
         else:
-            yield CheckResult("backups", "ok", f"the last backup was written to {last}")
+            yield CheckResult("backups", "ok", f"the last backup was written into {last.directory}")
 
 
 def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -125,6 +125,11 @@ class Backup(NamedTuple):
         stems = {PurePath(name).stem for name in self.manifest.files} - {API, OUTBOX}
         return sorted(filter(self.has_database, stems))
 
+    @property
+    def keep_marker(self) -> Path:
+        """The file that exists if a later backup has found that the cluster no longer continues this history."""
+        return self.path.with_name(f".keep-{self.path.name}")
+
     def has(self, name: str) -> bool:
         """Return whether a file belongs to the backup."""
         return name in self.manifest.files
@@ -247,7 +252,8 @@ def find_backups(
 def _sort_by_position(backups: Collection[Backup]) -> list[Backup]:
     """Sort backups by how far their history reaches, because a backup may have been taken with a wrong clock.
 
-    Unauthenticated backups come last, because their manifests may be forged.
+    The backups of a history that was rolled back come after the others. Unauthenticated backups come last, because
+    their manifests may be forged.
     """
     timelines = {0, *(backup.manifest.timeline for backup in backups if backup.is_authenticated)}
 
@@ -257,8 +263,9 @@ def _sort_by_position(backups: Collection[Backup]) -> list[Backup]:
             (known for known in timelines if not manifest.predates(known)), default=0
         )
         entry = manifest.heads.get(GATEWAY, genesis_head(GATEWAY)).number
+        is_continued = not backup.keep_marker.exists()
         # Webhook endpoints and the configuration can change without a new chain entry.
-        return backup.is_authenticated, timeline, entry, manifest.number, manifest.created_at_us
+        return backup.is_authenticated, is_continued, timeline, entry, manifest.number, manifest.created_at_us
 
     return sorted(backups, key=position, reverse=True)
 

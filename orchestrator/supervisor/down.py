@@ -37,7 +37,7 @@ _LOGS = (
 _COMMIT_LOG = r"\d+\.log(\.\d+)?(\.zst)?|head|owner|revocations|set-aside-\d+"
 _STATE = (
     rf"{_PROCESS}(\.db([.-].+)?|\.certs|\.url|\.from-backup|\.maintenance\.lock|-ledger)|postgres|failpoints"
-    r"|(up|supervisor)\.lock|control\.sock|(links|deployment)\.json|passkey-hosts|last-backup-path"
+    r"|(up|supervisor)\.lock|control\.sock|(links|deployment|backup-place)\.json|passkey-hosts"
     r"|shell_history|unfinished|shop\.sqlite(-\w+)?"
     r"|restoring|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"
 )

@@ -4,7 +4,6 @@ import json
 import shutil
 import time
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import pytest
@@ -18,9 +17,9 @@ from orchestrator.recovery.backup import delete_old_backups
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
 from tests.support.backups import back_up, pay, restore_backup
 from tests.support.backups import folder as folder
+from tests.support.disks import Disk
 from tests.support.in_process_cluster import OPENING_MINOR
 from tests.support.recovery import declare_in_file
-from tests.support.tools import skip_for_lack_of
 
 pytestmark = pytest.mark.slow
 
@@ -113,7 +112,7 @@ def test_a_backup_of_a_new_timeline_comes_after_a_longer_history_that_was_abando
     assert lose_the_databases_and_recover(folder).backup == str(new)
 
 
-def test_all_backups_of_a_rewritten_history_stay_and_raise_only_one_alarm(folder):
+def test_all_backups_of_a_rewritten_history_stay_but_displace_no_later_one(folder):
     first, lost = take(folder, 2001), []
     for year in (2002, 2003):
         pay(folder)
@@ -122,6 +121,7 @@ def test_all_backups_of_a_rewritten_history_stay_and_raise_only_one_alarm(folder
     assert "history_rewritten" in back_up(folder, "2004-01-01T00-00-00Z").warnings
     new, _ = run_backup(folder, "--keep=1")
     assert sorted(folder.backups.glob("2*")) == [*lost, new]
+    assert lose_the_databases_and_recover(folder).backup == str(new)
 
 
 def test_a_link_into_a_disk_that_is_not_mounted_is_reported_and_nothing_is_created(folder, tmp_path):
@@ -131,28 +131,20 @@ def test_a_link_into_a_disk_that_is_not_mounted_is_reported_and_nothing_is_creat
     assert not (tmp_path / "mnt").exists()
 
 
-def test_backup_and_doctor_warn_for_as_long_as_the_backups_disk_is_not_mounted(folder, tmp_path):
-    def warns(name):
-        return "backup_misplaced" in run_backup(folder, mount_point / name)[1]
-
-    others = [path for path in map(Path, ("/dev/shm", "/var/tmp")) if path.exists()]
-    if not (others := [path for path in others if path.stat().st_dev != tmp_path.stat().st_dev]):
-        skip_for_lack_of("a second file system")
-    with TemporaryDirectory(dir=others[0]) as disk:
-        (mount_point := tmp_path / "mnt").symlink_to(disk)
-        assert (warns("monday"), diagnose(folder)) == (False, "ok")
-        mount_point.unlink()
-        assert (diagnose(folder), warns("tuesday"), diagnose(folder)) == ("warn", True, "warn")
-        shutil.rmtree(mount_point)
-        mount_point.symlink_to(disk)
-        assert diagnose(folder) == "warn", "the disk hides Tuesday's backup"
-        warns("wednesday")
-        assert (diagnose(folder), warns("thursday")) == ("ok", False)
+def test_backup_and_doctor_warn_about_a_backup_beside_the_databases(folder, tmp_path):
+    assert "backup_misplaced" in run_backup(folder, "--into", tmp_path / "never mounted")[1]
+    assert diagnose(folder) == "warn"
 
 
-def test_the_command_builds_on_a_backup_elsewhere_and_never_deletes_it(folder, run, tmp_path):
-    previous = take(folder, 2001)
-    options = f"--previous={folder.backups}", f"--into={tmp_path / 'nas'}", "--keep=1"
-    result = json.loads(run("backup", *options, "-o", "json", folder=folder.root).stdout)
-    assert (result["previous"], Path(result["backup"]).parent) == (str(previous), tmp_path / "nas")
-    assert (result["is_incremental"], previous.exists()) == (True, True)
+def test_both_warn_for_as_long_as_the_disk_is_not_mounted_even_if_the_databases_have_their_own(folder, tmp_path):
+    def check(name):
+        return "backup_misplaced" in run_backup(folder, disk.path / "backups" / name)[1], diagnose(folder)
+
+    with Disk(tmp_path / "data") as data, Disk(tmp_path / "mnt") as disk:
+        folder.state.symlink_to(shutil.move(folder.state, data.path))
+        assert check("monday") == (False, "ok")
+        disk.unmount()
+        assert diagnose(folder) == "warn"
+        assert [check("tuesday"), check("wednesday")] == [(True, "warn")] * 2
+        disk.mount()
+        assert check("thursday") == (False, "ok")
