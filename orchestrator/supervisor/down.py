@@ -35,8 +35,9 @@ _LOGS = (
     r"|gateway-\d+|commit-log\.head|has-served|last-backup"
 )
 _COMMIT_LOG = r"\d+\.log(\.\d+)?(\.zst)?|head|owner|revocations|set-aside-\d+"
+_DATABASE = r"\.db(\.(before-recovery-\d+|recovering|migrated|damaged|lock|.+\.delivering))*(-wal|-shm|-journal)?"
 _STATE = (
-    rf"{_PROCESS}(\.db([.-].+)?|\.certs|\.url|\.from-backup|\.maintenance\.lock|-ledger)|postgres|failpoints"
+    rf"{_PROCESS}({_DATABASE}|\.certs|\.url|\.from-backup|\.maintenance\.lock|-ledger)|postgres|failpoints"
     r"|(up|supervisor)\.lock|control\.sock|(links|deployment|backup-place)\.json|passkey-hosts"
     r"|shell_history|unfinished|shop\.sqlite(-\w+)?"
     r"|restoring|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"
@@ -74,7 +75,8 @@ def wipe_cluster(folder: ClusterFolder, commit_logs: Iterable[Path] = ()) -> lis
     """
     # A copy of the cluster may share the target of a symbolic link, so delete only the ``commit_logs`` there.
     log_root = folder.root / COMMIT_LOG
-    default_logs = [] if log_root.is_symlink() else filterfalse(Path.is_symlink, log_root.glob(f"{GATEWAY}*"))
+    found = () if log_root.is_symlink() else filterfalse(Path.is_symlink, log_root.glob("*"))
+    default_logs = [path for path in found if re.fullmatch(rf"{GATEWAY}(-\d+)?", path.name)]
     logs = dict.fromkeys((*commit_logs, *default_logs), _COMMIT_LOG)
     directories, locks = {folder.certs: _CERTS, folder.logs: _LOGS, **logs, folder.state: _STATE}, []
     for directory, names in directories.items():

@@ -81,13 +81,19 @@ def test_a_wipe_keeps_and_lists_whatever_else_is_on_the_disks_that_the_cluster_u
     (folder.root / "disk").mkdir()
     folder.state.symlink_to("disk")
     own = ["state/gateway.db-wal", "logs/audit.log.17.zst", "commit-log/gateway-1/17.log", "certs/ca/ca.key"]
-    others = ["certs/shop.pem", "logs/dpkg.log", "state/backups/1/backup.json", "state/notes.db", "state/x.lock"]
+    others = [
+        "certs/shop.pem",
+        "logs/dpkg.log",
+        "state/backups/1/backup.json",
+        "state/gateway.db.bak",
+        "state/x.lock",
+    ]
     for name in (*own, *others):
         atomic_write(folder.root / name, b"")
     with cluster_lock(folder.state):
         kept = wipe_cluster(folder)
     assert [name for name in (*own, *others) if (folder.root / name).exists()] == others
-    assert [path.name for path in kept] == ["shop.pem", "dpkg.log", "backups", "notes.db", "x.lock"]
+    assert [path.name for path in kept] == ["shop.pem", "dpkg.log", "backups", "gateway.db.bak", "x.lock"]
 
 
 def test_a_start_that_waits_for_a_wipe_finds_no_old_files_and_keeps_its_new_ones(folder):
