@@ -34,10 +34,12 @@ These are the full form of the letter ra in Bengali and Kannada, and touching le
 """
 _KANA_VOICING_MARKS = "\u3099\u309a"
 _LOOKALIKES = str.maketrans(
-    "авсԁенһіјкӏморԛѕтԝхуαβεηικμνορτχυζıɑɡ01",
-    "abcdehhijklmopqstwxyabehikmnoptxyziagol",
+    "авсԁенһіјкӏморԛѕтԝхуαβεηικμνορτχυζıɑɡ01ǀłø",
+    "abcdehhijklmopqstwxyabehikmnoptxyziagolllo",
 )
 """Maps Cyrillic, Greek and other characters to the Latin letters that they resemble in lower or upper case."""
+_LATIN_IMITATORS = frozenset({"GREEK", "CYRILLIC", "ARMENIAN", "CHEROKEE"})
+"""The scripts that have too many look-alikes of Latin letters to list. Source: UTS #39, mixed-script detection."""
 _CAPITAL_I = re.compile("[I\u0399\u0406\u04c0]")
 _URL = re.compile(
     r"(?P<scheme>https?)://(?P<host>[a-z0-9.-]{1,253}|\[[0-9a-f:]{2,39}\])(:(?P<port>[0-9]{1,5}))?([/?#].*)?",
@@ -106,7 +108,7 @@ class MerchantNames:
         return {user for skeleton in _skeletons(name) for user in self._holders.get(skeleton, ())}
 
     def require_unique(self, users: Iterable[str]) -> None:
-        """Raise `RegistryError` if one of the merchants in ``users`` shares its name with another merchant."""
+        """Raise `RegistryError` if one of the merchants in ``users`` could be mistaken for another merchant."""
         for user in users:
             if other := min(self.holders(self._names[user]) - {user}, default=""):
                 raise RegistryError(
@@ -114,6 +116,12 @@ class MerchantNames:
                     f" for {self._names[other]!r}, the merchant name of {other}: choose another name, or first"
                     f" change or remove the merchant name of {other}"
                 )
+            for word in re.findall(r"\w+", self._names[user]):
+                if "LATIN" in (scripts := set(map(_script, word))) and scripts & _LATIN_IMITATORS:
+                    raise RegistryError(
+                        f"the merchant name of {user} could imitate another name, because {word!r} mixes"
+                        " alphabets: write each word in one alphabet"
+                    )
 
 
 def takes_new_name(old: Merchant | None, new: Merchant | None) -> bool:
@@ -137,7 +145,11 @@ def _letters(name: str) -> str:
         is_own_mark = (
             kept and unicodedata.category(character)[0] == "M" and _script(character) == _script(kept[-1])
         )
-        if character.isalnum() or is_own_mark or character in _KANA_VOICING_MARKS:
+        if (
+            (character.isalnum() and _script(character) != "MODIFIER")
+            or is_own_mark
+            or character in _KANA_VOICING_MARKS
+        ):
             kept += character
     return kept
 
