@@ -175,11 +175,14 @@ class UserImport:
     def _require_same_person(self, user: admin_pb2.User, member: _Member) -> None:
         name, advice = user.name, "if this is another person, choose another name; if it is a correction,"
         if name in self._rows:
-            saved = {fold_column_name(title): cell for title, cell in self._rows[name].items() if cell}
-            differences = []
+            row, saved, differences = self._rows[name], dict[str, str](), []
+            for title, cell in row.items():
+                saved[fold_column_name(title)] = cell or saved.get(fold_column_name(title), "")
             for title, cell in member.other_cells.items():
-                before = saved.get(fold_column_name(escape_formula(title)), "")
-                if _fold_cell(before) != _fold_cell(cell):
+                before = saved.get(fold_column_name(escape_formula(title)))
+                if before is None:  # A new column contradicts nothing.
+                    row[escape_formula(title)] = cell
+                elif _fold_cell(before) != _fold_cell(cell):
                     differences.append(f"{quote(title)} was {before!r} and is now {cell!r}")
             if differences:
                 remedy = (

@@ -231,6 +231,14 @@ async def test_a_member_with_other_details_is_reported_and_nothing_changes(opera
     assert await operator.gateway.users() == before
 
 
+@pytest.mark.slow
+async def test_a_column_can_be_added_to_a_file_that_was_imported_before(operator):
+    await operator.run("name,bank\nfrank,HDFC\n")
+    for kept in (["frank"], ["frank", "grace"]):
+        result = await operator.run("name,bank,room\nfrank,HDFC,4\ngrace,HDFC,5\n")
+        assert json.loads(result.stdout)["kept"] == kept
+
+
 async def test_an_interrupted_import_can_be_completed_with_another_reason(operator):
     await operator.interrupt(NAMED, after=1)
     assert json.loads((await operator.run(NAMED, "--reason", "again")).stdout)["added"] == ["frank", "grace"]
