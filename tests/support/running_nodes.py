@@ -113,7 +113,9 @@ class RunningNodes:
         environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}"}
         command = [*prefix, sys.executable, "-m", program, *self.options(name), *extra_options]
         with (self.folder / f"{name}.stderr").open("ab") as stderr:
-            process = subprocess.Popen(command, env=environment, stderr=stderr)
+            # Linux divides the CPU among sessions first. In pytest's session, a node would get only a part of one
+            # share, while each supervised cluster of another test has several.
+            process = subprocess.Popen(command, env=environment, stderr=stderr, start_new_session=True)
         self.processes[name] = process
         return process
 
