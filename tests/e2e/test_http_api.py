@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack
+from datetime import datetime
 from itertools import islice
 from urllib.parse import quote
 from uuid import uuid4
@@ -175,6 +176,7 @@ def test_filters_select_payments_and_events(alice, bob):
     assert find(alice, kind="refund") == find(alice, decided_before="0001-01-01T00:00:00+14:00") == []
     events = alice.get("/v1/events", params={"cursor": start, "type": "payment.declined"}).json()["data"]
     assert [each["data"]["id"] for each in events] == [declined["id"]]
+    assert events[0]["timestamp"] == declined["decided_at"]
 
 
 @pytest.mark.parametrize(
@@ -440,6 +442,55 @@ def test_only_an_auditor_reads_the_data_of_another_user(connect, alice, bob, pat
     assert problem(bob.get(f"/v1/{path}?user=alice")) == (403, "permission_denied", "no")
 
 
+@pytest.mark.slow
+def test_every_list_continues_until_it_has_no_more_and_an_auditor_reads_each_item(connect, alice, shop):
+    start, eve = feed_end(shop), connect("eve")
+    for _ in range(2):
+        approve(alice, ask(shop, mandate=TERMS).json(), grants_mandate=True, password="alice123")
+    for path, cursor in {"payments": "", "payment_requests": "", "mandates": "", "events": start}.items():
+        whole, first = (shop.get(f"/v1/{path}?limit={limit}&cursor={cursor}").json() for limit in (500, 1))
+        rest = shop.get(f"/v1/{path}", params={"limit": 500, "cursor": first["next_cursor"]}).json()
+        [item] = first["data"]
+        assert ([item, *rest["data"]], first["has_more"], rest["has_more"]) == (whole["data"], True, False)
+        if path != "events":
+            assert eve.get(f"/v1/{path}/{item.get('transaction_id', item['id'])}?user=shop").json() == item
+    with eve.stream("GET", "/v1/events/stream", params={"user": "shop", "cursor": start}) as response:
+        assert json.loads(next(server_sent_events(response))["data"]) == item
+
+
+@pytest.mark.slow
+def test_a_request_for_one_payer_is_captured_and_refunded_in_part_and_each_step_once(alice, bob, shop):
+    request = ask(shop, "room/7", capture="manual", payer="alice").json()
+    seen = [post(client, "checkout/lookup", url=request["url"]).json() for client in (alice, bob)]
+    assert [each["is_for_another_payer"] for each in seen] == [False, True]
+    assert (request["replayed"], request["payment_state"]) == (False, None)
+    approval = approve(alice, request).json()
+    assert approval["idempotency_key"] == approval["id"]
+    for path, body in (
+        ("payment_requests/room/7/capture", {"amount_minor": "70"}),
+        ("refunds", {"request_id": "room/7", "amount_minor": "20"}),
+    ):
+        answers = [post(shop, path, path, **body, memo="Room").json() for _ in range(2)]
+        assert [(each["replayed"], each["memo"]) for each in answers] == [(False, "Room"), (True, "Room")]
+    both = post(shop, "refunds", request_id="room/7", original_id=approval["transaction_id"])
+    assert problem(both) == (400, "invalid_request", "no", "original_id")
+    again = ask(shop, "room/7", capture="manual", payer="alice").json()
+    assert (again["replayed"], again["captured_minor"], again["refunded_minor"]) == (True, "70", "20")
+    listed = shop.get("/v1/payments?request_id=room/7").json()["data"]
+    assert [each["kind"] for each in listed] == ["refund", "capture", "authorization"]
+
+
+@pytest.mark.slow
+def test_statements_cover_each_account_for_the_chosen_days_in_the_chosen_time_zone(alice):
+    paid = [pay(alice, payee_account="alice@SBI").json()["id"] for _ in range(2)]
+    _, *statements = alice.get("/v1/statements").json()["data"]
+    assert [[move["payment"]["id"] for move in each["movements"][-2:]] for each in statements] == [paid, paid]
+    query = "bank=SBI&first_date=2020-03-01&last_date=2020-03-02&time_zone=Asia/Tokyo"
+    [statement] = alice.get(f"/v1/statements?{query}").json()["data"]
+    for bound, expected in {"start": "2020-03-01T00:00+09:00", "end": "2020-03-03T00:00+09:00"}.items():
+        assert datetime.fromisoformat(statement[bound]) == datetime.fromisoformat(expected)
+
+
 def test_a_stream_resumes_without_a_gap_and_ends_with_its_session(connect, alice):
     watcher = connect("bob")
     with watcher.stream("GET", "/v1/events/stream?cursor=now") as response:
@@ -645,6 +696,7 @@ def test_a_file_is_paid_once_by_shell_http_and_library_and_its_name_is_kept(clus
     assert (again.status_code, counts(again.json())) == (200, (0, 2, 0, 0))
     payment = bob.get(f"/v1/payments/{again.json()['outcomes'][1]['id']}?payer=alice").json()
     assert (payment["payee_account"], payment["end_to_end_id"]) == ("bob@ICICI", "E1")
+    assert [each["end_to_end_id"] for each in again.json()["outcomes"]] == ["E0", "E1"]
 
     async def pay_again():
         address = f"localhost:{cluster.gateway_port}"
@@ -689,6 +741,7 @@ def test_a_creditor_reference_reaches_the_payee(alice, bob):
     structured = b"</Ustrd><Strd><CdtrRefInf><Ref>RF18539007547034</Ref></CdtrRefInf></Strd>"
     content = pain001_file("reference", "alice@SBI", [(IBAN, "1")]).replace(b"</Ustrd>", structured)
     single = pay(alice, memo="Salary", creditor_reference="RF18539007547034").json()
+    assert single["creditor_reference"] == "RF18539007547034"
     for sent in single, post_file(alice, content).json()["outcomes"][0]:
         seen = bob.get(f"/v1/payments/{sent['transaction_id']}").json()
         assert (seen["memo"], seen["creditor_reference"]) == ("Salary", "RF18539007547034")
@@ -728,6 +781,7 @@ def test_a_file_with_a_decline_is_no_success_and_never_advises_a_new_key(cluster
     response = post_file(alice, content, "part")
     assert problem(response) == (409, "payments_declined", "no")
     assert [each["reason"] for each in response.json()["file"]["outcomes"]] == [None, "insufficient_funds"]
+    assert [each["line"] for each in response.json()["file"]["outcomes"]] == [2, 3]
     (cluster.folder / "part.csv").write_bytes(content)
     assert counts(pay_files(cluster, "part.csv id part", expect=3)[0][0]) == (0, 1, 1, 0)
     report = post_file(alice, content, "part", Accept="text/csv")
@@ -818,6 +872,7 @@ def test_a_file_stops_at_an_outage_and_continues_after_it(cluster, alice):
     content = csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1100)
     (cluster.folder / "outage.csv").write_bytes(content)
     cluster.run("chaos", "kill", "SBI")
+    assert alice.get("/v1/balances").json()["unavailable_banks"] == ["SBI"]
     results, messages = pay_files(cluster, "outage.csv id outage", expect=7)
     assert (counts(results[0]), "Run the same command again" in messages) == ((0, 0, 0, 1100), True)
     report = (cluster.folder / "outage.report.csv").read_text()

@@ -10,16 +10,19 @@ import shlex
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import cache, partial
 from itertools import islice
 from types import SimpleNamespace
 from unittest.mock import Mock
 from urllib.parse import urlsplit
 from uuid import uuid4
+from zoneinfo import ZoneInfo
 
+import httpx
 import psutil
 import pytest
+import segno
 from anyio.from_thread import start_blocking_portal
 from fastapi.routing import iter_route_contexts
 from standardwebhooks import Webhook
@@ -27,6 +30,7 @@ from standardwebhooks import Webhook
 from interbank import DeadlineExceeded, MandateTerms, NotStarted, PaymentOrder
 from interbank.v1.admin_pb2 import AddUserRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
+from nodes.http_server.statements import read_parts
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from orchestrator.console.staff import ALL_SCREENS
@@ -83,6 +87,16 @@ def newcomer(cluster):
     name = add_user(cluster, "ROLE_CUSTOMER", accounts=[{"bank": "ICICI", "opening_minor": 10_000}])
     wait_until(lambda: not find_user(cluster, name).accounts[0].is_pending, "the account")
     return name
+
+
+@pytest.fixture
+def trader(cluster):
+    """Return the name, the client and the browser of a new merchant, who has ₹20 at HDFC and ₹100 at ICICI."""
+    accounts = [{"bank": "HDFC", "opening_minor": 2000}, {"bank": "ICICI", "opening_minor": 10_000}]
+    name = add_user(cluster, "ROLE_CUSTOMER", accounts=accounts, merchant={"name": f"Stall {uuid4().hex[:8]}"})
+    wait_until(lambda: not any(each.is_pending for each in find_user(cluster, name).accounts), "the accounts")
+    with cluster.client(name) as client:
+        yield name, client, log_in(cluster, name)
 
 
 @contextmanager
@@ -165,6 +179,14 @@ def reload(page, headers=None):
 
 def state(page):
     return page.attribute("main", "data-state")
+
+
+def read_pages(page, selector):
+    """Return the texts of the matching elements on this page of a list and on the following pages, up to five."""
+    pages = [page]
+    while pages[-1].select("[href*='after=']") and len(pages) < 5:
+        pages.append(pages[-1].follow("[href*='after=']"))
+    return [text for each in pages for text in each.texts(selector)]
 
 
 def read_csv(page):
@@ -490,6 +512,40 @@ def test_a_password_change_ends_other_sessions_and_offers_to_revoke_the_mandates
     assert cluster.shop.mandate(mandate_id).status == "revoked"
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_security_screen_warns_of_every_active_key_and_granted_mandate_and_of_no_other(cluster, trader):
+    name, client, owner = trader
+    oldest, revoked, newest = grant(cluster, name, 3)
+    client.revoke_mandate(revoked)
+    link = client.create_payment_request(f"{name}@HDFC", None, "INR", mandate=MONTHLY).url
+    cluster.alice.approve(link, "alice@HDFC", grants_mandate=True, password="alice123")
+    for label in ("kept", "lost"):
+        client.create_api_key(label, "read", password=f"{name}123")
+    client.revoke_api_key(next(key.id for key in client.api_keys() if key.name == "lost"))
+    with cluster.gateway.intercepting("checkout.ListMandates", page_size=1):
+        page = owner.get("/security?changed=true")
+    assert [form.action.split("/")[3] for form in page.select("[action$=revoke]")] == [newest, oldest]
+    assert page.texts(".notice li bdi") == ["kept"]
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_audit_log_has_the_browsers_address_and_not_the_consoles(cluster):
+    user, visitor = add_user(cluster, "ROLE_CUSTOMER"), Visitor(cluster.url)
+    transport = httpx.HTTPTransport(local_address="127.0.0.9", verify=False)
+    with httpx.Client(base_url=cluster.url, transport=transport, timeout=None) as visitor.http:
+        visitor.post("/login", user=user, password=f"{user}123")
+        visitor.get("/users")
+
+    def read_hosts():
+        lines = map(json.loads, cluster.config.folder.audit_log("gateway").read_text().split("\n")[:-1])
+        return {line["action"]: line.get("host") for line in lines if line.get("user") == user}
+
+    wait_until(lambda: "denied" in read_hosts(), "the denial")
+    assert read_hosts().items() >= {"login": "127.0.0.9", "denied": "127.0.0.9"}.items()
+
+
 def test_a_login_at_a_provider_begins_only_on_this_site_and_ends_only_in_the_same_browser(cluster, provider):
     add_user(cluster, "ROLE_AUDITOR", subject="s-1")
     for target, allowed in (("/users", "/users"), ("//example.org", "/")):
@@ -646,6 +702,59 @@ def test_a_transfer_that_is_entered_again_during_the_first_is_paid_only_after_a_
     assert all(page.select(".duplicate") for page in warnings)
     assert [page.form(action="pay").submit().status for page in warnings] == [200, 303]
     assert balance(cluster, account) == 9620
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_transfer_leaves_the_chosen_account_and_repeats_only_a_recent_payment_by_the_payer(
+    cluster, trader, monkeypatch
+):
+    name, client, owner = trader
+    received = cluster.alice.pay("alice@HDFC", f"{name}@ICICI", "3", "INR")
+    client.refund(received.transaction_id)
+    for payee in (f"{name}@HDFC", "alice@HDFC"):
+        page = review(owner, payee, "3", bank="ICICI")
+        assert not page.select(".duplicate")
+        assert page.follow(".change").form().fields["bank"] == ["ICICI"]
+        page.form(action="pay").submit()
+        assert (again := review(owner, payee, "3", bank="ICICI")).select(".duplicate")
+    assert [balance(cluster, f"{name}@{bank}") for bank in ("HDFC", "ICICI")] == [2300, 9400]
+    assert not review(owner, f"{name}@ICICI", "3", bank="HDFC").select(".duplicate")
+    paid = next(client.history())
+    for age_s, warnings in ((590, 1), (610, 0)):
+        clock = Mock(now_s=Mock(return_value=paid.decided_at.timestamp() + age_s))
+        monkeypatch.setattr("orchestrator.portal.transfer.clock", clock)
+        assert len(reload(again).select(".duplicate")) == warnings
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_confirmation_shows_no_receipt_for_money_that_is_pending_refunded_or_only_reserved(cluster, visit):
+    def open_receipt(sent):
+        return visit("alice").get(f"/account/transfers/{sent.payment_id}")
+
+    paid = cluster.alice.pay("alice@HDFC", "shop@HDFC", "2", "INR")
+    with cluster.gateway.intercepting(
+        "payments.GetPayment", edit=lambda found: setattr(found.payment, "outcome", "OUTCOME_PENDING")
+    ):
+        assert open_receipt(paid).location == f"/payments/{paid.transaction_id}"
+    cluster.shop.refund(paid.transaction_id, "1", "INR")
+    for sent in (paid, cluster.alice.authorize("alice@HDFC", "shop@HDFC", "2", "INR")):
+        assert open_receipt(sent).location == f"/payments/{sent.transaction_id}"
+    assert visit("alice").get(f"/account/transfers/{uuid4()}").location == "/account"
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_refund_form_offers_what_was_captured_less_what_was_refunded(cluster, visit):
+    held = cluster.alice.authorize("alice@HDFC", "shop@HDFC", "5", "INR").transaction_id
+    captured = cluster.shop.capture(held, "3", "INR").transaction_id
+    cluster.shop.refund(captured, "1", "INR")
+    for name in (held, captured):
+        page = visit("shop").get(f"/account/payments/{name}/actions")
+        assert "₹2.00" in page.attribute("[name=amount]", "placeholder")
+    [command] = page.form(action="refund", amount="0.50", memo="cold").submit().texts(".command")
+    assert shlex.split(shlex.split(command)[-1])[:5] == ["refund", captured, "0.50", "memo", "cold"]
 
 
 def test_declined_transfers_reveal_no_more_accounts_than_lookups_do(cluster, newcomer):
@@ -847,6 +956,31 @@ def test_a_reservation_is_not_called_a_payment_nor_an_anchored_period_a_calendar
         assert ("calendar" in page.text) == (period == "month")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_approval_page_chooses_an_account_that_can_pay_but_no_other_after_a_decline(cluster, trader):
+    _, _, payer = trader
+    assert payer.get(ask(cluster, "20")[1]).form().fields["bank"] == ["HDFC"]
+    request, link = ask(cluster, "20.01")
+    form = payer.get(link).form()
+    assert form.fields["bank"] == ["ICICI"]
+    assert form.submit(bank="HDFC").follow().form().fields["bank"] == ["HDFC"]
+    drawing = segno.make_qr(request.url).svg_inline(omitsize=True, light="#fff", border=3)
+    assert drawing.partition("<path")[2] in payer.get(f"{link}/qr.svg").text
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_mandate_with_an_anchored_period_is_granted_on_the_page_and_shows_what_was_charged(cluster, visit):
+    request, link = ask(cluster, None, mandate=replace(MONTHLY, period="anchored_year"))
+    assert state(log_in(cluster, "bob", at=link).get(link).form().submit().follow()) == "receipt"
+    mandate_id = cluster.shop.payment_request(request.request_id).mandate_id
+    cluster.shop.charge(mandate_id, "3", "INR")
+    for user, query in (("bob", ""), ("eve", "user=bob")):
+        page = visit(user).get(f"/account/mandates/{mandate_id}?{query}")
+        assert re.findall(r"₹(\d)\.00", *page.texts(".facts")) == ["5", "8", "3"]
+
+
 def test_a_link_scanner_gets_no_cookie_and_nothing_private(cluster):
     _, link = ask(cluster, payer="eve", end_to_end_id="SECRET", metadata={"note": "SECRET"})
     page = (scanner := Visitor(cluster.url)).get(link)
@@ -937,6 +1071,92 @@ def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster
     assert owner.get("/account/statement?first=2999-01-01").status == 400
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_history_finds_the_payments_of_an_order_a_request_or_a_mandate_and_stays_filtered(cluster, visit):
+    [mandate_id], (request, _) = grant(cluster, "alice"), ask(cluster, "4")
+    cluster.shop.charge(mandate_id, "3", "INR")
+    cluster.alice.approve(request.url, "alice@HDFC")
+    cluster.alice.pay("alice@HDFC", "shop@HDFC", "5", "INR", end_to_end_id="B-5")
+    for query, amounts in {
+        f"mandate_id={mandate_id}": ["-₹3.00", "-₹2.50"],
+        f"request_id={request.transaction_id}": ["-₹4.00"],
+        "end_to_end_id=B-5": ["-₹5.00"],
+    }.items():
+        for path in ("/account", "/account/live"):
+            assert visit("alice").get(f"{path}?{query}").texts("td.figure") == amounts, query
+    assert visit("eve").get("/payments/live?end_to_end_id=B-5").texts(".payments a") == ["₹5.00"]
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_searches_and_exports_use_the_days_of_the_clusters_time_zone(cluster, visit, monkeypatch):
+    cluster.alice.pay("alice@HDFC", "shop@HDFC", "1", "INR", end_to_end_id="B-6")
+    paid = next(cluster.alice.history())
+    for zone in ("Etc/GMT+12", "Etc/GMT-14"):  # At any time, at least one of them has another date than UTC.
+        monkeypatch.setitem(vars(cluster.config), "time_zone", zone)
+        local = paid.decided_at.astimezone(ZoneInfo(zone))
+        day, one = local.date(), timedelta(days=1)
+        for days, count in ((f"first={day}&last={day}", 1), (f"first={day + one}", 0), (f"last={day - one}", 0)):
+            assert len(visit("alice").get(f"/account?end_to_end_id=B-6&{days}").select(".memo")) == count
+            rows = read_csv(visit("eve").get(f"/payments/export?end_to_end_id=B-6&{days}"))
+            assert [row["time"] for row in rows] == [local.isoformat(timespec="seconds")] * count
+    now = datetime.fromisoformat("2026-03-14T12:00Z")
+    monkeypatch.setattr("orchestrator.portal.account.clock", Mock(now_s=now.timestamp))
+    fields = visit("alice").get("/account/statement").select("[type=date]")
+    assert [field.value for field in fields] == ["2026-03-01", "2026-03-15"]
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_long_statement_is_shortened_only_on_the_page_and_covers_the_chosen_accounts(trader, monkeypatch):
+    async def read_small_parts(*arguments):
+        async for part in read_parts(*arguments):
+            yield replace(part, movements=part.movements[:1])
+            yield replace(part, movements=part.movements[1:])
+
+    name, client, owner = trader
+    for memo in ("first", "second", "third"):
+        client.pay(f"{name}@ICICI", f"{name}@HDFC", "1", "INR", memo=memo)
+    monkeypatch.setattr("orchestrator.portal.account.read_parts", read_small_parts)
+    monkeypatch.setattr("orchestrator.portal.account._STATEMENT_ROWS_MAX", 2)
+    get = partial(owner.get, "/account/statement", first=next(client.history()).decided_at.date() - timedelta(1))
+    page = get()
+    assert (len(page.select(".memo")), page.texts("td strong")) == (4, ["₹23.00", "₹97.00"])
+    for output in ("csv", "xml"):
+        text = get(output=output, bank="ICICI").text
+        assert ("third" in text, "97.00" in text, "23.00" in text) == (True, True, False)
+    assert "camt.053.001.02" in text
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_lists_of_requests_and_mandates_continue_with_the_same_user_and_filter(cluster, visit, trader):
+    name, client, owner = trader
+    for amount in "123":
+        owner.get("/account/requests").form(amount=amount, bank="ICICI", description="Tea").submit()
+    newest, _, oldest = client.payment_requests()
+    assert (newest.payee_account, newest.description, newest.capture) == (f"{name}@ICICI", "Tea", "automatic")
+    client.cancel_payment_request(oldest.request_id)
+    for order_number in ("C-1", "C-2"):
+        client.create_payment_request(
+            f"{name}@HDFC", "4", "INR", end_to_end_id="C-1", idempotency_key=order_number
+        )
+    for amount in "56":
+        client.create_payment_request(f"{name}@HDFC", amount, "INR", end_to_end_id="C-2")
+    with cluster.gateway.intercepting("checkout.ListPaymentRequests", page_size=1):
+        for query, amounts in {"status=cancelled": "1", "q=C-1": "44", "q=C-2": "465"}.items():
+            page = visit("eve").get(f"/account/requests?user={name}&{query}")
+            assert read_pages(page, "li strong") == [f"₹{amount}.00" for amount in amounts], query
+    client.revoke_mandate(grant(cluster, name, 2)[0])
+    for method, path in (
+        ("checkout.ListMandates", "/account/mandates?user="),
+        ("admin.ListUserMandates", "/users/"),
+    ):
+        with cluster.gateway.intercepting(method, page_size=1):
+            assert read_pages(visit("eve").get(path + name), "li .badge") == ["active", "revoked"]
+
+
 def test_a_merchant_creates_one_request_with_the_terms_in_the_form(cluster, visit):
     typed = {"amount": "3", "description": HOSTILE, "order_number": "A-1", "payer": "bob", "capture": "manual"}
     typed |= {"expires_in_s": 86_400, "period": "month", "per_charge": "5", "per_period": "8"}
@@ -968,6 +1188,7 @@ def test_a_merchant_finds_an_order_and_only_the_merchant_sees_its_metadata(clust
         assert not shop.get("/account/requests", q=text, status="open").select("li code"), text
     assert not shop.get("/account/requests", q="A-104").select("li code")
     assert ["SECRET" in visit(user).get(f"/payments/{paid}").text for user in ("shop", "alice")] == [True, False]
+    assert visit("alice").get(f"/payments/{paid}").texts(".order strong bdi") == ["Example Shop"]
     assert shop.get(f"/payments/{paid}").follow(f".facts [href$='{refund}']").select(f"[href$='{paid}']")
     sales, refunds, net = read_totals()
     assert (refunds, net) == (earlier_refunds + 20, sales - refunds)
@@ -1032,6 +1253,26 @@ def test_a_webhook_secret_needs_the_password_and_only_its_owner_controls_the_end
     assert not page.form("/delete").submit().follow().select(".items li")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_payments_page_lists_the_webhooks_about_it_and_its_request_newest_first(cluster, trader, tmp_path):
+    def wait_for_attempts(count):
+        wait_until(lambda: len(owner.get("/account/webhooks/attempts").select(".event")) >= count, "the webhooks")
+
+    name, client, owner = trader
+    with receiving(tmp_path / "requests") as receiver:
+        types = ["payment_request.created", "payment.committed"]
+        typed = {"url": receiver.url, "description": "The till", "event_type": types, "password": f"{name}123"}
+        owner.get("/account/webhooks").form(**typed).submit()
+        links = [client.create_payment_request(f"{name}@HDFC", "1", "INR").url for _ in range(2)]
+        wait_for_attempts(2)
+        paid = cluster.alice.approve(links[0], "alice@HDFC").transaction_id
+        wait_for_attempts(3)
+    path = owner.get(f"/payments/{paid}").attribute("[hx-get*=attempts]", "hx-get")
+    assert owner.get(path).texts(".event") == types[::-1]
+    assert "The till" in owner.get("/account/webhooks").text
+
+
 # -- the screens for staff ------------------------------------------------------
 
 
@@ -1067,6 +1308,41 @@ def test_staff_search_payments_by_key_party_amount_day_and_id(cluster, visit, ne
     ):
         assert get(f"/payments?{query}").code == "invalid_request", query
     assert [get(f"/payments{rest}").status for rest in ("/rent", "?window=99", f"/{uuid4()}")] == [400, 404, 404]
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_each_screen_tells_a_users_accounts_apart_and_deducts_what_is_reserved(cluster, visit, trader):
+    (name, client, owner), get = trader, visit("eve").get
+    client.authorize(f"{name}@ICICI", "alice@ICICI", "30", "INR")
+    for page in (owner.get("/account"), get("/account", user=name)):
+        assert page.texts("[aria-label=Balances] strong") == ["₹20.00", "₹70.00"]
+    for query in (f"q={name}@ICICI", f"q={name}&bank=icici"):
+        assert get(f"/accounts?{query}").texts("td.number") == ["₹100.00", "₹0.00", "₹30.00", "₹70.00"]
+        assert get(f"/payments?{query}").texts(".payments a") == ["₹30.00", "₹100.00"]
+    assert "₹70.00" in get(f"/accounts/{name}@ICICI").text
+    assert f"{name}@ICICI" not in get("/payments?q=hdfc").text
+    assert {get(f"/account{tab}").location for tab in ("", "/mandates", "/requests")} == {"/accounts"}
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_no_screen_hides_that_a_bank_is_unavailable(cluster, visit):
+    for method, path, status in (
+        ("payments.GetBalance", "/account?user=bob", 200),
+        ("accounts.ListAccounts", "/accounts", 200),
+        ("accounts.ListAccounts", "/accounts/bob@HDFC", 503),
+        ("operator.CollectInDoubt", "/in-doubt", 200),
+        ("operator.CollectInDoubt", f"/in-doubt/LOST/{uuid4()}", 503),
+    ):
+        with cluster.gateway.intercepting(method, edit=lambda response: response.unavailable_banks.append("LOST")):
+            page = visit("eve").get(path)
+        assert (page.status, "LOST" in page.text) == (status, True), path
+    paid = cluster.alice.pay("alice@ICICI", "bob@HDFC", "1", "INR").transaction_id
+    with cluster.gateway.intercepting(
+        "operator.TracePayment", edit=lambda found: setattr(found.traces[0].banks[0], "error", "LOST")
+    ):
+        assert "LOST" in visit("eve").get(f"/payments/{paid}").texts(".notice")[0]
 
 
 def test_each_kind_of_checkout_transaction_has_a_page_that_draws_the_banks_only_if_they_take_part(cluster, visit):
@@ -1243,6 +1519,31 @@ def test_an_operator_sets_and_removes_limits_and_a_merchant_and_opens_an_account
     assert visit("dave").get(f"/users/{newcomer[:-1]}").status == 404
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_user_gets_everything_in_the_form_and_the_receipt_has_the_equivalent_command(cluster, visit):
+    def submit(user, verb, query, **typed):
+        [command] = user_form(visit("dave"), user, verb, **query).submit(**typed).texts(".command")
+        return " ".join(shlex.split(command)[2:-4])
+
+    accounts = {"name": "gina", "bank": ["HDFC", "ICICI"], "opening": ["0", "2"]}
+    assert submit("_new", "add", accounts, display_name="Gina") == (
+        "add gina --role customer --account HDFC=0.00 --account ICICI=2.00 --display-name Gina --invite"
+    )
+    gina = find_user(cluster, "gina")
+    assert ([account.opening_minor for account in gina.accounts], gina.display_name) == ([0, 200], "Gina")
+    submit("gina", "limits", {"per_day": "9"})
+    assert submit("gina", "limits", {"per_payment": "5"}) == "set gina --per-payment 5.00 --per-day none"
+    assert submit("gina", "display-name", {}, display_name="") == "set gina --no-display-name"
+    gina = find_user(cluster, "gina")
+    assert ([minor for _, minor in gina.limits.ListFields()], gina.display_name) == ([500], "")
+    submit("_new", "add", {"name": "gin", "role": "auditor"})
+    with cluster.gateway.intercepting("admin.ListUsers", page_size=1):
+        assert read_pages(visit("eve").get("/users?q=Gin"), "td:nth-of-type(2)") == ["auditor", "customer"]
+    with cluster.gateway.intercepting("accounts.ListAccounts", page_size=1):
+        assert read_pages(visit("eve").get("/accounts?q=bob"), "tbody th") == ["bob@HDFC", "bob@ICICI"]
+
+
 def test_an_operator_who_disables_themselves_is_logged_out_at_once(cluster):
     operator = log_in(cluster, user := add_user(cluster, "ROLE_OPERATOR"))
     assert user_form(operator, user, "disable").submit().location == "/login"
@@ -1280,6 +1581,8 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     assert [closing.submit().location for _ in range(2)] == ["/settlement/2"] * 2
     page = dave.get("/settlement/2")
     assert re.fullmatch(r"ICICI .* HDFC ₹4\.00", *page.texts("p.spread"))
+    assert page.texts("[aria-label=Banks] td")[:6] == ["+₹4.00", "0", "₹0.00", "1", "₹4.00", "₹0.00"]
+    assert page.texts("[aria-label^=Customers] tbody th") == ["HDFC", "ICICI"]
     form = page.form("/settle", reference=HOSTILE)
     assert form.submit(reference="a\u202eb").status == 400
     with cluster.gateway.intercepting(
@@ -1289,6 +1592,8 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
         assert form.submit().status == 503
     assert HOSTILE in form.submit().follow().texts("dd")
     assert dave.get("/settlement").texts("tbody .badge") == ["open", "settled", "settled"]
+    for path in ("/settlement", "/settlement/live"):
+        assert dave.get(path, before=2).texts("tbody .badge") == ["settled"]
 
 
 @pytest.fixture
@@ -1307,6 +1612,7 @@ def test_a_proposed_deposit_is_made_once_and_only_if_another_operator_accepts_it
         assert waiting.form().submit().attribute("a", "href") == link
         page = second_operator.get("/proposals").follow(f"[href='{link}']")
         assert {"bob@HDFC", "₹5.00", HOSTILE} <= set(page.texts("dd"))
+        assert page.select("[href='/proposals'] .badge")[0].text == "1"
         assert (dave.post(page.form("/accept").url).status, balance(cluster, "bob@HDFC")) == (403, before)
         with cluster.gateway.losing_responses(f"proposals.{action[1:].title()}Proposal"):
             assert page.form(action).submit().status == 503
@@ -1347,6 +1653,7 @@ def test_a_resolution_names_the_attempt_on_the_screen_and_a_refusal_gives_no_rec
         path = f"{visit('dave').get('/in-doubt').attribute('tbody a', 'href')}&verb={verb}"
         page = visit("dave").get(path)
         assert not visit("eve").get(path).select(POST_FORMS)
+        assert visit("dave").get(path.replace("ICICI", "HDFC")).texts("h1") == page.texts("h1")
     assert re.findall(r"\w+@\w+", *page.texts("h1")) == ["alice@ICICI", "bob@HDFC"]
     form = page.form(reason=HOSTILE)
     with cluster.gateway.intercepting("operator.ResolveInDoubt") as sent:

@@ -67,15 +67,25 @@ class FaultyGateway(Gateway):
 
     @contextmanager
     def intercepting(
-        self, method: str, *, error: ClientError | None = None, edit: Callable[[Any], object] = lambda _: None
+        self,
+        method: str,
+        *,
+        error: ClientError | None = None,
+        edit: Callable[[Any], object] = lambda _: None,
+        page_size: int = 0,
     ) -> Iterator[list[Any]]:
-        """Collect a method's requests. Raise ``error`` instead of sending them, or ``edit`` their responses."""
+        """Collect a method's requests. Raise ``error`` instead of sending them, or ``edit`` their responses.
+
+        A ``page_size`` replaces that of each request, so that a short list has several pages.
+        """
         requests = []
 
         async def intercept(request, send):
             requests.append(request)
             if error:
                 raise error
+            if page_size:
+                request.page_size = page_size
             edit(response := await send())
             return response
 

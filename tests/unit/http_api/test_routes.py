@@ -1,20 +1,25 @@
 """The guards that the HTTP API applies itself, in front of a gateway whose responses the tests choose."""
 
 import re
+import time
 from contextlib import aclosing, nullcontext
 from unittest.mock import AsyncMock, Mock
+from uuid import uuid4
 
 import httpx
 import pytest
 from google.protobuf.json_format import MessageToDict
+from msgspec.structs import replace
 
 from interbank import FailedPrecondition, PermissionDenied, Unavailable
+from interbank.names import transaction_id_from_key
 from interbank.v1 import access_pb2, api_key_pb2, feed_pb2, file_pb2, payment_pb2, webhook_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api.main import create_app
 from nodes.http_api.webhook_sender import Webhooks
 from nodes.storage.errors import DatabaseError
 from nodes.storage.webhooks import Endpoint, WebhookStore
+from tests.support.webhook_records import OTHER, attempt
 
 ENDPOINT, HEADERS = "/v1/webhook_endpoints/we_1", {"authorization": "Bearer ibk_key", "idempotency-key": "a"}
 FILE = {"content": "payer,payee,amount\nalice@SBI,bob@SBI,1", "headers": {"content-type": "text/csv"}}
@@ -71,6 +76,7 @@ async def test_every_route_that_the_api_serves_itself_has_the_gateway_check_its_
             assert (await api.request(*route)).status_code == 403, route
             assert check.call_args.args[0].scope == scope
             assert dict(check.call_args.kwargs["metadata"])["authorization"] == HEADERS["authorization"]
+            assert dict(check.call_args.kwargs["metadata"])["x-forwarded-for"] == "127.0.0.1"
 
 
 async def test_no_route_finds_the_endpoint_of_another_user(app, api, stubs):
@@ -107,6 +113,58 @@ async def test_a_change_of_an_endpoint_that_the_gateway_refuses_is_not_stored(ap
     assert await app.state.webhooks.store.endpoints() == before
 
 
+@pytest.mark.slow
+async def test_a_change_of_an_endpoint_replaces_or_clears_only_the_fields_that_it_names(api):
+    expected = {"url": "https://a.example", "description": "till", "event_types": ["payment.committed"]}
+    path = f"/v1/webhook_endpoints/{(await api.post('/v1/webhook_endpoints', json=expected)).json()['id']}"
+    for change in (
+        {"enabled": False},
+        {"event_types": ["refund.committed"]},
+        {"description": "", "event_types": []},
+    ):
+        await api.patch(path, json=change)
+        expected |= change
+        assert (await api.get(path)).json().items() >= expected.items()
+
+
+@pytest.mark.slow
+async def test_each_rotation_keeps_the_secret_that_it_replaces_for_a_day(app, api):
+    first, second = [(await api.post(f"{ENDPOINT}/rotate_secret")).json()["secret"] for _ in range(2)]
+    stored = await app.state.webhooks.store.endpoint("we_1")
+    assert (stored.previous_secret, stored.secret) == (first, second)
+    assert round((stored.previous_secret_expires_at - time.time()) / 3600) == 24
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("cursor", "stored"), [("now", "end"), ("", ""), ("c1~types", "c1")])
+async def test_a_replay_starts_at_a_fixed_position_without_the_cursors_filter(app, api, stubs, cursor, stored):
+    stubs.feed.ListEvents.return_value.cursor = "end"
+    await app.state.webhooks.store.update_endpoint("we_1", cursor="c5")
+    await api.post(f"{ENDPOINT}/replay", json={"cursor": cursor})
+    assert (await app.state.webhooks.store.endpoint("we_1")).cursor == stored
+
+
+@pytest.mark.slow
+async def test_the_cursor_of_the_attempts_remembers_the_endpoint_and_the_transaction(app, api):
+    async def get(**query):
+        return (await api.get("/v1/webhook_attempts", params=query)).json()
+
+    key, store = str(uuid4()), app.state.webhooks.store
+    wanted, namesake = (transaction_id_from_key(key, payer) for payer in ("bob", "mallory"))
+    await store.add_endpoint(OTHER)
+    await store.record(
+        replace(attempt(1), id=f"att_{number}", endpoint_id=endpoint, payment_id=key, transaction_id=about)
+        for number, (endpoint, about) in enumerate([("we_1", wanted), (OTHER.id, wanted), ("we_1", namesake)] * 3)
+    )
+    first = await get(endpoint="we_1", payment_id=wanted, limit=2)
+    second = await get(cursor=first["next_cursor"], limit=1)
+    assert [each["id"] for each in first["data"] + second["data"]] == ["att_6", "att_3", "att_0"]
+    assert (first["has_more"], second["has_more"], second["next_cursor"]) == (True, False, None)
+    for other in {"endpoint": OTHER.id}, {"payment_id": namesake}:
+        assert (await get(cursor=first["next_cursor"], **other))["status"] == 400
+    assert len((await get(payment_id=key.upper()))["data"]) == 9
+
+
 async def test_the_error_of_the_webhook_database_is_logged_and_not_shown(app, api):
     app.state.webhooks.store.endpoints = AsyncMock(side_effect=DatabaseError("db.internal"))
     response = await api.get(ENDPOINT)
@@ -131,6 +189,8 @@ async def test_a_file_succeeds_only_if_it_is_paid_and_a_broken_stream_is_no_decl
     response = await api.post("/v1/payment_files", **FILE)
     [found] = response.json().get("file", response.json())["outcomes"]
     assert (response.status_code, found["outcome"]) == (status, outcome)
+    report = await api.post("/v1/payment_files", **FILE | {"headers": FILE["headers"] | {"accept": "text/csv"}})
+    assert (report.status_code, "csv" in report.headers["content-type"]) == (status, outcome != "unknown")
 
 
 @pytest.mark.parametrize("options", [{}, {"force": True}, {"dry_run": True}])

@@ -112,6 +112,25 @@ async def test_an_attempt_reschedules_or_finishes_its_delivery_which_can_be_retr
     assert await store.pending(SHOP.id, 1) == [delivery(1)]
 
 
+@pytest.mark.slow
+async def test_the_delivery_of_an_event_to_one_endpoint_leaves_the_other_endpoints_alone(store):
+    await store.enqueue(OTHER.id, [waiting := delivery(1, endpoint=OTHER)])
+    await store.enqueue(SHOP.id, [delivery(1)], "c1", after="start")
+    await store.record([attempt(1)])
+    assert (await store.endpoint(SHOP.id)).cursor == "c1"
+    assert await store.pending(SHOP.id, 9) == []
+    await store.delete_endpoint(SHOP.id)
+    assert (await store.endpoint(OTHER.id), await store.pending(OTHER.id, 9)) == (OTHER, [waiting])
+
+
+@pytest.mark.slow
+async def test_a_notice_that_arrives_while_the_sender_acts_on_others_is_kept(store):
+    seen = await store.notices()
+    await store.enqueue(SHOP.id, [delivery(1)])
+    await store.delete_notices(seen)
+    assert list((await store.notices()).values()) == [SHOP.id]
+
+
 async def test_the_log_is_paged_and_filtered_and_shows_only_the_users_own_attempts(store):
     log = [attempt(1), attempt(1, endpoint=OTHER), attempt(2), attempt(1, endpoint=BOBS)]
     await store.record(log)

@@ -2,10 +2,10 @@
 
 import pytest
 
-from nodes.core.models import Outcome
+from nodes.core.models import Outcome, Reason
 from orchestrator.ops.explain import Evidence, Step, TimelineEvent
 from orchestrator.portal.diagram import make_diagram
-from tests.support.payment_traces import HELD, POSTED, bank, trace
+from tests.support.payment_traces import ABORTED, HELD, POSTED, bank, trace
 
 CRASHED, RESTARTED, PAUSED, RESUMED = Step.CRASHED, Step.RESTARTED, Step.PAUSED, Step.RESUMED
 READY = Step.READY
@@ -40,3 +40,25 @@ def test_only_the_outages_during_a_payment_are_drawn(state, faults, labels, outa
     diagram = make_diagram(Evidence(trace=trace(Outcome.COMMITTED), banks=banks, node_events=events))
     assert [f"{row.node}: {row.label}" for row in diagram.rows if row.color in ("fault", "violet")] == labels
     assert [node for kind, node, *_ in diagram.bars if kind == "outage"] == outages
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("reason", "records", "votes", "decision"),
+    [
+        (Reason.NONE, [], ["vote yes", "vote yes"], "decision: commit"),
+        (Reason.BANK_UNAVAILABLE, [bank("ICICI", ABORTED)], ["vote yes", "vote"], "timeout: abort"),
+        (
+            Reason.INSUFFICIENT_FUNDS,
+            [bank("ICICI", ABORTED, Reason.INSUFFICIENT_FUNDS), bank("HDFC", ABORTED)],
+            ["vote no", "vote yes"],
+            "decision: abort",
+        ),
+    ],
+)
+def test_each_bank_is_drawn_with_its_own_vote_as_far_as_it_is_known(reason, records, votes, decision):
+    traced = trace(outcome := Outcome.DECLINED if reason else Outcome.COMMITTED, reason)
+    traced.payer_voted_at_us, traced.payee_voted_at_us = 11_100_000, 11_200_000
+    *_, first, second, decided, answer = make_diagram(Evidence(trace=traced, banks=records)).rows
+    assert ([first.node, second.node], [first.label, second.label]) == (["ICICI", "HDFC"], votes)
+    assert (decided.label, answer.label) == (decision, outcome.name.lower())
