@@ -167,6 +167,30 @@ def test_a_list_reads_every_page_escapes_its_path_and_follows_no_redirect(script
     )
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_change_and_a_deletion_are_repeated_after_a_lost_response(scripted):
+    client, sent = scripted(None, (200, {"enabled": False}), None, (204, ""))
+    assert client.patch("webhook_endpoints", "we_1", body={"enabled": False}) == json.loads(sent[1].kwargs["body"])
+    client.delete("webhook_endpoints", "we_1")
+    assert [call.args[0] for call in sent] == ["PATCH", "PATCH", "DELETE", "DELETE"]
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("is_exempt", [False, True])
+def test_the_proxy_of_the_environment_is_used_with_its_password_unless_the_api_is_exempt(
+    scripted, monkeypatch, is_exempt
+):
+    monkeypatch.setenv("https_proxy", "a:b@proxy.example:3128")
+    monkeypatch.setenv("no_proxy", "api" if is_exempt else "other")
+    pool = scripted()[0]._pool.connection_from_url("https://api")
+    assert (pool.proxy and pool.proxy.netloc, pool.proxy_headers.get("proxy-authorization")) == (
+        (None, None) if is_exempt else ("proxy.example:3128", "Basic YTpi")
+    )
+    assert "ssl_context" in pool.conn_kw
+
+
 def test_the_certificate_and_the_host_name_of_the_api_are_verified(scripted):
     context = scripted()[0]._pool.connection_pool_kw["ssl_context"]
     assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)

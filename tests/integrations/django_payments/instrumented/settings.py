@@ -16,6 +16,7 @@ provider, options = PAYMENT_VARIANTS["interbank"]
 PAYMENT_VARIANTS |= {
     "manual": (provider, options | {"capture": False}),
     "brief": (provider, options | {"expires_in": 1}),
+    "misdirected": (provider, options | {"payee_account": "shop@NOWHERE"}),
     "dummy": ("payments.dummy.DummyProvider", {}),
 }
 exec(os.environ.get("OVERRIDES", ""))
