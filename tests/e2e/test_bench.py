@@ -60,7 +60,6 @@ def test_the_running_cluster_can_be_benchmarked(cluster):
     assert "the load generator failed: UNAUTHENTICATED" in guessed.stderr
 
 
-@pytest.mark.ci
 def test_a_ledger_that_disagrees_fails_the_bench(cluster):
     """HDFC's ledger is consistent and has the payment, but the gateway has recorded another amount."""
     cluster.run("down")

@@ -13,7 +13,6 @@ from tests.support.timing import wait_until
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.ci,
     pytest.mark.cluster,
     pytest.mark.timeout(300),
     pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="needs LD_PRELOAD and cc"),

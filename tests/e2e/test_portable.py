@@ -44,7 +44,6 @@ def set_address(cluster, default_port, replacement):
     config.write_text(config.read_text().replace(f"localhost:{cluster.ports[default_port]}", replacement, 1))
 
 
-@pytest.mark.ci
 def test_the_daily_commands_work_with_the_portable_ways(tmp_path):
     with RunningCluster(tmp_path / ("longer-than-a-socket-address-" * 4), is_test=True, has_sbi=False) as cluster:
 

@@ -48,7 +48,6 @@ def test_the_guide_works_as_shown(postgres, tmp_path, monkeypatch):
                 reader.console(here.replace("/etc/ssl/db-ca.crt", str(postgres.ca)))
 
 
-@pytest.mark.ci
 def test_every_command_works_with_replicas(tmp_path):
     for name in ("old", "new"):
         (tmp_path / name).mkdir()

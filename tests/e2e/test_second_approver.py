@@ -15,7 +15,7 @@ from tests.support.pages import activate
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 HOSTILE = "<img src=x onerror=alert(1)> {{7*7}}"
 
@@ -77,6 +77,7 @@ def audited(cluster, action):
     return [record for record in records if record["action"] == action]
 
 
+@pytest.mark.ci
 def test_a_deposit_waits_until_another_operator_accepts_it(cluster, open_page):
     before = balance(cluster)
     dave, link = propose_deposit(cluster, open_page, reason=HOSTILE)
@@ -108,6 +109,7 @@ def test_a_deposit_waits_until_another_operator_accepts_it(cluster, open_page):
     assert ("dave", "olga") in [(record["user"], record.get("approver")) for record in audited(cluster, "deposit")]
 
 
+@pytest.mark.ci
 def test_a_refusal_by_the_bank_is_explained_to_both_operators(cluster, open_page):
     dave, link = propose_deposit(cluster, open_page, "withdraw", "99999999")
     olga = open_page(cluster, "olga", link)
@@ -119,6 +121,7 @@ def test_a_refusal_by_the_bank_is_explained_to_both_operators(cluster, open_page
     expect(dave.locator(".answer")).to_contain_text("Declined: the available balance is less than that")
 
 
+@pytest.mark.ci
 def test_securing_locks_a_user_out_and_the_command_to_enable_them_restores_their_key(cluster, open_page):
     with cluster.client("charlie") as charlie:
         charlie.create_api_key("till", "read", password="charlie123")
@@ -135,6 +138,7 @@ def test_securing_locks_a_user_out_and_the_command_to_enable_them_restores_their
         assert [key.status for key in charlie.api_keys()] == ["active"]
 
 
+@pytest.mark.ci
 def test_it_takes_two_operators_to_close_a_window_and_to_settle_it(cluster, open_page):
     cluster.shell("alice", "pay bob@HDFC 7 from ICICI")
     dave = open_page(cluster, "dave", "/settlement")
@@ -152,6 +156,7 @@ def test_it_takes_two_operators_to_close_a_window_and_to_settle_it(cluster, open
     expect(olga.locator(".notice")).to_contain_text("The change has taken effect")
 
 
+@pytest.mark.ci
 def test_the_proposer_sees_only_the_link_and_the_approver_only_the_code(cluster, open_page):
     dave = open_page(cluster, "dave", "/users/bob?verb=invite")
     dave.locator("[type=password]").fill("dave123")
@@ -202,6 +207,7 @@ def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_drop
     cluster.run("audit")
 
 
+@pytest.mark.ci
 def test_doctor_notices_when_one_operator_has_disabled_the_other(cluster, open_page):
     dave = open_page(cluster, "dave", "/users/olga?verb=disable")
     confirm(dave, "left the company")

@@ -17,7 +17,7 @@ from tests.support.load import ROUTES, Load
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, read_lines
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 OWED = {("ICICI", "HDFC"): 700, ("SBI", "HDFC"): 20, ("ICICI", "SBI"): 3}
 
 
@@ -82,6 +82,7 @@ def audited(nodes, number):
     return [(line["action"], line["actor"]) for line in lines if line.get("window") == number]
 
 
+@pytest.mark.ci
 def test_closing_balances_match_the_ledgers_and_survive_later_payments_and_settlements(nodes, admin):
     def closing(number):
         return {row.bank: int(row.closing_minor) for row in admin.get_window_with_balances(number).balances}
@@ -142,6 +143,7 @@ def test_windows_closed_under_load_add_up_to_the_paisa_and_no_payment_times_out(
     assert clearing(admin) == net(sum((Counter(debts(window.debts)) for window in windows[5:]), Counter()))
 
 
+@pytest.mark.ci
 def test_settling_takes_exactly_the_windows_amounts_off_the_clearing_accounts_and_the_caps(nodes, admin):
     owe(nodes)
     window = close(admin)
@@ -154,6 +156,7 @@ def test_settling_takes_exactly_the_windows_amounts_off_the_clearing_accounts_an
     assert used == {"HDFC": 50, "ICICI": -50, "SBI": 0}
 
 
+@pytest.mark.ci
 def test_closing_and_settling_repeatedly_and_concurrently_happen_once(nodes, admin):
     owe(nodes)
     number = admin.get_window().number
@@ -168,6 +171,7 @@ def test_closing_and_settling_repeatedly_and_concurrently_happen_once(nodes, adm
     assert audited(nodes, number) == [("close_window", "priya"), ("settle_window", "priya")]
 
 
+@pytest.mark.ci
 def test_a_gateway_killed_while_it_settles_continues_and_doubles_nothing(nodes, admin):
     owe(nodes)
     window, committed = close(admin), admin.status().gateway.committed
@@ -188,6 +192,7 @@ def test_a_gateway_killed_while_it_settles_continues_and_doubles_nothing(nodes, 
         assert clearing(again) == {}
 
 
+@pytest.mark.ci
 def test_without_a_bank_the_others_are_checked_and_settle_every_window_even_after_a_restart(nodes, admin):
     owe(nodes)
     nodes.kill("SBI")
@@ -219,6 +224,7 @@ def test_without_a_bank_the_others_are_checked_and_settle_every_window_even_afte
     assert all("SBI" in debt.error for debt in response.remaining)
 
 
+@pytest.mark.ci
 def test_a_refund_belongs_to_the_window_in_which_it_commits(nodes, admin):
     with nodes.client() as alice, nodes.client("bob") as bob:
         paid = alice.pay("bob@HDFC", 100, timeout=DEADLINE_S)
@@ -232,6 +238,7 @@ def test_a_refund_belongs_to_the_window_in_which_it_commits(nodes, admin):
     assert admin.get_window(first.number) == first
 
 
+@pytest.mark.ci
 def test_empty_windows_are_closed_listed_and_settled(admin):
     *_, first, second = [close(admin) for _ in range(2)]
     assert (first.transfers, first.banks, first.debts, first.closed_at) == (0, [], [], second.opened_at)
