@@ -1542,6 +1542,8 @@ def test_a_user_gets_everything_in_the_form_and_the_receipt_has_the_equivalent_c
         assert read_pages(visit("eve").get("/users?q=Gin"), "td:nth-of-type(2)") == ["auditor", "customer"]
     with cluster.gateway.intercepting("accounts.ListAccounts", page_size=1):
         assert read_pages(visit("eve").get("/accounts?q=bob"), "tbody th") == ["bob@HDFC", "bob@ICICI"]
+        accounts = read_pages(visit("eve").get("/accounts?bank=HDFC"), "tbody th")
+        assert {account.partition("@")[2] for account in accounts} == {"HDFC"}
 
 
 def test_an_operator_who_disables_themselves_is_logged_out_at_once(cluster):

@@ -5,9 +5,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from interbank.connection import REQUEST_ID_KEY
 from interbank.names import PeerKind
 from interbank.tls import dial
 from interbank.v1 import payment_pb2_grpc, replica_pb2_grpc
+from interbank.v1.payment_pb2 import LoginRequest
 from nodes.common.tasks import cancel_all
 from nodes.core.roles import Role
 from nodes.replica.forwarding import forward_to
@@ -45,6 +47,14 @@ async def test_the_leader_sees_the_callers_own_certificate_address_and_credentia
     [caller] = leader.payments.callers
     assert (caller.identity.name, caller.principal.user, caller.passkey_credential) == ("shell", "alice", "signed")
     assert caller.host in ("127.0.0.1", "::1")
+
+
+@pytest.mark.slow
+async def test_the_leader_logs_a_forwarded_call_under_the_callers_request_id(replicas):
+    leader, channel = replicas
+    await payment_pb2_grpc.PaymentServiceStub(channel).Login(LoginRequest(), metadata=[(REQUEST_ID_KEY, "mine")])
+    await until(lambda: "/Login" in leader.log.read_text())
+    assert "mine" in [line["request_id"] for line in await leader.lines("rpc")]
 
 
 @pytest.fixture

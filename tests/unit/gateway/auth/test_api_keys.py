@@ -79,6 +79,9 @@ async def test_the_last_use_outlasts_a_restart_and_adds_nothing_to_the_hash_chai
     await keys.use(used.secret)
     await keys.gateway.start()
     assert [each.last_used_at.seconds for each in await keys.listed()] == [int(keys.gateway.clock.now_s), 0]
+    keys.gateway.clock.now_s += 60
+    await keys.use(used.secret)
+    assert [each.last_used_at.seconds for each in await keys.listed()] == [int(keys.gateway.clock.now_s), 0]
     assert keys.gateway.state.chain.head == head
 
 

@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import pytest
 
+from nodes.security.signing_keys import retired_keys_path
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops.export import export_bank
 from orchestrator.output.errors import CommandError
@@ -72,11 +73,13 @@ def test_a_remote_replica_gets_its_files_and_database_but_not_the_password(tmp_p
     )
     config = load_config(tmp_path / "cluster.yaml")
     list(ensure_certificates(config))
+    retired_keys_path(config.folder.token_key).write_text("[]")
     words = export_bank(config, "gateway-2", tmp_path / "export").read_text().split()
     flags = dict(pairwise(words))
     assert (flags["--database"], flags["--database-password-file"]) == (config.gateway.database, "db.password")
     for flag in ("--token-key", "--key", "--certificate", "--ca"):
         assert (tmp_path / "export" / flags[flag]).is_file()
+    assert retired_keys_path(tmp_path / "export" / flags["--token-key"]).read_text() == "[]"
     assert list(tmp_path.glob("export/**/commit-log.key"))
     assert not list(tmp_path.glob("export/**/users.json"))
     assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.glob("export/**/*.*"))
