@@ -178,9 +178,13 @@ class UserImport:
             row, saved, differences = self._rows[name], dict[str, str](), []
             for title, cell in row.items():
                 saved[fold_column_name(title)] = cell or saved.get(fold_column_name(title), "")
+            # A new column contradicts nothing, unless it may be an old column with another title and value.
+            titles = {fold_column_name(escape_formula(title)) for title in (*_LINK_COLUMNS, *member.other_cells)}
+            cells = {"", *map(_fold_cell, member.other_cells.values())}
+            lost = [cell for title, cell in saved.items() if title not in titles and _fold_cell(cell) not in cells]
             for title, cell in member.other_cells.items():
-                before = saved.get(fold_column_name(escape_formula(title)))
-                if before is None:  # A new column contradicts nothing.
+                before = saved.get(fold_column_name(escape_formula(title)), lost[0] if lost else None)
+                if before is None:
                     row[escape_formula(title)] = cell
                 elif _fold_cell(before) != _fold_cell(cell):
                     differences.append(f"{quote(title)} was {before!r} and is now {cell!r}")

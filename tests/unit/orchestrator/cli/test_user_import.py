@@ -239,6 +239,16 @@ async def test_a_column_can_be_added_to_a_file_that_was_imported_before(operator
         assert json.loads(result.stdout)["kept"] == kept
 
 
+@pytest.mark.slow
+async def test_a_renamed_column_does_not_give_a_link_to_another_address(operator):
+    await operator.run(NAMED)
+    before = operator.links.read_bytes()
+    result = await operator.run(NAMED.replace("email", "address").replace("typo", "other") + "heidi,HDFC,,,\n")
+    assert operator.links.read_bytes() == before
+    [error] = str(result.exception).splitlines()[1:]
+    assert all(part in error for part in ("line 3", "typo", "other"))
+
+
 async def test_an_interrupted_import_can_be_completed_with_another_reason(operator):
     await operator.interrupt(NAMED, after=1)
     assert json.loads((await operator.run(NAMED, "--reason", "again")).stdout)["added"] == ["frank", "grace"]
