@@ -399,6 +399,19 @@ def test_a_stall_gets_a_code_for_a_frozen_account_but_not_for_a_closed_one(clust
     assert stall.get("/account/receive/poster").status == 404
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_sale_keeps_its_id_after_a_mistake_or_a_lost_response_and_gets_one_code(cluster, trader):
+    _, client, stall = trader
+    form = stall.get("/account/receive").form(amount="4")
+    assert form.submit(amount="much").status == 400
+    with cluster.gateway.losing_responses("checkout.CreatePaymentRequest"):
+        assert form.submit().status == 503
+    path = form.submit().location
+    assert stall.get(path.replace("?", "/live?")).select("#sale .qr-code")
+    assert [request.amount_minor for request in client.payment_requests()] == [400]
+
+
 def test_a_poster_can_be_printed_while_its_bank_is_unavailable(cluster, visit):
     def lose_bank(response):
         response.ClearField("balances")
@@ -1305,6 +1318,7 @@ def test_staff_search_payments_by_key_party_amount_day_and_id(cluster, visit, ne
         "amount=0",
         "amount=a",
         "last=9999-12-31",
+        "first=2020-01-02&last=2020-01-01",
     ):
         assert get(f"/payments?{query}").code == "invalid_request", query
     assert [get(f"/payments{rest}").status for rest in ("/rent", "?window=99", f"/{uuid4()}")] == [400, 404, 404]

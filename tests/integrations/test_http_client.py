@@ -101,9 +101,12 @@ def test_a_malformed_setting_is_named_and_the_key_is_not_repeated(arguments, set
 def scripted(monkeypatch):
     """Provide a function that returns a client and the requests that it sends. A response of None is lost."""
 
+    def encode(body):
+        return body if isinstance(body, bytes) else json.dumps(body).encode()
+
     def scripted(*responses):
         answers = [
-            urllib3.HTTPResponse(json.dumps(response[1]).encode(), status=response[0])
+            urllib3.HTTPResponse(encode(response[1]), status=response[0])
             if response
             else urllib3.exceptions.ProtocolError()
             for response in responses
@@ -125,6 +128,7 @@ def problem(status, code, retry="no"):
     [
         (None, interbank_http.OutcomeUnknown, 2),
         ((200, "<html>"), interbank_http.OutcomeUnknown, 2),
+        ((200, b"<html>"), interbank_http.OutcomeUnknown, 2),
         *(((status, ""), interbank_http.OutcomeUnknown, 2) for status in (204, 404)),
         *(((status, {"code": 1}), interbank_http.OutcomeUnknown, 2) for status in (302, 400)),
         (problem(429, "rate_limited", "same_key"), interbank_http.OutcomeUnknown, 2),

@@ -165,6 +165,11 @@ async def test_the_cursor_of_the_attempts_remembers_the_endpoint_and_the_transac
     assert len((await get(payment_id=key.upper()))["data"]) == 9
 
 
+@pytest.mark.slow
+async def test_an_event_that_an_endpoint_was_never_sent_cannot_be_retried(api):
+    assert (await api.post(f"{ENDPOINT}/deliveries/evt_1/retry")).status_code == 404
+
+
 async def test_the_error_of_the_webhook_database_is_logged_and_not_shown(app, api):
     app.state.webhooks.store.endpoints = AsyncMock(side_effect=DatabaseError("db.internal"))
     response = await api.get(ENDPOINT)
