@@ -180,11 +180,6 @@ class RegistryRecords(Struct, frozen=True):
     passwords: Mapping[str, StoredPassword] = {}
     display_names: Sequence[DisplayName] = ()
 
-    @property
-    def changed_at_us(self) -> int:
-        """The time of the newest change, or 0."""
-        return max((change.at_us for change in self.changes), default=0)
-
 
 class RegisteredFile(Record, frozen=True):
     """The hashes of a payment file that ``user`` registered under ``name``. No hash chain covers this record."""
