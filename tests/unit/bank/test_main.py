@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.bank import main as main_module
 from nodes.bank.batch import Received, process_batch
+from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage, Prepare
 from tests.support.every_kind import opening
 from tests.support.prepares import make_prepare
@@ -65,3 +66,9 @@ async def test_the_status_has_the_net_debt_to_all_banks_and_the_age_of_the_oldes
     status = GetStatusResponse()
     main_module.Bank._describe_ledger(Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(), status)
     assert (status.bank.net_due_minor, status.bank.currency, status.bank.oldest_in_doubt_ms) == (23, "INR", 8)
+
+
+@pytest.mark.slow
+async def test_a_bank_with_a_built_in_ledger_does_not_start_with_a_connector(state):
+    with pytest.raises(ConfigError):
+        await main_module.Bank._require_same_ledger(Mock(_ledger=object()), state.store)

@@ -279,3 +279,15 @@ async def test_a_call_corrects_nothing_without_the_reviewed_digest_and_the_banks
     request.digest = "of another comparison"
     assert not (await service_of(node).Reconcile(request, None)).is_corrected
     assert balances(ledger) == {"alice": 100}
+
+
+@pytest.mark.slow
+async def test_a_balance_waits_for_a_credit_that_is_on_its_way_to_the_ledger(node, ledger, monkeypatch):
+    monkeypatch.setattr(deadlines, "ledger_query_s", 30)
+    await node.vote(incoming := payment(5, "carol@SBI", "bob@COOP"))
+    may_return, bank = delay(ledger, "transfer"), service_of(node)
+    await node.decide(incoming, True)
+    of_bob = asyncio.create_task(bank.GetBalances(pb.GetBalancesRequest(user="bob"), None))
+    assert (await bank.GetBalances(pb.GetBalancesRequest(user="alice"), None)).balances
+    may_return.set()
+    assert (await of_bob).balances[0].posted_minor == 5

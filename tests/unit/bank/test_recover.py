@@ -164,3 +164,12 @@ def test_a_history_of_many_pages_is_rebuilt_and_its_original_is_found_current(tm
     assert contents(tmp_path / "new.db") == contents(tmp_path / "HDFC.db")
     recover(tmp_path)
     assert not list(tmp_path.glob("HDFC.db.before-recovery-*"))
+
+
+@pytest.mark.slow
+def test_a_database_that_only_awaits_a_decision_is_current(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    cluster.pay(50, missed_by="HDFC")
+    cluster.stop()
+    recover(tmp_path)
+    assert not list(tmp_path.glob("HDFC.db.before-recovery-*"))

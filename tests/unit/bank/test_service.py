@@ -200,3 +200,16 @@ async def test_balances_totals_and_traces_tell_posted_reserved_and_held_money_ap
             pb.GetTransactionsRequest(payment_id=sent.transaction.payment_id), None
         )
         assert [record.amount_minor for record in found.transactions] == [sent.transaction.amount_minor]
+
+
+@pytest.mark.slow
+async def test_a_change_of_free_disk_space_ends_the_stream_and_the_next_one_reports_it(service):
+    async def requests():
+        await asyncio.Event().wait()
+        yield
+
+    for is_full in False, True, False:
+        stream = service.Transact(requests(), stating())
+        assert (await anext(stream)).is_disk_nearly_full == is_full
+        service.set_disk_full(not is_full)
+        assert await asyncio.wait_for(anext(stream, None), 20) is None

@@ -5,6 +5,7 @@ import random
 import statistics
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -72,3 +73,19 @@ def test_frequent_calls_share_messages_and_wait_for_a_fraction_of_a_round_trip(f
     median_s, batch_size = forward(latency_s, 1000)
     assert batch_size > 4
     assert median_s < 1.35 * latency_s
+
+
+@pytest.mark.slow
+async def test_a_large_batch_is_split_and_sends_each_call_once_unless_it_has_expired():
+    leader = Leader(0)
+    leader.write = AsyncMock(wraps=leader.write)
+    batcher = CallBatcher(SimpleNamespace(stream_stream=lambda *_, **__: lambda: leader))
+    await batcher.open()
+    running, expired = map(asyncio.create_task, (batcher.run(), batcher.call(PAY, [], b"", lambda: True)))
+    count = call_batcher.REQUEST_BYTES_MAX // 4000
+    await asyncio.gather(*(batcher.call(PAY, [], bytes(8000)) for _ in range(count)))
+    assert await batcher.call(PAY, [], bytes(9000)) is None
+    await cancel_all(expired, running)
+    sent = [written.args[0] for written in leader.write.call_args_list]
+    assert sum(len(request.calls) for request in sent) == count
+    assert max(request.ByteSize() for request in sent) <= call_batcher.REQUEST_BYTES_MAX

@@ -1,11 +1,13 @@
 """The log: one line for each event whatever its text contains, nothing sensitive, and of bounded size."""
 
 import json
+from io import BytesIO
 
+import pytest
 from structlog.contextvars import bound_contextvars
 
 from interbank.v1 import bank_pb2, payment_pb2
-from nodes.telemetry.logs import count_items, describe, open_event_log
+from nodes.telemetry.logs import count_items, describe, event_log, open_event_log
 
 
 def test_an_event_is_one_line_of_json_whatever_its_text_contains(tmp_path):
@@ -70,3 +72,11 @@ def test_a_line_has_the_fields_of_its_log_and_of_its_call(tmp_path):
     assert line.pop("ts")
     known = {"node": "gateway", "bank": "HDFC", "request_id": "7"}
     assert line == {"event": "bank_unavailable", "level": "warning", "details": "closed", **known}
+
+
+@pytest.mark.slow
+def test_a_line_for_the_journal_begins_with_its_syslog_priority():
+    log = event_log(file := BytesIO(), for_journal=True)
+    for write in log.critical, log.error, log.warning, log.info:
+        write("event")
+    assert [line[:4] for line in file.getvalue().splitlines()] == [b"<2>{", b"<3>{", b"<4>{", b"<6>{"]

@@ -43,7 +43,7 @@ async def test_a_failed_opening_is_retried_and_a_refused_one_waits_for_its_corre
     gateway.engine.bank_connected("HDFC", bank_pb2.TransactResponse())
     gateway.engine.divergence.may_lack_records = lambda _: False
     await settle(gateway.engine)
-    refusals = {"a": Reason.ABORTED_BY_BANK, "b": Reason.ACCOUNT_EXISTS, "d": Reason.MANAGED_BY_BANK}
+    refusals = {"a": Reason.ABORTED_BY_BANK, "b": Reason.ACCOUNT_EXISTS, "d": Reason.OPENING_BALANCE_DIFFERS}
     assert await open_accounts(gateway, refusals) == [("a", 1), ("c", 3)]
     assert codes_from(gateway.access.describe) == ["account_refused HDFC"]
     await gateway.apply([*users[:3], entry("d", accounts={"HDFC": 0})])

@@ -209,3 +209,10 @@ def test_a_promotion_removes_the_subject_that_an_operator_may_have_chosen():
     )
     assert rules.set_role(auditor, Role.AUDITOR).identity
     assert not rules.set_role(auditor, Role.OPERATOR).identity
+
+
+@pytest.mark.slow
+async def test_a_disabled_user_gets_a_link_only_together_with_being_enabled(links):
+    await links.gateway.change("alice", is_disabled=True)
+    assert await refusal(links.invite()) == "FAILED_PRECONDITION"
+    assert (await links.check((await links.invite(is_disabled=False)).token)).user == "alice"

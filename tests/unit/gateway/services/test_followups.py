@@ -8,7 +8,7 @@ import pytest
 
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.models import Reason
-from tests.support.gateway.calling import payment, refusal
+from tests.support.gateway.calling import approval, payment, refusal
 
 
 @pytest.mark.parametrize("method", ["Refund", "Capture", "Void"])
@@ -78,3 +78,13 @@ async def test_a_repeated_authorization_keeps_its_deadline_and_another_duration_
     assert before_s <= first.expires_at.seconds - 600 <= time.time()
     assert await authorize() == first
     assert await refusal(authorize(duration={"seconds": 60})) == "FAILED_PRECONDITION duration"
+
+
+@pytest.mark.slow
+async def test_a_request_is_refunded_only_if_the_named_payer_has_paid_it(services):
+    link = await services.ask(request_id=(key := str(uuid4())), amount_minor=5)
+    await services.order("alice", "Approve", **approval(link))
+    refund = partial(services.order, "bob", "Refund", original_id=key)
+    assert await refusal(refund(original_payer="carol")) == "NOT_FOUND original_id"
+    assert await refusal(refund(original_idempotency_key="another")) == "INVALID_ARGUMENT original_id"
+    assert (await refund(original_payer="Alice")).outcome == pb.OUTCOME_COMMITTED

@@ -474,3 +474,9 @@ async def test_the_other_balances_arrive_before_the_deadline_although_a_bank_han
     assert_fields(
         await asyncio.wait_for(reading, 20), balances=gateway.banks["HDFC"].balances, unavailable_banks=["SBI"]
     )
+
+
+@pytest.mark.slow
+async def test_no_payment_starts_at_a_bank_that_reports_a_nearly_full_disk(service, gateway):
+    gateway.engine.bank_connected("HDFC", bank_pb2.TransactResponse(is_disk_nearly_full=True))
+    assert await refusal(asyncio.wait_for(service.Pay(request(), None), 20)) == "UNAVAILABLE"

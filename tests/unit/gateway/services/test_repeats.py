@@ -245,3 +245,9 @@ async def test_a_file_whose_accounts_are_gone_reports_what_it_has_paid(recovered
             await payer.pay(csv_file("alice@SBI", [(payee, "2")] * 3), "salaries", dry_run=False)
     summary = summarize(await payer.pay(source, "salaries", dry_run=False))
     assert [summary[figure] for figure in ("already_paid", "paid", "declined", "unknown")] == [2, 0, 0, 1]
+
+
+@pytest.mark.slow
+async def test_a_lost_request_cannot_be_created_as_paid_with_another_amount(recovered):
+    with pytest.raises(FailedPrecondition):
+        await recovered.call("bob", "CreatePaymentRequest", request_id=id_of(SALE), currency="EUR", **OTHER_AMOUNT)
