@@ -7,12 +7,15 @@ import subprocess
 import termios
 from collections import Counter
 from contextlib import contextmanager
+from unittest.mock import Mock
 from urllib.request import urlopen
 
 import pytest
+from click.testing import CliRunner
 from pycamt.parser import Camt053Parser
 
 from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
+from orchestrator.cli.shell import shell as shell_command
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from tests.support.running_cluster import DEADLINE_S
@@ -74,6 +77,24 @@ def test_a_command_given_at_a_terminal_asks_for_the_password(cluster):
     os.close(terminal)
     os.close(child_end)
     assert "alice@HDFC" in shown, errors
+
+
+def test_an_interactive_shell_uses_the_given_password_only_for_its_user_and_changes_one(cluster, monkeypatch):
+    def converse(interpreter, session, *_):
+        assert session.user == "alice"
+        interpreter.run_lines(["logout", "login frank"], keep_going=False)
+        session.change_password()
+
+    old, new = "correct horse battery", "plover quince xylem"
+    cluster.run("user", "add", "frank", stdin=old)
+    monkeypatch.setattr("orchestrator.shell.repl.run_repl", converse)
+    monkeypatch.setattr("orchestrator.cli.shell.sys", Mock())  # Its stdin claims to be a terminal.
+    monkeypatch.setattr("orchestrator.cli.shell.signal", Mock())
+    typed = [old, old, "a mistyped password", new, new, new]
+    CliRunner(env={"CLUSTER_PASSWORD": "alice123"}, catch_exceptions=False).invoke(
+        shell_command, ["-u", "alice", "-f", str(cluster.folder / "cluster.yaml")], "\n".join(typed)
+    )
+    cluster.run("shell", "-u", "frank", "-e", "help", password=new)
 
 
 def test_an_auditor_sees_all_accounts_and_a_customer_only_their_own(cluster):

@@ -101,3 +101,9 @@ def test_a_misspelled_failpoint_gets_suggestions():
         get_failpoint("bank.votes.after-send")
     with pytest.raises(CommandError, match="there is no failpoint 'x'; run `cluster chaos points` to list all"):
         get_failpoint("x")
+
+
+@pytest.mark.slow
+def test_the_command_lists_only_the_failpoints_that_match(run):
+    _, *rows = run("chaos", "points", "--match", "bank.*").stdout.splitlines()
+    assert {row.partition(".")[0] for row in rows} == {"bank"}

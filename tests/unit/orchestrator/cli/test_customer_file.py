@@ -1,5 +1,6 @@
 """The file with which a bank enrols its customers, as a spreadsheet saves it."""
 
+import json
 from unittest.mock import MagicMock
 
 import pytest
@@ -65,3 +66,16 @@ def test_a_display_name_is_optional_and_is_validated_before_anybody_is_enrolled(
 def test_a_name_or_subject_of_another_person_is_reported_with_its_line(enrol, row):
     assert "line 3" in enrol(b"name,subject\ncarol,c-1\n" + row)
     assert enrol(b"name,subject\nknown,k-1") == [{"name": "known", "subject": "k-1"}]
+
+
+@pytest.mark.slow
+def test_one_customer_is_relinked_and_all_are_listed_without_a_file(run, monkeypatch):
+    connection = MagicMock()
+    monkeypatch.setattr(customers, "_connect", lambda **_: connection)
+    gateway = connection.__enter__()
+    run("customer", "relink", "Carol", "--old-subject=c-1", "--subject=c-2", "--reason=moved")
+    gateway.relink.assert_called_once_with([{"name": "carol", "old_subject": "c-1", "subject": "c-2"}], "moved")
+    known = {"subject": "c-2", "issuer": "https://id", "status": "CUSTOMER_STATUS_REMOVED"}
+    gateway.customers.return_value = [Customer(name="carol", **known), Customer(name="dan", claim="oid", **known)]
+    rows = [" ".join(row.values()) for row in json.loads(run("customer", "ls", "-o", "json").stdout)["customers"]]
+    assert rows == ["carol removed c-2 https://id sub", "dan removed c-2 https://id oid"]

@@ -3,15 +3,18 @@
 import json
 import stat
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import MagicMock
 
 import pytest
 from click.testing import CliRunner
 
+from interbank import Unavailable
 from nodes.security import passwords
 from nodes.security.passwords import verify_password
 from orchestrator.cli.users import hash_password, user
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.ops.users import write_user
+from orchestrator.ops.users import is_running, write_user
+from orchestrator.pki.certificates import ensure_certificates
 
 PASSWORD = "correct horse battery"
 HASH = passwords.hash_password("an earlier password")
@@ -144,3 +147,14 @@ def test_while_a_cluster_that_has_served_is_down_a_reset_must_be_told_to_keep_th
     assert (invoke(users, "passwd alice").exit_code, users.read_text()) == (1, before)
     assert invoke(users, "passwd alice --keep-mandates").exit_code == 0
     assert users.read_text() != before
+
+
+@pytest.mark.slow
+def test_a_stopped_cluster_counts_as_running_while_a_gateway_on_another_host_responds(users, monkeypatch):
+    gateway = "{replicas: [a:1, {address: b:1, runs: elsewhere}], database: 'postgresql://u@db/gateway'}"
+    users.with_name("cluster.yaml").write_text(f"gateway: {gateway}\nbanks: {{HDFC: {{address: a:2}}}}")
+    list(ensure_certificates(config := load_config(users.with_name("cluster.yaml"))))
+    monkeypatch.setattr(
+        "orchestrator.ops.users.connect_gateway", MagicMock(side_effect=[MagicMock(), Unavailable("down")])
+    )
+    assert [is_running(config), is_running(config)] == [True, False]

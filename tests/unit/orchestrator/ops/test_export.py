@@ -102,3 +102,15 @@ def test_a_bank_on_another_host_gets_a_firewall_that_admits_the_gateway(config, 
     script = export_bank(config, "SBI", tmp_path / "export")
     assert "10.0.0.1" in script.with_name("firewall").read_text()
     assert "--approvals" in script.read_text(), "only its own staff may approve a correction of its ledger"
+
+
+@pytest.mark.slow
+def test_an_export_deletes_the_key_of_an_earlier_export_but_never_the_banks_own(config, run, tmp_path):
+    prepare(config)
+    key = export_bank(config, "SBI", tmp_path / "export").parent / "certs/bank/SBI.key"
+    assert (run("certs", "request", "SBI").code, run("certs", "sign", "SBI", "SBI.csr").code) == (0, 0)
+    export_bank(config, "SBI", tmp_path / "export")
+    assert not key.exists()
+    (tmp_path / "SBI.key").rename(key)
+    export_bank(config, "SBI", tmp_path / "export")
+    assert key.exists()

@@ -5,6 +5,7 @@ import re
 import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -481,3 +482,14 @@ def test_every_user_near_a_daily_limit_is_shown_in_the_clusters_currency():
     assert [re.findall(r"^\w+|\d+", line) for line in lines[2:-1]] == [
         [name, "90", "120", "75"] for name in ("alice", "bob")
     ]
+
+
+@pytest.mark.slow
+def test_watching_on_a_terminal_shows_the_latest_status(run, tmp_path, monkeypatch):
+    (tmp_path / "cluster.yaml").touch()
+    reports = Mock(side_effect=[[node("HDFC")], [node("SBI")], KeyboardInterrupt()])
+    monkeypatch.setattr("orchestrator.ops.status.describe_nodes", reports)
+    monkeypatch.setattr("orchestrator.cli.monitoring._WATCH_INTERVAL_S", 0)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    code, stdout, _ = run("status", "-w", "-o", "wide")
+    assert (code, "SBI" in stdout, "ADDRESS" in stdout) == (130, True, True)

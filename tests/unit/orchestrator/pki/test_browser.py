@@ -7,7 +7,6 @@ import pytest
 from nodes.security.private_keys import generate_key
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.authority import load_authority
-from orchestrator.pki.browser import create_browser_authority
 from orchestrator.pki.certificates import ensure_certificates, next_start, sign_certificate
 from orchestrator.pki.rotation import select_leaves
 from orchestrator.pki.x509 import certificate_pem
@@ -15,14 +14,14 @@ from tests.support.tools import require_programs
 
 
 @pytest.mark.parametrize("foreign", ["www.example.org", "192.0.2.1"])
-def test_the_certificate_for_browsers_verifies_the_api_and_the_console_and_no_other_host(folder, foreign):
+def test_the_certificate_for_browsers_verifies_the_api_and_the_console_and_no_other_host(folder, run, foreign):
     require_programs("openssl")
     web = "api: {address: 'api.example.org:443'}\nconsole: {address: '192.0.2.7:5080'}\n"
     folder.config.write_text(folder.config.read_text() + web)
     config = load_config(folder.config)
     list(ensure_certificates(config))
     ca, trusted = load_authority(folder), folder.root / "browser-ca.crt"
-    trusted.write_bytes(certificate_pem(create_browser_authority(config, ca)[0]))
+    assert run("certs", "browser", folder=folder.root).code == 0
 
     def verify(pem):
         # A thief would also send the unconstrained certificate, as an intermediate.

@@ -430,3 +430,13 @@ def test_an_old_cluster_yaml_does_not_bring_back_a_login_provider(site):
     os.utime(config, (-1, -1))
     site.lose("state")
     site.assert_refused("https://old.example")
+
+
+@pytest.mark.slow
+def test_a_damaged_database_of_the_api_and_a_damaged_outbox_are_replaced(site):
+    Outbox(site.folder.outbox).save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 1, "INR"))
+    site.back_up("second")
+    for path in (site.folder.database("api"), site.folder.outbox):
+        path.write_text("garbage" * 1000)
+    assert site.recover().recovered == ["api", "outbox"]
+    assert (len(site.webhooks(WebhookStore.endpoints)), Outbox(site.folder.outbox).all_items()) == (1, [])
