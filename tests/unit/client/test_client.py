@@ -255,3 +255,13 @@ def test_a_call_whose_client_is_closed_by_another_thread_raises_client_closed():
 def test_an_invalid_address_is_rejected_at_once_and_not_reported_as_unavailable(make, address):
     with pytest.raises(ValueError, match=r"is not host:port, such as localhost:50052"):
         make(address, None)
+
+
+@pytest.mark.slow
+def test_a_password_that_a_renewal_finds_wrong_is_not_tried_again():
+    client = Renewed(*[Failed(CODE.UNAUTHENTICATED)] * 4)
+    client._session.current = Session("alice", password="old")
+    for _ in range(2):
+        with pytest.raises(Unauthenticated):
+            client.balances()
+    assert len(client.answers) == 1

@@ -1258,3 +1258,10 @@ async def test_a_snapshot_and_a_copy_have_every_page(gateway, new_database, star
         users,
         passwords,
     )
+
+
+@pytest.mark.slow
+async def test_a_destroyed_database_no_longer_exists(bank):
+    await bank.stop()
+    bank.database.destroy()
+    assert not bank.database.exists()

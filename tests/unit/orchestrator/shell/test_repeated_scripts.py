@@ -353,3 +353,11 @@ def test_a_declined_refund_is_tried_again_under_a_new_id(machine):
     machine.gateway.refund = Mock(return_value=view("refund", outcome="declined"))
     assert machine.run("refund a") == machine.run("refund a") == 3
     assert len({each.kwargs["idempotency_key"] for each in machine.gateway.refund.call_args_list}) == 2
+
+
+@pytest.mark.slow
+def test_a_script_does_not_repeat_a_payment_that_a_person_left_queued(machine):
+    machine.gateway.is_down = True
+    machine.run(PAY, answer="")
+    machine.gateway.is_down = False
+    assert (machine.run(PAY), machine.paid) == (5, [77])

@@ -15,6 +15,7 @@ from orchestrator.config.lock import is_held
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor import daemon
 from orchestrator.supervisor.control import stream_command
+from orchestrator.supervisor.up import join_or_start
 from tests.support.fake_cluster import POLICY, TIMEOUT_S
 from tests.support.processes import is_alive
 from tests.support.timing import until, wait_until
@@ -195,3 +196,13 @@ def test_a_deleted_lock_and_socket_are_recreated(make_cluster):
     assert (cluster.pids(), is_held(lock)) == (pids, True)
     cluster.down()
     assert not is_held(lock)
+
+
+@pytest.mark.slow
+def test_the_cluster_stops_when_its_owner_exits(make_cluster):
+    cluster, (read_fd, write_fd) = make_cluster(), os.pipe()
+    with os.fdopen(read_fd), os.fdopen(write_fd, "w"):
+        join_or_start(cluster.folder, lambda: cluster.plan, timeout_s=TIMEOUT_S, lifeline_fd=read_fd)
+        nodes = cluster.wait(lambda nodes: all(node.is_ready for node in nodes.values()))
+    wait_until(lambda: not is_held(cluster.folder.supervisor_lock), "the daemon has exited")
+    assert {node for node, _, _ in cluster.events("stopped")} == nodes.keys()
