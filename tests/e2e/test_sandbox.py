@@ -25,6 +25,7 @@ def running_owner():
             owner.kill()
 
 
+@pytest.mark.ci
 def test_a_sandbox_grants_mandates_reports_declines_and_vanishes_with_its_owner(tmp_path):
     with running_owner() as owner:
         options = f"--owner-pid={owner.pid}", "--origin=http://localhost:3000"
