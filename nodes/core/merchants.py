@@ -38,7 +38,7 @@ _LOOKALIKES = str.maketrans(
     "abcdehhijklmopqstwxyabehikmnoptxyziagolllo",
 )
 """Maps Cyrillic, Greek and other characters to the Latin letters that they resemble in lower or upper case."""
-_LATIN_IMITATORS = frozenset({"GREEK", "CYRILLIC", "ARMENIAN", "CHEROKEE"})
+_LATIN_IMITATORS = frozenset({"GREEK", "CYRILLIC", "ARMENIAN", "CHEROKEE", "COPTIC", "LISU"})
 """The scripts that have too many look-alikes of Latin letters to list. Source: UTS #39, mixed-script detection."""
 _CAPITAL_I = re.compile("[I\u0399\u0406\u04c0]")
 _URL = re.compile(
