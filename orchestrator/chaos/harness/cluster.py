@@ -52,7 +52,7 @@ from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.node_status import NodeStatus
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import Lifeline, module_command
-from orchestrator.supervisor.up import join_or_start, prepare
+from orchestrator.supervisor.up import is_settled, join_or_start, prepare
 from orchestrator.waiting import TIMEOUT_S, Deadline, communicate, poll
 
 FULL_SCAN_TIMEOUT_S = 3600.0
@@ -121,7 +121,7 @@ class ClusterHandle:
 
         socket = self.folder.control_socket
         join_or_start(self.folder, make_plan, timeout_s=TIMEOUT_S, lifeline_fd=self.lifeline_fd)
-        require_nodes(socket, all_ready)
+        require_nodes(socket, lambda nodes: all_ready(nodes) and is_settled(nodes))
 
     def down(self) -> None:
         """Stop the cluster if it is running."""
@@ -135,10 +135,10 @@ class ClusterHandle:
             if done.returncode and not is_responding(socket):
                 raise CommandError(f"`cluster up` failed: {done.stderr.strip()}")
 
-        def is_settled(nodes: Nodes) -> bool:
+        def is_ready_or_fatal(nodes: Nodes) -> bool:
             return all_ready(nodes) or any(node.state == "FATAL" for node in nodes)
 
-        for node in self._wait_for_nodes(is_settled):
+        for node in self._wait_for_nodes(is_ready_or_fatal):
             if node.state == "FATAL":
                 self.run("restart", node.name, check=False, env=env)
         self._wait_for_nodes(all_ready)
