@@ -61,13 +61,6 @@ CREATE TABLE item (
 CREATE INDEX item_waiting ON item (user, number) WHERE state <= 2;
 CREATE INDEX item_unacknowledged ON item (user, saved_at) WHERE is_acknowledged = 0;
 """
-_UPGRADES = {
-    3: "ALTER TABLE item ADD COLUMN end_to_end_id TEXT NOT NULL DEFAULT ''",
-    4: "ALTER TABLE item ADD COLUMN creditor_reference TEXT NOT NULL DEFAULT ''",
-    5: "ALTER TABLE item ADD COLUMN metadata TEXT NOT NULL DEFAULT '{}';"
-    " ALTER TABLE item ADD COLUMN idempotency_key TEXT NOT NULL DEFAULT ''",
-}
-"""From each version to the next."""
 _DETAILS = "payer_account, payee_account, amount_minor, currency, memo, end_to_end_id, creditor_reference"
 """The fields of `PaymentOrder` between its id and its metadata, in its order."""
 _COLUMNS = f"user, state, reason, saved_at, payment_id, idempotency_key, metadata, {_DETAILS}"
@@ -441,10 +434,10 @@ def _connect(path: Path) -> apsw.Connection:
 
 
 def _initialize(connection: apsw.Connection, path: Path) -> None:
-    """Take the exclusive lock, make commits durable, and create or upgrade the schema."""
+    """Take the exclusive lock, make commits durable, and create the schema."""
     connection.pragma("locking_mode", "EXCLUSIVE")
     version = connection.pragma("user_version")
-    if version not in (0, *_UPGRADES, _SCHEMA_VERSION):
+    if version not in (0, _SCHEMA_VERSION):
         raise OutboxError(
             f"the outbox {path} has schema version {version}, and this program needs {_SCHEMA_VERSION}:"
             " send its payments with the version that wrote it, then move it away"
@@ -454,10 +447,8 @@ def _initialize(connection: apsw.Connection, path: Path) -> None:
     connection.pragma("synchronous", "FULL")
     connection.execute("BEGIN EXCLUSIVE")
     _rewrite_wal(connection)
-    version = connection.pragma("user_version")  # read again, now under the exclusive lock
-    if version < _SCHEMA_VERSION:
-        for statement in [_UPGRADES[each] for each in range(version, _SCHEMA_VERSION)] if version else [_SCHEMA]:
-            connection.execute(statement)
+    if not connection.pragma("user_version"):  # read again, now under the exclusive lock
+        connection.execute(_SCHEMA)
         connection.pragma("user_version", _SCHEMA_VERSION)
     connection.execute("COMMIT")
     connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)

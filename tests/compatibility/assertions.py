@@ -1,9 +1,5 @@
 """Comparisons of a restored cluster with what its release recorded."""
 
-import pytest
-
-from interbank import Client, Unauthenticated
-
 
 def only_fields_of(recorded, value):
     """Return ``value`` without the fields that were added since ``recorded``."""
@@ -12,14 +8,6 @@ def only_fields_of(recorded, value):
     if isinstance(recorded, list) and isinstance(value, list) and len(recorded) == len(value):
         return list(map(only_fields_of, recorded, value))
     return value
-
-
-def assert_has_chosen_password(cluster):
-    """Check the password with which charlie replaced the one in users.json under release 1.0."""
-    with Client(f"localhost:{cluster.gateway_port}", certs=cluster.folder / "certs", name="shell") as charlie:
-        charlie.login("charlie", "plum orbit lantern")
-        with pytest.raises(Unauthenticated):
-            charlie.login("charlie", "charlie123")
 
 
 def assert_has_display_names(alice, *, is_whole=True):

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.compatibility import RELEASES
+from tests.compatibility import RECORDINGS
 from tests.support.openapi import breaking_changes, current_document
 
 PAY = "paths", "/v1/payments", "post"
@@ -17,7 +17,7 @@ def document():
     return current_document()
 
 
-@pytest.mark.parametrize("recording", RELEASES, ids=lambda path: path.name)
+@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
 def test_the_http_api_breaks_no_client_of_a_release(recording, document):
     recorded = json.loads(gzip.decompress((recording / "openapi.json.gz").read_bytes()))
     assert breaking_changes(recorded, document) == []

@@ -1,4 +1,4 @@
-"""What release 1.1 wrote into a bank's outbox and its own ledger, which no recorded cluster has."""
+"""What release 2.0 wrote into a bank's outbox and its own ledger, which no recorded cluster has."""
 
 from uuid import UUID
 

@@ -4,27 +4,13 @@ import json
 
 import pytest
 
-from orchestrator.recovery.manifest import BackupError, Problem, open_backup
-from tests.compatibility import FROM_1_0, RECORDINGS, WRITTEN_BY_1_2
-from tests.compatibility.assertions import (
-    assert_has_chosen_password,
-    assert_has_display_names,
-    assert_passes_audit,
-    only_fields_of,
-)
+from tests.compatibility import RECORDINGS
+from tests.compatibility.assertions import assert_has_display_names, assert_passes_audit, only_fields_of
 from tests.compatibility.recording import pay, read, restore, unpack_recovery_files
 from tests.support.http_api import Customer
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-
-def run_on_recording(cluster, recording, *command):
-    """Return the report of a restore or a recovery, which must verify the files unless release 1.2 wrote them."""
-    if recording not in WRITTEN_BY_1_2:
-        return cluster.report(*command)
-    assert "--unauthenticated" in cluster.run(*command, expect=1).stderr
-    return cluster.report(*command, "--unauthenticated")
 
 
 def assert_has_recorded_history(cluster, recording, *, is_whole=True):
@@ -41,14 +27,10 @@ def assert_has_recorded_history(cluster, recording, *, is_whole=True):
         for path in (payments, "/v1/balances") if is_whole else (payments,):
             assert only_fields_of(responses[path], bob.call("GET", path)) == responses[path], path
         assert pay(alice, "rent").headers["Idempotent-Replayed"] == "true"
-    if recording == FROM_1_0:
-        assert_has_chosen_password(cluster)
-    else:
-        users = json.loads(cluster.run("user", "ls", "-o", "json").stdout)["users"]
-        assert [user["name"] for user in users if user["passkeys"]] == ["charlie"]
-    if recording not in WRITTEN_BY_1_2:
-        with cluster.client("alice") as client:
-            assert_has_display_names(client, is_whole=is_whole)
+    users = json.loads(cluster.run("user", "ls", "-o", "json").stdout)["users"]
+    assert [user["name"] for user in users if user["passkeys"]] == ["charlie"]
+    with cluster.client("alice") as client:
+        assert_has_display_names(client, is_whole=is_whole)
     assert_passes_audit(cluster)
 
 
@@ -59,21 +41,13 @@ def test_a_backup_restores_the_history_after_all_databases_were_lost(recording, 
         backup = unpack_recovery_files(recording, cluster)
         for database in tmp_path.glob("state/*.db"):
             database.unlink()
-        restored = run_on_recording(cluster, recording, "restore", str(backup), "--yes", "--uncertain-access=keep")
+        restored = cluster.report("restore", str(backup), "--yes", "--uncertain-access=keep")
         saved = json.loads((backup / "backup.json").read_text())["content"]["contents"]
         assert (restored["decisions"], restored["entries"]) == (saved["decisions"], saved["entries"])
-        assert_has_recorded_history(cluster, recording, is_whole=recording == FROM_1_0)
+        assert_has_recorded_history(cluster, recording, is_whole=False)
         warnings = [warning["code"] for warning in cluster.report("backup")["coded_warnings"]]
-        assert ("previous_backup_unusable" in warnings) == (recording in WRITTEN_BY_1_2)
+        assert "previous_backup_unusable" not in warnings
         assert cluster.report("backup", "backups/next")["is_incremental"]
-
-
-def test_an_incremental_backup_of_release_1_2_is_refused(tmp_path):
-    manifest = read(FROM_1_0.with_name("1.2") / "recovery/backups/incremental/backup.json.gz")
-    (tmp_path / "backup.json").write_bytes(manifest)
-    with pytest.raises(BackupError) as raised:
-        open_backup(tmp_path, None, unauthenticated=True)
-    assert raised.value.problem is Problem.INCREMENTAL
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
@@ -85,14 +59,6 @@ def test_a_commit_log_recovers_the_whole_history(recording, lost, tmp_path):
         for database in tmp_path.glob(f"state/{lost}.db"):
             database.unlink()
         command = "recover", "--reason=lost", "--uncertain-access=keep"
-        inferred = run_on_recording(cluster, recording, *command)["gateway"]
+        inferred = cluster.report(*command)["gateway"]
         assert (inferred["committed"], inferred["declined"], inferred["unknown"]) == (0, 0, [])
         assert_has_recorded_history(cluster, recording)
-
-
-def test_a_lost_ledger_is_recovered_with_the_accounts_that_release_1_0_opened(tmp_path):
-    with RunningCluster(tmp_path, is_web=True) as cluster:
-        restore(FROM_1_0, cluster, None)
-        (tmp_path / "state/ICICI.db").unlink()
-        cluster.run("recover", "--reason", "lost")
-        assert_has_recorded_history(cluster, FROM_1_0)

@@ -121,8 +121,8 @@ def connect(path: Path) -> apsw.Connection:
 
 
 def released_database(folder: Path, node: str) -> SqliteDatabase:
-    """Unpack the file that release 1.2 wrote for ``node`` into ``folder``."""
-    recording = Path(__file__).parents[1] / f"compatibility/1.2/sqlite/{node}.db.gz"
+    """Unpack the file that release 2.0 wrote for ``node`` into ``folder``."""
+    recording = Path(__file__).parents[1] / f"compatibility/2.0/sqlite/{node}.db.gz"
     (folder / f"{node}.db").write_bytes(gzip.decompress(recording.read_bytes()))
     return SqliteDatabase(folder / f"{node}.db")
 

@@ -251,7 +251,7 @@ def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, inject):
     assert outbox.find("alice", item.request.payment_id).state is OutboxState.UNKNOWN
 
 
-@pytest.mark.parametrize("version", [2, 7])
+@pytest.mark.parametrize("version", [5, 7])
 def test_an_outbox_of_another_version_is_rejected_and_left_untouched(outbox, version):
     outbox.save("alice", request())
     connection = apsw.Connection(str(outbox.path))
@@ -309,15 +309,9 @@ def test_a_payment_without_a_memo_is_saved_as_it_would_be_paid(outbox):
     assert [item.request.memo for item in outbox.waiting("alice")] == [""]
 
 
-@pytest.mark.parametrize("version", [3, 4, 5])
-def test_an_older_outbox_keeps_its_items_and_then_stores_references(outbox, version):
-    old = outbox.save("alice", request())
-    connection = apsw.Connection(str(outbox.path))
-    for column in ("end_to_end_id", "creditor_reference", "metadata", "idempotency_key")[version - 3 :]:
-        connection.execute(f"ALTER TABLE item DROP COLUMN {column}; PRAGMA user_version = {version}")
-    connection.close()
+def test_an_item_keeps_its_references(outbox):
     new = outbox.save("alice", replace(request(), end_to_end_id="E2E-1", creditor_reference="RF18"))
-    assert outbox.waiting("alice") == [old, new]
+    assert outbox.waiting("alice") == [new]
     assert (new.request.end_to_end_id, new.request.creditor_reference) == ("E2E-1", "RF18")
 
 

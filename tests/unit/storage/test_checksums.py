@@ -1,20 +1,14 @@
-"""Damage to a SQLite file or to its WAL is detected, and the files of release 1.2 get checksums safely."""
+"""Damage to a SQLite file or to its WAL is detected."""
 
-import shutil
 from contextlib import closing
-from pathlib import Path
-from types import SimpleNamespace
 
 import apsw
 import pytest
 
-from nodes.common.errors import TransientError
-from nodes.storage.copy import read_node
 from nodes.storage.errors import CorruptDatabase
 from nodes.storage.sqlite import SqliteDatabase
-from nodes.storage.sqlite.checksums import lacks_checksums
 from nodes.storage.sqlite.database import close_database, wal_path
-from tests.support.databases import alter, damage, open_with_items, page_extent, released_database
+from tests.support.databases import damage, open_with_items, page_extent, released_database
 
 PAGE = 4096
 FRAME = 24 + PAGE
@@ -63,7 +57,6 @@ def test_a_lost_page_is_found(path, ending):
 
 async def test_a_flipped_bit_cannot_switch_the_checksums_off(path):
     damage(path, 20)
-    assert lacks_checksums(path)
     with pytest.raises(CorruptDatabase, match="header"):
         await SqliteDatabase(path).open_bank("HDFC")
 
@@ -96,64 +89,10 @@ def test_no_checkpoint_gives_a_valid_checksum_to_a_page_that_was_damaged_in_the_
     assert path.read_bytes() == before
 
 
-@pytest.mark.parametrize("node", ["gateway", "HDFC", "api"])
-def test_a_file_of_1_2_is_unchanged_by_readers_and_keeps_every_row_when_it_gets_checksums(tmp_path, node):
-    old = released_database(tmp_path, node)
-    rows, before = dump(old.path), contents(tmp_path)
-    old.check_pages()
-    if node != "api":
-        with read_node(old, node) as records:
-            assert not records.file_errors
-    assert contents(tmp_path) == before
-    old.upgrade()
-    assert contents(tmp_path).keys() == before.keys()
-    old.check_pages()
-    assert not lacks_checksums(old.path)
-    assert dump(old.path) == rows
-
-
-@pytest.mark.parametrize(
-    ("node", "change"),
-    [
-        ("gateway", "UPDATE decision SET memo = 'x' WHERE sequence = 1"),
-        ("HDFC", "UPDATE journal SET at_us = at_us + 1 WHERE sequence = 1"),
-        ("HDFC", "UPDATE account SET posted = posted + 1"),
-    ],
-)
-def test_a_damaged_file_of_1_2_gets_no_checksums(tmp_path, node, change):
-    old = released_database(tmp_path, node)
-    alter(old.path, change)
-    before = contents(tmp_path)
-    for operation in old.upgrade, old.check_pages:
-        with pytest.raises(CorruptDatabase):
-            operation()
-    assert contents(tmp_path) == before
-
-
-def test_a_conversion_that_lacks_space_or_is_interrupted_can_be_repeated(tmp_path, monkeypatch):
-    old = released_database(tmp_path, "HDFC")
-    with closing(apsw.Connection(str(old.path))) as connection:
-        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-        connection.execute("PRAGMA journal_mode = WAL; INSERT INTO outbox VALUES ('in the', 'WAL')").fetchall()
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1000))
-    with pytest.raises(TransientError, match="MB of free space"):
-        old.upgrade()
-    monkeypatch.undo()
-    monkeypatch.setattr(Path, "replace", lambda *_: 1 / 0)
-    with pytest.raises(ZeroDivisionError):
-        old.upgrade()
-    monkeypatch.undo()
-    Path(f"{old.path}.recovering").write_text("left by a kill")
-    old.upgrade()
-    assert not lacks_checksums(old.path)
-    assert ("in the", "WAL") in dump(old.path)["outbox"]
-
-
 async def test_damage_that_a_node_has_found_in_a_large_file_prevents_its_restart(tmp_path, monkeypatch):
     monkeypatch.setattr("nodes.storage.sqlite.integrity._FULL_CHECK_PAGES_MAX", 0)
     monkeypatch.setattr("nodes.storage.sqlite.store._PAGES_PER_CHECK", 1)
     database = released_database(tmp_path, "HDFC")
-    database.upgrade()
     offset, _ = page_extent(database.path, "outbox")
     damage(database.path, offset)
     async with await database.open_bank("HDFC") as store:
@@ -170,20 +109,8 @@ async def test_damage_that_a_node_has_found_in_a_large_file_prevents_its_restart
 @pytest.mark.parametrize("statement", ["SELECT * FROM registration", "UPDATE registration SET total = 1"])
 async def test_damage_inside_a_transaction_of_the_api_is_reported_as_damage(tmp_path, statement):
     database = released_database(tmp_path, "api")
-    database.upgrade()
     damage(database.path, page_extent(database.path, "registration")[0] + 2000)
     executor = database.open_api()
     with pytest.raises(CorruptDatabase, match=r"api\.db"):
         await executor.run((statement, ()))
     await executor.close()
-
-
-def test_a_file_of_1_2_that_is_larger_than_the_page_cache_gets_a_checksum_on_every_page(tmp_path):
-    old = released_database(tmp_path, "api")
-    with closing(apsw.Connection(str(old.path))) as connection:
-        connection.execute("CREATE TABLE item (content); INSERT INTO item VALUES (randomblob(40000000))")
-    rows = dump(old.path)
-    old.upgrade()
-    old.check_pages()
-    assert not lacks_checksums(old.path)
-    assert dump(old.path) == rows

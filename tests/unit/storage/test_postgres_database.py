@@ -137,7 +137,7 @@ async def test_an_old_server_is_refused(location, monkeypatch):
     [
         ("cluster_id = 'other'", DatabaseError, "belongs to another cluster"),
         ("schema_version = 99", SchemaVersionError, "newer version"),
-        ("schema_version = 15", SchemaVersionError, "1.2"),
+        ("schema_version = 16", SchemaVersionError, "2.0"),
     ],
 )
 async def test_a_database_of_another_cluster_or_release_is_left_alone(postgres, gateway, change, kind, message):
@@ -218,12 +218,13 @@ async def test_an_idle_store_of_webhooks_reports_an_error_while_it_lasts(postgre
 
 
 @pytest.mark.parametrize("node", [GATEWAY, "HDFC", API])
-@pytest.mark.parametrize("version", [0, None], ids=["empty", "current"])
-async def test_every_table_can_be_changed_while_it_is_published(postgres, location, node, version):
+@pytest.mark.parametrize("is_empty", [True, False], ids=["empty", "current"])
+async def test_every_table_can_be_changed_while_it_is_published(postgres, location, node, is_empty):
     tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'interbank'"
-    if files := schema.migrations(node)[:version]:
-        script = "".join(file.read_text() for file in (schema._MIGRATIONS / "common.sql", *files))
-        owner = f"INSERT INTO node VALUES ('{location.cluster_id}', '{node}', {len(files)})"
+    if not is_empty:
+        known = schema.migrations(node)
+        script = (schema._MIGRATIONS / "common.sql").read_text() + "".join(known.values())
+        owner = f"INSERT INTO node VALUES ('{location.cluster_id}', '{node}', {max(known)})"
         postgres.sql(f"SET ROLE node; CREATE SCHEMA interbank; {script}; {owner}", location)
     postgres.sql("CREATE PUBLICATION everything FOR ALL TABLES", location)
     try:
@@ -294,7 +295,8 @@ def migrations(tmp_path, monkeypatch):
 
 
 async def test_a_migration_runs_once_and_completely_or_not_at_all(postgres, gateway, migrations):
-    file, add = migrations / "gateway" / "9999_later.sql", "ALTER TABLE decision ADD COLUMN later text;"
+    file = migrations / "gateway" / f"{max(schema.migrations(GATEWAY)) + 1:04}_later.sql"
+    add = "ALTER TABLE decision ADD COLUMN later text;"
     file.write_text(f"{add} PERFORM 1 / 0;")
     assert "division by zero" in await refusal(gateway.location)
     with pytest.raises(SchemaVersionError, match="older schema"), gateway.read_gateway():
@@ -309,7 +311,7 @@ async def test_a_migration_runs_once_and_completely_or_not_at_all(postgres, gate
 def test_the_column_of_a_later_field_has_the_default_of_that_field(request, postgres, fixture, table):
     """Otherwise migrating would change the old records, and their node would refuse them as tampered with."""
     location = request.getfixturevalue(fixture).location
-    first, *later = (file.read_text() for file in schema.migrations(fixture))
+    first, *later = schema.migrations(fixture).values()
     with postgres.connect(location) as old, old.transaction(force_rollback=True):
         old.execute(f"CREATE SCHEMA old; SET search_path = old, interbank; {first}")
         columns = ", ".join(column.name for column in old.execute(f"TABLE {table}").description)

@@ -39,7 +39,7 @@ def test_an_older_database_is_refused_and_left_unchanged(cluster, tmp_path, node
     cluster.stop()
     alter(cluster.paths[node], "PRAGMA application_id = 0")
     before = contents(tmp_path)
-    with pytest.raises(SchemaVersionError, match=rf"{node}\.db was written by an older version"):
+    with pytest.raises(SchemaVersionError, match=rf"{node}\.db was written by a release before"):
         cluster.audit()
     assert contents(tmp_path) == before
 

@@ -43,7 +43,7 @@ def add_migration(tmp_path_factory, monkeypatch):
         schema._expected_definitions.cache_clear()
 
     def add(sql, *, skip=0):
-        number = len(list(folder.glob("gateway/*.sql"))) + 1 + skip
+        number = max(schema._migrations("gateway")) + 1 + skip
         (folder / "gateway" / f"{number:04}_later.sql").write_text(sql)
         forget()
 
@@ -133,10 +133,8 @@ async def test_a_gap_in_the_numbers_of_the_migrations_is_refused(database, add_m
     ("header", "message"),
     [
         ("PRAGMA user_version = 999", r"a newer version .*schema version 999"),
-        ("PRAGMA application_id = 0; PRAGMA user_version = 11", r"an older version .*schema version 11"),
-        ("PRAGMA application_id = 0; PRAGMA user_version = 5", r"an older version .*schema version 5"),
-        ("PRAGMA user_version = 5", "a release before 1.2"),
-        ("PRAGMA application_id = 0", "an older version"),
+        ("PRAGMA user_version = 6", "a release before 2.0"),
+        ("PRAGMA application_id = 0", "a release before 2.0"),
     ],
 )
 @pytest.mark.parametrize("node", OPEN)
@@ -173,7 +171,7 @@ def test_the_column_of_a_later_field_has_the_default_of_that_field(name, table, 
     with closing(apsw.Connection(":memory:")) as new, closing(apsw.Connection(":memory:")) as old:
         schema.migrate(new, name)
         codec.insert(new, [record])
-        first, *later = schema.pending_migrations(old, name)
+        first, *later = schema.pending_migrations(old, name).values()
         old.execute(first)
         columns = [column for (column,) in old.execute("SELECT name FROM pragma_table_info(?)", (table,))]
         row = new.execute(f"SELECT {', '.join(columns)} FROM {table}").fetchone()

@@ -1,6 +1,6 @@
 -- What every node's database has before its first migration.
 
--- Whose database this is, and how many migrations were applied to it.
+-- Whose database this is, and the number of the last migration that was applied to it.
 CREATE TABLE node (
     cluster_id text NOT NULL,
     name text NOT NULL,

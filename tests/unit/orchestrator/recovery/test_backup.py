@@ -446,6 +446,6 @@ def test_an_older_database_is_neither_backed_up_nor_restored_nor_replaced(folder
         lambda: restore_backup(folder, older.root, unauthenticated=True),
         lambda: save(older),
     ):
-        with pytest.raises(SchemaVersionError, match=f"{node}.db was written by an older version"):
+        with pytest.raises(SchemaVersionError, match=f"{node}.db was written by a release before"):
             action()
     assert (databases(older), databases(folder)) == before

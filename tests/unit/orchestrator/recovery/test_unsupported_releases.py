@@ -1,4 +1,4 @@
-"""A database from before release 1.2 is refused, and no file of its cluster changes."""
+"""A database from before release 2.0 is refused, and no file of its cluster changes."""
 
 import asyncio
 import shutil
@@ -14,24 +14,24 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.recovery.backup import audit_copy, take_backup
 from orchestrator.recovery.restore import restore_backup
 from orchestrator.supervisor.up import prepare
-from tests.compatibility import FROM_1_0
+from tests.compatibility import RECORDINGS
 from tests.compatibility.recording import restore
 from tests.support.running_cluster import RunningCluster
 
-VERSIONS_OF_1_1 = {"gateway": 10, "SBI": 5, "api": 3}
+OLD_VERSIONS = {"gateway": 16, "SBI": 6, "api": 3}
 
 
 @pytest.fixture
 def folder(tmp_path):
-    restore(FROM_1_0, RunningCluster(tmp_path / "cluster", is_web=True), None)
+    restore(RECORDINGS[0], RunningCluster(tmp_path / "cluster", is_web=True), None)
     return ClusterFolder(tmp_path / "cluster")
 
 
 def mark_as_old(folder, node):
-    """Give a database the version of release 1.1, and a WAL such as a killed process leaves."""
+    """Give a database the version of an earlier release, and a WAL such as a killed process leaves."""
     with closing(apsw.Connection(str(folder.database(node)))) as connection:
         connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-        connection.pragma("user_version", VERSIONS_OF_1_1[node])
+        connection.pragma("user_version", OLD_VERSIONS[node])
 
 
 def assert_refused(root, action):
@@ -45,7 +45,7 @@ def assert_refused(root, action):
     assert read_files() == before
 
 
-@pytest.mark.parametrize("node", VERSIONS_OF_1_1)
+@pytest.mark.parametrize("node", OLD_VERSIONS)
 def test_one_old_database_prevents_a_start_and_a_restore_in_either_direction(folder, tmp_path, node):
     current = ClusterFolder(shutil.copytree(folder.root, tmp_path / "current"))
     mark_as_old(folder, node)
@@ -54,7 +54,7 @@ def test_one_old_database_prevents_a_start_and_a_restore_in_either_direction(fol
     assert_refused(tmp_path, lambda: restore_backup(folder, current.root, "dave", unauthenticated=True))
 
 
-def test_a_refused_backup_or_audit_does_not_migrate_the_outbox(folder):
+def test_a_refused_backup_or_audit_changes_nothing(folder):
     mark_as_old(folder, "gateway")
     assert_refused(folder.root, lambda: take_backup(load_config(folder.config), folder.root / "saved"))
     assert_refused(folder.root, lambda: audit_copy(folder, load_config(folder.config).banks))

@@ -5,7 +5,8 @@ CREATE TABLE endpoint (
     id text PRIMARY KEY, "user" text NOT NULL, url text NOT NULL, secret text NOT NULL, cursor text NOT NULL,
     created_at double precision NOT NULL, description text NOT NULL, event_types text NOT NULL,
     previous_secret text NOT NULL, previous_secret_expires_at double precision NOT NULL,
-    disabled_reason text NOT NULL
+    disabled_reason text NOT NULL,
+    "grant" bytea
 );
 CREATE INDEX endpoint_by_user ON endpoint ("user");
 
@@ -22,8 +23,17 @@ CREATE TABLE attempt (
     endpoint_id text NOT NULL REFERENCES endpoint ON DELETE CASCADE, event_id text NOT NULL,
     event_type text NOT NULL, payment_id text NOT NULL, attempted_at double precision NOT NULL,
     status_code integer, error text NOT NULL, duration_ms integer NOT NULL, next_attempt_at double precision,
-    id text PRIMARY KEY
+    id text PRIMARY KEY,
+    transaction_id text NOT NULL DEFAULT ''
 );
 CREATE INDEX attempt_by_endpoint ON attempt (endpoint_id, id);
 CREATE INDEX attempt_by_payment ON attempt (payment_id, endpoint_id, id);
 CREATE INDEX attempt_by_time ON attempt (attempted_at);
+
+-- Tells the sender, which may be another replica, that an endpoint has changed or has a new delivery.
+-- There is no foreign key, because a deletion is a change too.
+CREATE TABLE notice (id text PRIMARY KEY, endpoint_id text NOT NULL);
+
+-- Each registration updates this one row first, so that two replicas cannot both give away a user's last place.
+CREATE TABLE registration (total bigint NOT NULL);
+INSERT INTO registration VALUES (0);

@@ -1,5 +1,0 @@
--- An OPEN (kind 13) may commit the amount 0.
-ALTER TABLE journal
-    DROP CONSTRAINT valid_outcome,
-    ADD CONSTRAINT valid_outcome CHECK (outcome = 2 AND amount_minor > 0 OR outcome = 3 AND amount_minor >= 0
-        OR outcome = 2 AND amount_minor = 0 AND kind IN (10, 11, 12, 13));

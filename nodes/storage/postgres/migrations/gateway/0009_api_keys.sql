@@ -1,2 +1,0 @@
--- The API key whose daily limit a payment or an authorization counts towards.
-ALTER TABLE decision ADD COLUMN api_key_id text NOT NULL DEFAULT '';

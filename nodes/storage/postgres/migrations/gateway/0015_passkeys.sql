@@ -1,2 +1,0 @@
--- A user's record can now contain passkeys. No table changes, but the version does: an older gateway would ignore
--- the passkeys, and let a session of such a user pay without a confirmation.

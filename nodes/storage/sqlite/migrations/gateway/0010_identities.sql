@@ -1,4 +1,0 @@
--- The users who log in at an OpenID provider, to find one by its subject, and to list a bank's customers.
-CREATE TABLE user_identity (user TEXT PRIMARY KEY, provider TEXT NOT NULL, subject TEXT NOT NULL) STRICT, WITHOUT ROWID;
-CREATE INDEX user_identity_by_provider ON user_identity (provider, user);
-CREATE INDEX user_identity_by_subject ON user_identity (subject, provider);
