@@ -2,4 +2,5 @@
 
 history_queries   the gateway's side: each query reads one page, and returns only what the bank may know
 bank_history      the reader's side: it sends those queries to an open database or to the running gateway
+dropped           lists the postings that a recovery drops
 """

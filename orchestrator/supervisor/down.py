@@ -30,16 +30,17 @@ _RESPONSE_TIMEOUT_S = 3.0
 # The names that a cluster creates in each of its directories.
 _PROCESS = r"(gateway|api|console|shell|supervisor|postgres|proxy|health-checker|outbox|[A-Z0-9]+)(-\w+)*"
 _CERTS = "ca|gateway|bank|api|proxy|client|compose"
+_DROPPED = r"dropped-[-\dT]+Z\.csv"
 _LOGS = (
     rf"({_PROCESS}(\.audit)?\.log|audit\.log|transactions\.json|.+\.stderr)(\.(set-aside-)?\d+)?(\.zst)?"
-    r"|gateway-\d+|commit-log\.head|has-served|last-backup"
+    rf"|{_DROPPED}|gateway-\d+|commit-log\.head|has-served|last-backup"
 )
 _COMMIT_LOG = r"\d+\.log(\.\d+)?(\.zst)?|head|owner|revocations|set-aside-\d+"
 _DATABASE = r"\.db(\.(before-recovery-\d+|recovering|migrated|damaged|lock|.+\.delivering))*(-wal|-shm|-journal)?"
 _STATE = (
     rf"{_PROCESS}({_DATABASE}|\.certs|\.url|\.from-backup|\.maintenance\.lock|-ledger)|postgres|failpoints"
     r"|(up|supervisor)\.lock|control\.sock|(links|deployment|backup-place)\.json|passkey-hosts"
-    r"|shell_history|unfinished|shop\.sqlite(-\w+)?"
+    rf"|{_DROPPED}|shell_history|unfinished|shop\.sqlite(-\w+)?"
     r"|restoring|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"
 )
 
