@@ -4,8 +4,12 @@ Payments continue while the records are read. Records are immutable, so a page t
 snapshot, and records written after the snapshot are never requested. Only one request is in flight at a time, so a
 payment waits for at most one page. The pages are spooled to a temporary file, because the audit iterates over them
 several times.
+
+A recovery has no gateway that could order a snapshot, so `download_ledger` has a bank take its own.
 """
 
+import asyncio
+import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -16,7 +20,7 @@ from msgspec import DecodeError, msgpack
 from msgspec.structs import replace
 
 from interbank.deadlines import deadlines
-from interbank.errors import ClientError, Internal, NotFound, SnapshotExpired, Unavailable
+from interbank.errors import ClientError, FailedPrecondition, Internal, NotFound, SnapshotExpired, Unavailable
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
@@ -37,7 +41,9 @@ from nodes.core.records import (
     Recovery,
     RegistryRecords,
 )
-from nodes.storage.errors import DamagedPage, NotInChain
+from nodes.storage.copy import copy_node
+from nodes.storage.errors import DAMAGE_REMEDY, DamagedPage, NotInChain
+from nodes.storage.interface import Database
 
 Page = TypeVar("Page")
 
@@ -47,6 +53,12 @@ _PATIENCE_CALLS, _PATIENCE_PER_DECISION_S = 5, 0.002
 
 The bank itself says how many pages there are, so it could otherwise prolong an audit or a backup for ever.
 """
+_PATIENCE_PER_BYTE_S, _EARNED_PATIENCE_MAX_S = 2e-6, 3600.0
+"""Without a gateway, nobody can confirm the size of a ledger, so a bank earns its time by sending data."""
+_STATE_BYTES_MAX = 128 * 2**20
+"""The accounts and holds of a download are kept in memory. This is enough for two million accounts."""
+_DEAD_STREAM_S, _DEAD_STREAM_POLL_S = 25.0, 0.5
+"""A bank needs up to 20 s to notice that the gateway's host has died (`interbank.tls.PING_OPTIONS`)."""
 
 
 class DamagedNode(DamagedPage):
@@ -118,6 +130,53 @@ def read_unlisted(gateway: NodeClient, banks: Mapping[str, NodeClient]) -> list[
     _, nodes, _ = _read_states(gateway, banks, {}, include_passwords=False)
     users = [row for page in nodes.pop(GATEWAY).state for row in page.users]
     return find_unlisted(users, {bank: node.accounts for bank, node in nodes.items()})
+
+
+async def download_ledger(client: NodeClient, bank: str, target: Database) -> None:
+    """Make ``target`` a copy of the ledger of a running bank to which no gateway is connected.
+
+    ``target`` is missing or contains an earlier copy, in which case only the later records are fetched. The result
+    has passed the checks of a bank's start, but no audit. The calls of ``client`` block the event loop.
+
+    Raises `NotInChain` if the ledger does not continue the copy, and `FailedPrecondition` if a gateway stays
+    connected to the bank. Any other failure raises another `ClientError`, and ``target`` must then be discarded.
+    """
+    async with await target.open_bank(bank) as store:
+        start = await store.chain_head()
+    try:
+        number = 2**62 + secrets.randbits(62)  # A gateway counts its snapshots from 1.
+        first = await _create_snapshot(client, bank, number)
+        head = first.created.head
+        node = _LedgerReader(bank, client, operator_pb2.CreateSnapshotResponse(snapshot_number=number), head)
+        if start.number:
+            node.start_after(start)
+        else:
+            node.verify_file()
+        with TemporaryFile() as spool:
+            with Progress(f"reading the ledger of {bank}", node.count) as progress:
+                records = node.bank_records(spool, progress, has_outbox=first.created.has_own_ledger)
+            await copy_node(replace(records, proof=first.proof), target)
+        async with await target.open_bank(bank) as store:
+            if (await store.chain_head()).hash != head.hash:
+                raise Internal(f"{bank} sent only a part of its ledger")
+    except (ClientError, NotInChain):
+        raise
+    except Exception as error:  # Each kind of store rejects forged records in its own ways.
+        cause = str(error).removesuffix(f"; {DAMAGE_REMEDY}")
+        raise Internal(escape_unprintable(f"the ledger of {bank} cannot be copied: {cause}")) from error
+
+
+async def _create_snapshot(client: NodeClient, bank: str, number: int) -> pb.ReadSnapshotResponse:
+    deadline_s = time.monotonic() + _DEAD_STREAM_S
+    while True:
+        try:
+            return client.read_state(pb.ReadSnapshotRequest(snapshot_number=number, create=True))
+        except SnapshotExpired as error:  # A bank of release 2.0 ignores `create`.
+            raise Unavailable(f"{bank} cannot be read without a gateway: upgrade it to release 3.0") from error
+        except FailedPrecondition:
+            if time.monotonic() >= deadline_s:
+                raise
+        await asyncio.sleep(_DEAD_STREAM_POLL_S)
 
 
 def _read_states(
@@ -305,3 +364,18 @@ class _RemoteReader:
             return msgpack.decode(page, type=kind)
         except (DecodeError, UnicodeDecodeError, RecursionError, MemoryError) as error:
             raise Internal(escape_unprintable(f"{self.name} sent unreadable records: {error}")) from error
+
+
+class _LedgerReader(_RemoteReader):
+    """Limits the time and the memory that a bank can take up when no gateway knows the size of its ledger."""
+
+    _earned_s, _state_bytes = 0.0, 0
+
+    def _decode(self, page: bytes, kind: type[Page]) -> Page:
+        if self._earned_s < _EARNED_PATIENCE_MAX_S:
+            self._earned_s += _PATIENCE_PER_BYTE_S * len(page)
+            self._patience_s += _PATIENCE_PER_BYTE_S * len(page)
+        self._state_bytes += len(page) if kind is StatePage else 0
+        if self._state_bytes > _STATE_BYTES_MAX:
+            raise Internal(f"{self.name} sent too many accounts and holds")
+        return super()._decode(page, kind)

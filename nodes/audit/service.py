@@ -16,9 +16,11 @@ from msgspec import field
 from msgspec.msgpack import encode
 from msgspec.structs import astuple
 
+from interbank.names import PeerKind
 from interbank.tls import MESSAGE_BYTES_MAX
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
+from interbank.v1.bank_pb2 import BankSnapshot
 from nodes.core.display_names import DisplayName
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
@@ -28,7 +30,7 @@ from nodes.core.registry import RegistryChange, StoredPassword, UserRow
 from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import Aborted, Unimplemented, invalid_fields
+from nodes.rpc.errors import Aborted, PermissionDenied, Unimplemented, invalid_fields
 from nodes.storage.errors import DamagedPage
 from nodes.storage.interface import BankStore, GatewayStore, Store
 from nodes.telemetry.audit_log import AuditLog
@@ -136,7 +138,15 @@ class GatewayAuditService(_AuditService[GatewayStore]):
     """Implements ``interbank.v1.AuditService`` for the gateway. ``query`` is the engine's ``query`` method."""
 
     def __init__(self, query: _Query[GatewayStore], audit_log: AuditLog) -> None:
-        super().__init__(query)
+        def query_as_operator(
+            function: Callable[[_NodeState[GatewayStore]], Awaitable[Result]],
+        ) -> Awaitable[Result]:
+            # The access rules admit the gateway's certificate only for the sake of the banks' service.
+            if current_caller().identity.kind is not PeerKind.OPERATOR:
+                raise PermissionDenied("only the operator may read the gateway's records")
+            return query(function)
+
+        super().__init__(query_as_operator)
         self._audit_log = audit_log
 
     async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
@@ -186,17 +196,27 @@ class GatewayAuditService(_AuditService[GatewayStore]):
 
 
 class BankAuditService(_AuditService[BankStore]):
-    """Implements ``interbank.v1.AuditService`` for a bank. ``query`` is the engine's ``query`` method."""
+    """Implements ``interbank.v1.AuditService`` for a bank. ``query`` is the engine's ``query`` method.
 
-    def __init__(self, query: _Query[BankStore], snapshots: SnapshotCache) -> None:
+    ``create`` adds a snapshot with a given number to ``snapshots``, and returns it with the gateway's proof.
+    """
+
+    def __init__(
+        self,
+        query: _Query[BankStore],
+        snapshots: SnapshotCache,
+        create: Callable[[int], Awaitable[tuple[BankSnapshot, bytes]]],
+    ) -> None:
         super().__init__(query)
         self._snapshots = snapshots
+        self._create = create
 
     async def ReadSnapshot(self, request: pb.ReadSnapshotRequest, context: Context) -> pb.ReadSnapshotResponse:
         """Return a page of accounts and holds as of a snapshot."""
         if request.verify_from:
             return await self._verify(request.verify_from)
         start, end = request.start, request.start + RECORDS_PAGE
+        created, proof = await self._create(request.snapshot_number) if request.create else (None, b"")
         try:
             snapshot = self._snapshots.get(request.snapshot_number)
             accounts, has_more = await self._query(lambda _: snapshot.read_accounts(start, RECORDS_PAGE))
@@ -205,6 +225,8 @@ class BankAuditService(_AuditService[BankStore]):
         return pb.ReadSnapshotResponse(
             page=encode(StatePage(accounts, snapshot.holds[start:end])),
             next_start=end if has_more or len(snapshot.holds) > end else 0,
+            created=created,
+            proof=proof,
         )
 
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:

@@ -189,7 +189,7 @@ async def process_batch(
             state.proof = newer_proof(state.proof, message.proof)
         is_fenced = await commit(state, now_us)
         if messages and messages[-1].snapshot_number:
-            responses[-1].snapshot, is_fenced = await _take_snapshot(state, messages[-1]), False
+            responses[-1].snapshot, is_fenced = await take_snapshot(state, messages[-1]), False
         if responses and not is_fenced:
             await state.store.fence()
         for response in responses:
@@ -359,7 +359,8 @@ def _apply(participant: Participant, event: StreamOpened | Received) -> Response
     return Response(event.stream, event.number, votes, contradictions, [])
 
 
-async def _take_snapshot(state: BankState, barrier: Received) -> LedgerSnapshot:
+async def take_snapshot(state: BankState, barrier: Received) -> LedgerSnapshot:
+    """Return the snapshot that ``barrier`` asks for. Call this between two commits."""
     holds, clearing = list(state.participant.ledger.holds.values()), clearing_of(await state.store.own_accounts())
     snapshot = LedgerSnapshot(
         barrier.snapshot_number, state.chain.head, clearing, len(holds), state.own_ledger is not None

@@ -23,6 +23,7 @@ from nodes.bank.batch import (
     StreamOpened,
     StreamWriter,
     process_batch,
+    take_snapshot,
 )
 from nodes.bank.connector import LedgerClient
 from nodes.bank.consent import TokenVerifier
@@ -104,9 +105,7 @@ class BankEngine:
         finally:
             for task in self._calls:
                 task.cancel()
-        if state.chain.buffered:
-            state.chain.flush_checkpoints()
-            await state.store.commit(LedgerChanges(proof=state.proof), state.chain.take_changes())
+        await _store_checkpoint(state)
         await state.store.close()
 
     def stop(self) -> None:
@@ -176,6 +175,19 @@ class BankEngine:
 
         return await self.query(read)
 
+    async def create_snapshot(self, number: int) -> tuple[pb.BankSnapshot, bytes]:
+        """Retain a snapshot that no gateway has ordered. Return it with the proof of the gateway's chain head."""
+
+        async def create(state: BankState) -> tuple[pb.BankSnapshot, bytes]:
+            # The next handshake presents the buffered checkpoint, so a recovery of the gateway must supersede it.
+            await _store_checkpoint(state)
+            snapshot = await take_snapshot(
+                state, Received([], [], [], None, snapshot_number=number, retain_state=True)
+            )
+            return self._publish(snapshot), state.proof
+
+        return await self.query(create)
+
     def open_stream(self, stream: StreamWriter) -> None:
         """Queue the first response of a new stream, which lists the in-doubt attempts."""
         self._queue.put(StreamOpened(stream))
@@ -235,11 +247,20 @@ class BankEngine:
             in_doubt=map(key_to_proto, response.in_doubt),
             contradictions=map(contradiction_to_proto, response.contradictions),
             head=head_to_proto(self._state.chain.head),
-            snapshot=snapshot_to_proto(snapshot, self._bank) if snapshot else None,
+            snapshot=self._publish(snapshot) if snapshot else None,
         )
-        if snapshot is not None and snapshot.accounts is not None:
-            self.snapshots.add(snapshot.number, SnapshotState(snapshot.accounts.page, snapshot.holds))
         response.stream(message)
+
+    def _publish(self, snapshot: LedgerSnapshot) -> pb.BankSnapshot:
+        if snapshot.accounts is not None:
+            self.snapshots.add(snapshot.number, SnapshotState(snapshot.accounts.page, snapshot.holds))
+        return snapshot_to_proto(snapshot, self._bank)
+
+
+async def _store_checkpoint(state: BankState) -> None:
+    if state.chain.buffered:
+        state.chain.flush_checkpoints()
+        await state.store.commit(LedgerChanges(proof=state.proof), state.chain.take_changes())
 
 
 def _omit_untimely(prepares: list[Prepare], consented: list[bool]) -> tuple[list[Prepare], list[bool]]:

@@ -32,7 +32,7 @@ from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.outbox import detach
 from nodes.core.participant import Participant
-from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_PAGE
+from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_PAGE, is_rebuild_order
 from nodes.core.replay import RecoveryError, replay
 from nodes.core.validation import format_payment_id
 from nodes.recovery.bank_history import BankHistory
@@ -107,6 +107,8 @@ async def complete_until(store: BankStore, history: BankHistory) -> int:
 async def explain_staleness(store: BankStore, history: BankHistory) -> str:
     """Return why a ledger must be rolled forward, or an empty string if its bank can serve from it."""
     checkpoint = await history.newest_checkpoint()
+    if is_rebuild_order(checkpoint):
+        return "an earlier recovery has ordered its rebuild"
     if checkpoint and (
         error := check_checkpoint(checkpoint, await store.chain_entry(checkpoint.number), "the gateway")
     ):

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.core.display_names import DisplayName
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint, genesis_head
+from nodes.core.hash_chain import HASH_BYTES, ChainHead, PeerCheckpoint, genesis_head
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, Record
@@ -125,6 +125,15 @@ class Recovery(Record, frozen=True):
             f"{bank} has a checkpoint of entry {checkpoint.number},"
             f" which the recovery by {self.actor} did not supersede"
         )
+
+
+REBUILD_ORDERED = ChainHead(0, 0, b"rebuild ordered".ljust(HASH_BYTES))
+"""The placeholder that the gateway stores as its checkpoint of a bank whose ledger has yet to be rebuilt."""
+
+
+def is_rebuild_order(checkpoint: PeerCheckpoint | None) -> bool:
+    """Return whether the gateway's newest checkpoint of a bank is `REBUILD_ORDERED`."""
+    return checkpoint is not None and checkpoint.hash == REBUILD_ORDERED.hash
 
 
 def last_gateway_recovery(recoveries: Sequence[Recovery]) -> Recovery | None:
@@ -246,6 +255,8 @@ class BankRecords(Struct, frozen=True):
     """Whether the node has ever run with a connector to an institution's own ledger (see `nodes.core.outbox`)."""
     count: int = 0
     """The number of journal entries that the node claims to have. It is used to show progress."""
+    proof: bytes = b""
+    """The bank's proof of the gateway's chain head. Only `nodes.audit.remote.download_ledger` reads it."""
 
     @property
     def has_own_ledger(self) -> bool:

@@ -82,6 +82,10 @@ class BankHistory:
         """Return the gateway's newest checkpoint of the bank's chain."""
         return next(iter((await self._read_end()).checkpoints), None)
 
+    async def missed_recovery(self) -> int:
+        """Return the chain entry of the gateway's last recovery if it went on without the bank, or else 0."""
+        return (await self._read_end()).missed_recovery
+
     async def checkpoints(self) -> AsyncIterator[PeerCheckpoint]:
         """Yield all of the gateway's checkpoints of the bank's chain, oldest first."""
         for after in range(0, (await self.head()).number, CHAIN_PAGE):

@@ -22,7 +22,7 @@ from nodes.core.models import (
     Record,
     Transaction,
 )
-from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_LOST
+from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_LOST, last_gateway_recovery
 from nodes.storage.interface import GatewayStore
 
 DECISIONS_PAGE = 500
@@ -43,18 +43,27 @@ class HistoryPage(Record, frozen=True):
     currency: str = ""
     opening_minor: Mapping[str, int] = {}
     last_user: str = ""
+    missed_recovery: int = 0
 
 
 class ReadHead(Record, frozen=True, tag=True):
     """Asks where the history ends."""
 
     async def answer(self, store: GatewayStore, bank: str) -> HistoryPage:
-        """Return the gateway's newest ``entry``, the ``currency``, and the last of the bank's ``checkpoints``."""
+        """Return the gateway's newest ``entry``, the ``currency``, and the last of the bank's ``checkpoints``.
+
+        ``missed_recovery`` is the chain entry of the gateway's last recovery, unless it accepted this ledger.
+        """
+        missed = 0
+        if recovery := last_gateway_recovery(await store.recoveries()):
+            accepted = (await store.read_chain(recovery.entry - 1, recovery.entry)).checkpoints
+            missed = 0 if any(found.node == bank for _, found in accepted) else recovery.entry
         applied, checkpoint = await store.registry.newest_banks(), await store.newest_checkpoint(bank)
         return HistoryPage(
             await store.chain_head(),
             checkpoints=[checkpoint] if checkpoint else [],
             currency=applied.currency if applied else "",
+            missed_recovery=missed,
         )
 
 

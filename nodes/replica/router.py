@@ -18,8 +18,8 @@ from typing import Any
 from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
-from interbank.names import PeerKind
 from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
+from nodes.rpc.interceptors.authentication import is_forwardable
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed, find_method, require_decoded
 from nodes.rpc.server import NodeServer
 
@@ -155,7 +155,8 @@ class Router(Interceptor):
     def _require_forwardable(self, call: Call) -> None:
         """Allow a single hop. Two-phase commit takes none: the gateway dials the leader of each bank."""
         caller = self._server.verify_certificate(call)
-        if caller.kind is PeerKind.GATEWAY or (call.proxy or call.peer).identity == self._server.tls.identity:
+        sender = (call.proxy or call.peer).identity
+        if not is_forwardable(caller, call.method) or sender == self._server.tls.identity:
             raise Unavailable("this replica is not the leader", retry_after_s=RETRY_AFTER_S)
 
 

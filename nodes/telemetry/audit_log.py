@@ -36,6 +36,15 @@ class Actor(Protocol):
         """The fields that identify the actor in a line."""
 
 
+class NodeItself:
+    """The `Actor` of something that a node does without a call, such as a scheduled closing."""
+
+    @property
+    def audit_fields(self) -> Mapping[str, str]:
+        """Empty fields, because nobody has presented a certificate."""
+        return {"certificate": "", "thumbprint": ""}
+
+
 class Denial(NamedTuple):
     """A call that was rejected as UNAUTHENTICATED or PERMISSION_DENIED."""
 

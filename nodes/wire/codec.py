@@ -35,6 +35,7 @@ from nodes.core.models import (
     Vote,
     VoteKind,
 )
+from nodes.core.records import REBUILD_ORDERED
 from nodes.core.settlement import Clearing
 from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys
 
@@ -253,6 +254,8 @@ def head_from_proto(head: pb.ChainHead) -> ChainHead:
     """Decode and validate a chain head; raises `ProtocolError`."""
     if len(head.hash) != HASH_BYTES or max(head.number, head.last_sequence) > EPOCH_MAX:
         raise ProtocolError(f"head: must have a hash of {HASH_BYTES} bytes, and numbers up to {EPOCH_MAX}")
+    if head.hash == REBUILD_ORDERED.hash:  # Otherwise, a bank could order its own rebuild and readmission.
+        raise ProtocolError("head: has a reserved hash")
     return ChainHead(head.number, head.last_sequence, head.hash, head.version)
 
 

@@ -138,7 +138,7 @@ def _start_script(config: ClusterConfig, member: Member) -> str:
 # Runs {member.name} of the cluster {config.name} until it receives SIGTERM.
 # Set PYTHON to an interpreter in which this project is installed, such as .venv/bin/python in a checkout where
 # ./cluster has been run once. Any arguments are passed to the node, such as --ledger for a bank that
-# keeps its own ledger. If a bank has lost its database, run `./start --recover [--backup FILE]` once, start the
-# bank as usual, and ask the cluster's operator to readmit it. Paths are relative to this directory.
+# keeps its own ledger. If a bank has lost its database, run `./start --recover [--backup FILE]` once, and do
+# what its last line says. Paths are relative to this directory.
 cd "$(dirname "$0")" && umask 077 && exec "${{PYTHON:-python3}}" {shlex.join(arguments)} "$@"
 """

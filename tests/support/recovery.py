@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from nodes.bank.roll_forward import RolledLedger
 from nodes.common.location import LogLocation
-from nodes.core.hash_chain import HashChain
+from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.heuristic import Resolution
+from nodes.core.records import Recovery, encode_checkpoints
 from nodes.core.registry import Bank
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.storage import database_at
@@ -42,6 +43,18 @@ def commit_resolution(store: GatewayStore, chain: HashChain, resolution: Resolut
     chain.append([], resolution.at_us, [resolution.action])
     resolutions = [replace(resolution, entry=chain.head.number)]
     complete(store.commit(GatewayChanges(resolutions=resolutions, chain=chain.take_changes())))
+
+
+def record_gateway_recovery(path: Path, **accepted: ChainHead) -> None:
+    """Record a recovery that gives up everything after a gateway's file, except the ``accepted`` ledgers."""
+    with open_store(path) as store:
+        chain = HashChain(head := complete(store.chain_head()))
+        seen = encode_checkpoints(PeerCheckpoint(bank, head.number, head.hash) for bank in BANKS)
+        recovery = Recovery(head.number + 1, head.number, "eve", "host lost", 1, seen)
+        for bank, bank_head in accepted.items():
+            chain.add_checkpoint(bank, bank_head)
+        chain.append([], 1, [recovery.action])
+        complete(store.commit(GatewayChanges(recoveries=[recovery], chain=chain.take_changes())))
 
 
 def declare_accounts(

@@ -16,6 +16,7 @@ import collections.abc
 import google.protobuf.descriptor
 import google.protobuf.internal.containers
 import google.protobuf.message
+import interbank.v1.bank_pb2
 import sys
 import typing
 
@@ -36,6 +37,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     START_FIELD_NUMBER: builtins.int
     INCLUDE_PASSWORDS_FIELD_NUMBER: builtins.int
     VERIFY_FROM_FIELD_NUMBER: builtins.int
+    CREATE_FIELD_NUMBER: builtins.int
     snapshot_number: builtins.int
     """The number of a snapshot that was created with `retain_state`. A bank retains its three most recent such
     snapshots. The gateway ignores this field.
@@ -50,6 +52,11 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     """If this is not 0, the node returns no state. Instead, it verifies the checksums of a few megabytes of its SQLite
     file, starting at this database page. The first database page is number 1.
     """
+    create: builtins.bool
+    """If true, a bank first takes a snapshot of its own ledger, and retains it under `snapshot_number`, which the
+    caller chooses at random. A recovery uses this while no gateway runs. The call fails with `FAILED_PRECONDITION`
+    if a gateway is connected to the bank. The gateway ignores this field.
+    """
     def __init__(
         self,
         *,
@@ -57,8 +64,9 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
         start: builtins.int = ...,
         include_passwords: builtins.bool = ...,
         verify_from: builtins.int = ...,
+        create: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start", "verify_from", b"verify_from"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["create", b"create", "include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start", "verify_from", b"verify_from"]) -> None: ...
 
 Global___ReadSnapshotRequest: typing_extensions.TypeAlias = ReadSnapshotRequest
 
@@ -72,6 +80,8 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
     NEXT_START_FIELD_NUMBER: builtins.int
     NEXT_VERIFY_FROM_FIELD_NUMBER: builtins.int
     DAMAGE_FIELD_NUMBER: builtins.int
+    CREATED_FIELD_NUMBER: builtins.int
+    PROOF_FIELD_NUMBER: builtins.int
     page: builtins.bytes
     """The page, as a `nodes.audit.service.StatePage` encoded in MessagePack."""
     next_start: builtins.int
@@ -80,6 +90,12 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
     """The value to pass as `verify_from` to continue the verification. It is 0 if nothing is left to verify."""
     damage: builtins.str
     """A description of the damage that the verification has found, or empty if it has found none."""
+    proof: builtins.bytes
+    """The bank's newest proof of the gateway's chain head, if the request has set `create`."""
+    @property
+    def created(self) -> interbank.v1.bank_pb2.BankSnapshot:
+        """The bank's new snapshot, if the request has set `create`."""
+
     def __init__(
         self,
         *,
@@ -87,8 +103,11 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
         next_start: builtins.int = ...,
         next_verify_from: builtins.int = ...,
         damage: builtins.str = ...,
+        created: interbank.v1.bank_pb2.BankSnapshot | None = ...,
+        proof: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["damage", b"damage", "next_start", b"next_start", "next_verify_from", b"next_verify_from", "page", b"page"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["created", b"created"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["created", b"created", "damage", b"damage", "next_start", b"next_start", "next_verify_from", b"next_verify_from", "page", b"page", "proof", b"proof"]) -> None: ...
 
 Global___ReadSnapshotResponse: typing_extensions.TypeAlias = ReadSnapshotResponse
 

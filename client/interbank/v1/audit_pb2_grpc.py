@@ -27,6 +27,8 @@ if _version_not_supported:
 
 class AuditServiceStub(object):
     """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
+
+    Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
     """
 
     def __init__(self, channel):
@@ -59,6 +61,8 @@ class AuditServiceStub(object):
 
 class AuditServiceServicer(object):
     """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
+
+    Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
     """
 
     def ReadSnapshot(self, request, context):
@@ -135,6 +139,8 @@ def add_AuditServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class AuditService(object):
     """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
+
+    Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
     """
 
     @staticmethod

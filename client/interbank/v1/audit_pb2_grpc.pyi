@@ -98,7 +98,10 @@ _AuditServiceReadChainType = typing_extensions.TypeVar(
 )
 
 class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServiceReadRecordsType, _AuditServiceFindRecordsType, _AuditServiceReadChainType]):
-    """Lets an audit or a backup read a node's records. The gateway and every bank serve it."""
+    """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
+
+    Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
+    """
 
     @typing.overload
     def __init__(self: AuditServiceStub[
@@ -189,7 +192,10 @@ AuditServiceAsyncStub: typing_extensions.TypeAlias = AuditServiceStub[
 ]
 
 class AuditServiceServicer(metaclass=abc.ABCMeta):
-    """Lets an audit or a backup read a node's records. The gateway and every bank serve it."""
+    """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
+
+    Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
+    """
 
     @abc.abstractmethod
     def ReadSnapshot(

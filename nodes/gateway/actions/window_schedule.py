@@ -18,18 +18,11 @@ from nodes.core.records import GATEWAY
 from nodes.gateway.batch import CLOCK_SKEW_MAX_US, GatewayState, close_window
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.telemetry.audit_log import NodeItself
 
 DAY_S = 86_400
 _SLEEP_MAX_S = 30.0
 """Bounds the delay after the clock has been set forward."""
-
-
-class _Schedule:
-    """The caller of a scheduled closing in the audit log. It presents no certificate."""
-
-    @property
-    def audit_fields(self) -> dict[str, str]:
-        return {"certificate": "", "thumbprint": ""}
 
 
 def parse_times(text: str) -> list[int]:
@@ -70,7 +63,7 @@ async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: 
         if began_at_us > now_us + CLOCK_SKEW_MAX_US:
             began_at_us = corrected_at_us[window.number] = now_us
         if (wait_us := next_close_us(began_at_us, times_s, state.coordinator.time_zone) - now_us) <= 0:
-            await close_window(state, BY_GATEWAY, now_us, partial(audit.record_closing, _Schedule()))
+            await close_window(state, BY_GATEWAY, now_us, partial(audit.record_closing, NodeItself()))
         return wait_us / 1_000_000
 
     while times_s:

@@ -21,7 +21,7 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.common.errors import RECOVER_GATEWAY
 from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
 from nodes.core.models import AttemptKey, Record
-from nodes.core.records import Recovery, last_gateway_recovery
+from nodes.core.records import Recovery, is_rebuild_order, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.batch import GatewayState
@@ -96,6 +96,13 @@ class DivergenceCheck:
         if evidence := await self.proofs.find_loss(state.store, bank, response.proof):
             return self._stop_gateway(evidence)
         self._checked.add(bank)
+        self._reporters.discard(bank)
+        if is_rebuild_order(challenge.checkpoint):
+            return (
+                f"{bank}'s ledger must be rebuilt after the cluster's recovery: on its host, stop the bank, run"
+                " `./start --recover` (in a deployment, its recovery job), and start the bank. The gateway then"
+                " readmits it automatically"
+            )
         recover_bank = f"run `cluster recover {bank} --reason WHY` (in a deployment, after its recovery job)"
         if evidence := check_bank(challenge, response):
             return (
@@ -106,10 +113,9 @@ class DivergenceCheck:
             self._reporters.add(bank)
             return (
                 f"{bank} claims without proof that the gateway has lost records ({evidence}), so only {bank} is"
-                f" refused: move that bank's database away and {recover_bank} or, if the gateway's database really"
-                f" was replaced, {RECOVER_GATEWAY}"
+                f" refused: rebuild its ledger (on another host, with `./start --recover`) and {recover_bank} or,"
+                f" if the gateway's database really was replaced, {RECOVER_GATEWAY}"
             )
-        self._reporters.discard(bank)
         return ""
 
     def may_lack_records(self, banks: Collection[str]) -> bool:

@@ -7,22 +7,26 @@ refused bank, and its running totals for that bank therefore stand still. The le
     - it owes each other bank, and has paid in, what the gateway's totals say, and
     - it holds no money for an attempt that has been committed.
 
+A recovery of the stopped cluster makes the request in advance for a bank on another host (`order_rebuild`).
+
 None of these checks reads the history. They catch mistakes, whereas the next audit compares every entry, and also
 catches a bank that lies about its totals. This module contains no networking code, so the simulator can run it.
 """
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from interbank.money import format_amount
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.models import AttemptKey
-from nodes.core.records import Recovery, encode_checkpoints
+from nodes.core.records import REBUILD_ORDERED, Recovery, encode_checkpoints, is_rebuild_order
 from nodes.core.settlement import Clearing
 from nodes.core.totals import Totals
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.interface import GatewayStore
 
 _DIFFERENCES_SHOWN_MAX = 10
 _USERS_PAGE = 200
@@ -72,9 +76,30 @@ async def readmit(  # noqa: PLR0913
     ]
     if differences:
         raise LedgerDiffers("; ".join(differences[:_DIFFERENCES_SHOWN_MAX]))
+    return await _record(store, chain, bank, ledger.head, actor=actor, reason=reason, now_us=now_us)
+
+
+async def order_rebuild(store: GatewayStore, bank: str, actor: str, reason: str) -> None:
+    """Make a stopped gateway refuse every existing ledger of ``bank``, and readmit the next rebuilt one by itself.
+
+    The order lasts until another checkpoint of the bank is stored. Repeating it replaces the actor and the reason.
+    """
+    chain, now_us = HashChain(await store.chain_head()), time.time_ns() // 1000
+    await _record(store, chain, bank, REBUILD_ORDERED, actor=actor, reason=reason, now_us=now_us)
+
+
+async def find_orders(store: GatewayStore) -> dict[str, Recovery]:
+    """Return the records of `order_rebuild` that no readmission has followed yet, by bank."""
+    newest = {recovery.node: recovery for recovery in await store.recoveries()}
+    return {bank: order for bank, order in newest.items() if is_rebuild_order(await store.newest_checkpoint(bank))}
+
+
+async def _record(  # noqa: PLR0913
+    store: GatewayStore, chain: HashChain, bank: str, head: ChainHead, *, actor: str, reason: str, now_us: int
+) -> Recovery:
     superseded = encode_checkpoints(filter(None, [await store.newest_checkpoint(bank)]))
     recovery = Recovery(chain.head.number + 1, chain.head.number, actor, reason, now_us, superseded, bank)
-    chain.replace_checkpoint(bank, ledger.head)
+    chain.replace_checkpoint(bank, head)
     chain.append([], now_us, [recovery.action])
     await store.commit(GatewayChanges(recoveries=[recovery], chain=chain.take_changes()))
     return recovery

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import count
 
@@ -13,6 +14,7 @@ from interbank.v1 import bank_pb2, operator_pb2_grpc, payment_pb2
 from interbank.v1 import operator_pb2 as pb
 from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
+from nodes.common.read_scheduler import QueueFull
 from nodes.core.coordinator import PendingAttempt
 from nodes.core.heuristic import (
     AttemptState,
@@ -24,11 +26,19 @@ from nodes.core.heuristic import (
 from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.ledger import Hold, counterparty_bank
 from nodes.core.models import BY_OPERATOR, AttemptKey, Decision
+from nodes.core.records import Recovery
 from nodes.core.roles import Role
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
 from nodes.gateway.actions.submitter import actor_of
 from nodes.gateway.banks.connection import BankConnection, fan_out
-from nodes.gateway.banks.readmission import BankBusy, LedgerDiffers, LedgerSummary, readmit, sum_openings
+from nodes.gateway.banks.readmission import (
+    BankBusy,
+    LedgerDiffers,
+    LedgerSummary,
+    find_orders,
+    readmit,
+    sum_openings,
+)
 from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs.operator import validate_justification
@@ -42,6 +52,7 @@ from nodes.gateway.queries.views import describe_payment, describe_request_state
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.rpc.interceptors.base import current_call
+from nodes.telemetry.audit_log import Actor, NodeItself
 from nodes.telemetry.logs import describe
 from nodes.wire.codec import (
     clearing_from_proto,
@@ -56,6 +67,7 @@ from nodes.wire.validation import validate_bank_snapshot
 
 _IN_DOUBT_LISTED = 200
 _CONNECT_POLL_S = 0.02
+_REBUILD_POLL_S = 1.0
 _CUSTOMER_FIELDS = FieldMask(
     paths=[
         "payment",
@@ -198,7 +210,9 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             async with self._readmitting:
                 lacking, report = await connection.inspect(address := connection.address, describe_ledger=True)
                 if lacking:
-                    await self._readmit(request, connection, address, _ledger_from_proto(bank, report))
+                    await self._readmit(
+                        request, connection, address, _ledger_from_proto(bank, report), current_caller()
+                    )
             async with asyncio.timeout(deadlines.handshake_s):
                 while not coordinator.connected.get(bank):  # noqa: ASYNC110 - no event signals it
                     await asyncio.sleep(_CONNECT_POLL_S)
@@ -214,10 +228,35 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             was_refused=bool(lacking), address=connection.address, has_own_ledger=report.ledger.has_own_ledger
         )
 
+    async def readmit_rebuilt_banks(self) -> None:
+        """Carry out the orders of `order_rebuild`, and then return. Only a stopped gateway receives new orders."""
+        orders = await self._engine.query(lambda state: find_orders(state.store))
+        while orders:
+            await asyncio.sleep(_REBUILD_POLL_S)
+            async with self._readmitting:
+                orders = await self._engine.query(lambda state: find_orders(state.store))
+                for bank, order in orders.items():
+                    if (connection := self._engine.banks.connections.get(bank)) and connection.divergence:
+                        await self._try_order(order, connection)
+
+    async def _try_order(self, order: Recovery, connection: BankConnection) -> None:
+        """Failures are expected until the bank has been rebuilt. `ReadmitBank` shows them to an operator."""
+        with suppress(ConnectionError, BankBusy, LedgerDiffers, ProtocolError, QueueFull, Unavailable):
+            _, report = await connection.inspect(address := connection.address, describe_ledger=True)
+            if report.peer_checkpoint.number >= order.entry:
+                await self._readmit(
+                    order, connection, address, _ledger_from_proto(order.node, report), NodeItself()
+                )
+
     async def _readmit(
-        self, request: pb.ReadmitBankRequest, connection: BankConnection, address: str, ledger: LedgerSummary
+        self,
+        request: pb.ReadmitBankRequest | Recovery,
+        connection: BankConnection,
+        address: str,
+        ledger: LedgerSummary,
+        caller: Actor,
     ) -> None:
-        bank, actor, reason, caller = request.bank, request.actor, request.reason, current_caller()
+        bank, actor, reason = connection.name, request.actor, request.reason
         opened_minor = await self._possible_openings(bank, ledger)
 
         async def record(state: GatewayState) -> None:

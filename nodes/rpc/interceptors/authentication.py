@@ -205,7 +205,7 @@ class AuthenticationInterceptor(Interceptor):
                 raise Unavailable(
                     "this replica does not hold the lease under which the call was forwarded", retry_after_s=0.1
                 )
-            is_allowed = identity.kind is not PeerKind.GATEWAY
+            is_allowed = is_forwardable(identity, call.method)
         if not is_allowed:
             raise PermissionDenied(f"{sender.path} may not forward calls of {identity.path} to this node")
         return identity
@@ -285,3 +285,11 @@ def _bearer_token(metadata: Metadata) -> str:
             "log in first: the call must have exactly one 'authorization: Bearer <token>' header"
         )
     return values[0].removeprefix("Bearer ")
+
+
+def is_forwardable(caller: Identity, method: str) -> bool:
+    """Return whether a follower may pass a call on to its leader.
+
+    The gateway dials the leader of each bank. Its recovery has the same certificate, but does not know the leader.
+    """
+    return caller.kind is not PeerKind.GATEWAY or method.startswith("/interbank.v1.AuditService/")

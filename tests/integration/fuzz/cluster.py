@@ -624,7 +624,7 @@ class FuzzCluster:
         services: Any = ServiceRegistry()
         bank = self._called_bank
         bank_pb2_grpc.add_BankServiceServicer_to_server(bank.service, services)
-        audit = BankAuditService(bank.engine.query, bank.engine.snapshots)
+        audit = BankAuditService(bank.engine.query, bank.engine.snapshots, bank.engine.create_snapshot)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)
         _add_node_services(services, lambda _: None)
         return services

@@ -7,6 +7,7 @@ import grpc
 import pytest
 from msgspec import msgpack
 
+from interbank.names import PeerKind
 from interbank.v1 import audit_pb2 as pb
 from nodes.audit.service import (
     SNAPSHOTS_RETAINED,
@@ -26,6 +27,13 @@ from nodes.rpc.errors import RpcError
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites
 from tests.support.databases import make_gateway_store
+
+
+@pytest.fixture(autouse=True)
+def caller(monkeypatch):
+    caller = Mock(identity=Mock(kind=PeerKind.OPERATOR))
+    monkeypatch.setattr("nodes.audit.service.current_caller", lambda: caller)
+    return caller
 
 
 def query_of(registry=None, **results):
@@ -66,7 +74,7 @@ def test_a_number_that_a_restarted_gateway_reuses_counts_as_the_newest_snapshot(
 
 
 async def test_an_expired_snapshot_is_answered_with_aborted():
-    service = BankAuditService(query_of(), SnapshotCache())
+    service = BankAuditService(query_of(), SnapshotCache(), None)
     with pytest.raises(RpcError, match="snapshot 7 has expired") as raised:
         await service.ReadSnapshot(pb.ReadSnapshotRequest(snapshot_number=7), None)
     assert raised.value.code is grpc.StatusCode.ABORTED
@@ -76,13 +84,12 @@ async def test_holds_are_paged():
     hold = Hold(bytes(16), "alice", 1, "alice", "bob", 5, "INR", 7)
     cache = SnapshotCache()
     cache.add(0, SnapshotState(AsyncMock(return_value=([], False)), [hold] * (RECORDS_PAGE + 1)))
-    pages = await read_pages(BankAuditService(query_of(), cache))
+    pages = await read_pages(BankAuditService(query_of(), cache, None))
     assert [page.holds for page in pages] == [[hold] * RECORDS_PAGE, [hold]]
 
 
 @pytest.mark.parametrize("is_requested", [False, True])
-async def test_password_hashes_are_returned_only_on_request_which_is_logged(monkeypatch, is_requested):
-    monkeypatch.setattr("nodes.audit.service.current_caller", lambda: "operator")
+async def test_password_hashes_are_returned_only_on_request_which_is_logged(caller, is_requested):
     passwords = {f"user{number}": StoredPassword("new", "old") for number in range(RECORDS_PAGE + 1)}
     found, log = [Contradiction(bytes(16), "alice", 1, "a", "b")], Mock()
     store = make_gateway_store()
@@ -100,7 +107,7 @@ async def test_password_hashes_are_returned_only_on_request_which_is_logged(monk
     assert returned == (passwords if is_requested else {})
     assert [each for page in pages for each in page.contradictions] == found
     logged = {call.args for call in log.record.call_args_list}
-    assert logged == ({("operator", "read-password-hashes")} if is_requested else set())
+    assert logged == ({(caller, "read-password-hashes")} if is_requested else set())
 
 
 async def test_registered_files_are_paged():
@@ -123,7 +130,7 @@ async def test_windows_are_paged():
 
 async def test_one_call_reads_at_most_one_page():
     store = Mock(read_entries=AsyncMock(return_value=[]))
-    service = BankAuditService(lambda function: function(SimpleNamespace(store=store)), SnapshotCache())
+    service = BankAuditService(lambda function: function(SimpleNamespace(store=store)), SnapshotCache(), None)
     await service.ReadRecords(pb.ReadRecordsRequest(after=5, until=2**64 - 1), None)
     store.read_entries.assert_awaited_once_with(5, 5 + RECORDS_PAGE)
 
@@ -139,3 +146,11 @@ async def test_a_page_of_the_chain_fits_in_a_message_even_with_a_checkpoint_of_9
     service = GatewayAuditService(lambda function: function(state), Mock())
     response = await service.ReadChain(pb.ReadChainRequest(after=2**40, until=2**64 - 1), None)
     assert 0 < response.ByteSize() < 16 * 1024**2
+
+
+@pytest.mark.parametrize("method", ["ReadSnapshot", "ReadRecords", "ReadChain"])
+async def test_the_gateways_certificate_cannot_read_the_gateways_records(caller, method):
+    caller.identity.kind = PeerKind.GATEWAY
+    with pytest.raises(RpcError) as raised:
+        await getattr(GatewayAuditService(query_of(), Mock()), method)(getattr(pb, f"{method}Request")(), None)
+    assert raised.value.code is grpc.StatusCode.PERMISSION_DENIED

@@ -183,7 +183,9 @@ async def test_a_read_during_a_commit_waits_and_then_shows_it(engine, commits, m
     monkeypatch.setattr("nodes.common.clock.clock.wall_us", lambda: NOW * 10**6)  # CompareHeads has the time.
     is_audit = method.startswith("Read")
     service = (
-        BankAuditService(engine.query, engine.snapshots) if is_audit else BankService("HDFC", engine, None, None)
+        BankAuditService(engine.query, engine.snapshots, None)
+        if is_audit
+        else BankService("HDFC", engine, None, None)
     )
     await votes_on(engine, request(prepare(1)))
     before = await getattr(service, method)(READS[method], None)

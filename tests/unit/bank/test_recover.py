@@ -1,6 +1,7 @@
 """A bank replaces its database only with a ledger that follows from the gateway's decisions."""
 
 import asyncio
+import csv
 import shutil
 
 import pytest
@@ -9,6 +10,7 @@ from msgspec import msgpack
 from nodes.bank.recover import recover_ledger
 from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage
+from nodes.gateway.banks.readmission import order_rebuild
 from nodes.recovery.bank_history import BankHistory
 from nodes.recovery.history_queries import HistoryPage, HistoryQuery, ReadAccounts
 from nodes.storage import database_at
@@ -17,7 +19,7 @@ from tests.support.checkout import write_checkout_history
 from tests.support.databases import alter, damage, rehash_chain
 from tests.support.every_kind import write_history
 from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
-from tests.support.recovery import declare_in_file, open_store
+from tests.support.recovery import declare_in_file, open_store, record_gateway_recovery
 
 OPENING = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
 
@@ -49,7 +51,8 @@ def recover(folder, backup=None, *, target=None, has_own_ledger=False, meanwhile
             return msgpack.decode(msgpack.encode(page), type=HistoryPage)
 
         database = database_at(target or folder / "HDFC.db")
-        asyncio.run(recover_ledger(database, backup, BankHistory(send, "HDFC"), has_own_ledger))
+        history = BankHistory(send, "HDFC")
+        return asyncio.run(recover_ledger(database, backup, history, has_own_ledger, reports=folder))
 
 
 def contents(location):
@@ -89,7 +92,7 @@ def test_every_kind_of_transaction_is_rebuilt_and_the_command_can_be_repeated(tm
 def test_a_stale_or_damaged_database_is_replaced_and_kept(folder, harm):
     expected, path = contents(folder / "HDFC.db"), (folder / "old").replace(folder / "HDFC.db")
     harm(path)
-    recover(folder)
+    assert recover(folder), "an operator must readmit the new chain"
     assert contents(path) == expected
     assert list(folder.glob("HDFC.db.before-recovery-*"))
 
@@ -106,7 +109,7 @@ def test_a_backup_is_used_only_if_it_is_intact_and_is_never_changed(folder, harm
 
 
 def test_a_current_database_is_left_alone(folder):
-    recover(folder, folder / "old")
+    assert not recover(folder, folder / "old")
     assert not list(folder.glob("HDFC.db.before-recovery-*"))
 
 
@@ -123,6 +126,46 @@ def test_a_database_that_is_not_merely_old_is_never_replaced(folder, fault):
     assert not list(folder.glob("HDFC.db.*"))
 
 
+def go_back(folder, **accepted):
+    declare_in_file(shutil.copy(folder / "old-gateway", folder / "gateway.db"), OPENING)
+    record_gateway_recovery(folder / "gateway.db", **accepted)
+
+
+@pytest.mark.parametrize(("is_ordered", "backup"), [(True, None), (True, "old"), (False, None)])
+def test_a_ledger_that_is_ahead_of_a_recovery_is_set_aside_and_its_postings_are_listed(
+    folder, capsys, is_ordered, backup
+):
+    ahead = contents(path := folder / "HDFC.db")
+    go_back(folder, **{"HDFC": first_entry(path)} if is_ordered else {})
+    if is_ordered:
+        with open_store(folder / "gateway.db") as store:
+            asyncio.run(order_rebuild(store, "HDFC", "eve", "host lost"))
+    for _ in range(2):
+        assert recover(folder, backup and folder / backup) is not is_ordered
+        assert contents(path)[0]["bob"].posted == OPENING_MINOR + 53
+    assert contents(min(folder.glob("HDFC.db.before-recovery-*"))) == ahead
+    [listed] = folder.glob("dropped-*.csv")
+    rows = csv.DictReader(listed.read_text().splitlines())
+    assert [(row["account"], row["amount"]) for row in rows] == [("bob@HDFC", "0.07")]
+    assert str(listed) in capsys.readouterr().out
+
+
+def test_a_recovery_that_accepted_the_ledger_explains_no_contradiction(folder):
+    go_back(folder, HDFC=first_entry(folder / "HDFC.db"))
+    with pytest.raises(ConfigError):
+        recover(folder)
+
+
+def test_a_recovery_after_which_the_ledger_has_served_explains_no_contradiction(folder):
+    record_gateway_recovery(folder / "gateway.db")
+    cluster = InProcessCluster(folder)
+    cluster.pay(1)
+    cluster.stop()
+    forge(folder / "HDFC.db")
+    with pytest.raises(ConfigError):
+        recover(folder)
+
+
 def test_a_restore_of_the_gateway_during_the_rebuild_is_noticed(folder):
     (folder / "restored").mkdir()
     declare_in_file(path := shutil.copy(folder / "old-gateway", folder / "restored" / "gateway.db"), OPENING)
@@ -134,7 +177,9 @@ def test_a_restore_of_the_gateway_during_the_rebuild_is_noticed(folder):
 def test_a_second_rebuild_of_the_same_database_is_refused(folder):
     async def compete():
         with pytest.raises(DatabaseInUse):
-            await recover_ledger(database_at(folder / "new.db"), None, BankHistory(None, "HDFC"), False)
+            await recover_ledger(
+                database_at(folder / "new.db"), None, BankHistory(None, "HDFC"), False, reports=folder
+            )
 
     recover(folder, target=folder / "new.db", meanwhile=compete)
     assert contents(folder / "new.db") == contents(folder / "HDFC.db")

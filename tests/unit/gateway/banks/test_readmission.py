@@ -12,14 +12,25 @@ from nodes.bank.roll_forward import roll_forward
 from nodes.core.coordinator import Request
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import BY_OPERATOR, THE_BANK, AttemptKey, Consent, Kind, Transaction
+from nodes.core.records import REBUILD_ORDERED
 from nodes.core.registry import Bank
 from nodes.core.settlement import Clearing, clearing_of
+from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import DivergenceCheck
-from nodes.gateway.banks.readmission import BankBusy, LedgerDiffers, LedgerSummary, readmit, sum_openings
+from nodes.gateway.banks.readmission import (
+    BankBusy,
+    LedgerDiffers,
+    LedgerSummary,
+    find_orders,
+    order_rebuild,
+    readmit,
+    sum_openings,
+)
 from nodes.gateway.batch import Begin, close_window
 from nodes.recovery.bank_history import BankHistory
 from nodes.storage import database_at
 from nodes.storage.copy import current_totals
+from nodes.wire.codec import head_from_proto, head_to_proto
 from tests.support.every_kind import opening
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import declare_accounts
@@ -145,6 +156,25 @@ def test_two_banks_that_were_rebuilt_together_are_both_readmitted_and_pay_each_o
     cluster.stop()
     report = cluster.audit()
     assert (list(report.findings), [recovery.node for recovery in report.recoveries]) == ([], banks * rounds)
+
+
+def test_an_order_lasts_until_a_ledger_that_was_rebuilt_after_it_is_readmitted(cluster):
+    store, former = cluster.gateway.store, rebuild(cluster)
+    for actor in ("dave", "erin"):
+        complete(order_rebuild(store, "HDFC", actor, "host lost"))
+    cluster.gateway.chain.head, cluster.gateway.chain.buffered = complete(store.chain_head()), {}
+    with pytest.raises(LedgerDiffers):
+        admit(cluster, former)
+    assert {bank: order.actor for bank, order in complete(find_orders(store)).items()} == {"HDFC": "erin"}
+    admit(cluster, rebuild(cluster))
+    assert not complete(find_orders(store))
+    cluster.stop()
+    assert not cluster.audit().findings
+
+
+def test_a_bank_cannot_order_its_own_readmission_by_reporting_the_placeholder():
+    with pytest.raises(ProtocolError):
+        head_from_proto(head_to_proto(REBUILD_ORDERED))
 
 
 def test_a_bank_waits_while_its_former_process_is_connected(cluster):

@@ -125,8 +125,20 @@ def test_a_bank_that_rebuilds_itself_is_stopped_unless_its_database_was_current(
         for is_lost in (False, True):
             if is_lost:
                 path.unlink()
-            complete(recover_ledger(database_at(path), None, BankHistory(gateway, "SBI"), has_own_ledger=True))
+            complete(
+                recover_ledger(database_at(path), None, BankHistory(gateway, "SBI"), True, reports=path.parent)
+            )
             assert bool(is_stopped(folder)) is is_lost
+
+
+def test_a_bank_that_moves_from_a_current_file_keeps_its_outbox(folder):
+    former, database = folder.database("SBI").rename(folder.state / "former"), database_at(folder.database("SBI"))
+    with open_store(folder.database("gateway")) as gateway:
+        for _ in range(2):
+            history = BankHistory(gateway, "SBI")
+            assert not complete(recover_ledger(database, None, history, True, reports=folder.state, former=former))
+    with open_store(folder.database("SBI")) as store:
+        assert complete(store.outbox()) == OUTBOX
 
 
 def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folder, run):
