@@ -2,23 +2,31 @@
 
 The bank's own program rebuilds the ledger, exactly as it would on another host. Each step is idempotent, so the
 command records no progress, and can be repeated after it was killed at any point.
+
+If cluster.yaml gives a PostgreSQL database to a bank that has run on SQLite, the same steps move the bank there.
 """
 
 import shutil
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from interbank import OutcomeUnknown, Unavailable
 from interbank.v1.operator_pb2 import ReadmitBankResponse
-from orchestrator.config.cluster_yaml import ClusterConfig
+from nodes.core.records import GATEWAY
+from nodes.storage import database_at
+from nodes.storage.errors import CorruptDatabase
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
+from orchestrator.config.paths import POSTGRES
 from orchestrator.ops.admin_client import AdminClient, connect_gateway, query_banks
 from orchestrator.output.errors import CommandError
 from orchestrator.recovery.keys import find_keys
 from orchestrator.recovery.manifest import BackupError, find_backups
-from orchestrator.recovery.recover import RecoveryOptions, require_one_store
+from orchestrator.recovery.moving import find_former_files, mark_database, retire_file
+from orchestrator.recovery.recover import RecoveryOptions
+from orchestrator.supervisor.control import fetch_nodes, is_responding
 from orchestrator.supervisor.maintenance import KeepStopped, bank_stopped, wait_for_bank
 from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.process import Lifeline, child_environment
@@ -35,14 +43,7 @@ def recover_bank(config: ClusterConfig, bank: str, options: RecoveryOptions) -> 
     is_supervised = bank in config.local_banks and not config.deployment
     if not is_supervised and (options.backup or options.keys):
         raise CommandError(f"{bank} runs elsewhere, so this command only readmits it: pass only --reason and --by")
-    with connect_gateway(config) as gateway:
-        try:
-            gateway.list_users(page_size=1)
-        except (Unavailable, OutcomeUnknown) as error:
-            raise CommandError(
-                f"recovering one bank needs a running gateway ({error}): start the cluster, or omit {bank} to"
-                " recover all databases of the stopped cluster"
-            ) from error
+    _wait_for_gateway(config, bank, options)
     if is_supervised:
         _rebuild(config, bank, options)
     else:
@@ -51,6 +52,28 @@ def recover_bank(config: ClusterConfig, bank: str, options: RecoveryOptions) -> 
     if is_supervised:
         wait_for_bank(config, bank)
     return response
+
+
+def _wait_for_gateway(config: ClusterConfig, bank: str, options: RecoveryOptions) -> None:
+    """Outlast a restart or a failover. Only a supervisor can tell those from a gateway that stays down."""
+    deadline, socket, has_announced = Deadline(), config.folder.control_socket, False
+    while True:
+        try:
+            with connect_gateway(config) as gateway:
+                gateway.list_users(page_size=1)
+            return
+        except (Unavailable, OutcomeUnknown) as error:
+            nodes = fetch_nodes(socket) if is_responding(socket) else ()
+            may_return = config.deployment or any(node.node == GATEWAY and node.state != "FATAL" for node in nodes)
+            if not may_return or deadline.has_expired():
+                raise CommandError(
+                    f"recovering one bank needs a running gateway ({error}): start the cluster, or omit {bank} to"
+                    " recover all databases of the stopped cluster"
+                ) from error
+        if not has_announced:
+            options.announce("waiting for the gateway")
+            has_announced = True
+        time.sleep(deadline.pause_s)
 
 
 def _require_response(config: ClusterConfig, bank: str) -> None:
@@ -68,9 +91,16 @@ def _require_response(config: ClusterConfig, bank: str) -> None:
 
 
 def _rebuild(config: ClusterConfig, bank: str, options: RecoveryOptions) -> None:
-    require_one_store(config.folder, {bank: config.database(bank)})
+    location = config.database(bank)
+    former = find_former_files(config.folder, {bank: location}).get(bank)
+    if config.banks[bank].database:
+        _require_server(config, bank)
     member = next(member for member in config.members_of(bank) if member.is_local)
-    command = [*node_command(config, config.folder, member), "--recover"]
+    command = [
+        *node_command(config, config.folder, member),
+        "--recover",
+        *(["--move-from", str(former)] if former else []),
+    ]
     with bank_stopped(config, bank), _copy_from_backup(config, bank, options) as copy, closing(Lifeline()) as pipe:
         command += ["--lifeline-fd", str(pipe.read_fd), *(["--backup", str(copy)] if copy else [])]
         done = subprocess.run(  # noqa: S603 - a module of this program
@@ -78,12 +108,33 @@ def _rebuild(config: ClusterConfig, bank: str, options: RecoveryOptions) -> None
         )
         if code := done.returncode:
             cause = f"exited with code {code}" if code > 0 else f"was killed by signal {-code}"
+            if former:
+                raise CommandError(
+                    f"the move of {bank} {cause}, so the bank stays on SQLite: correct any error above and repeat"
+                    " this command"
+                )
             # The operator may have to move the database away, and a running bank would write it back.
             raise KeepStopped(
                 f"the rebuild of {bank} {cause}, and the bank is stopped: correct any error above and repeat this"
                 f" command, or start the bank as it is with `cluster restart {bank}`"
             )
+        if former:
+            kept = retire_file(config.folder, bank, location)
+            options.announce(f"Moved {bank} to PostgreSQL. Its former database is kept as {kept}.")
+        elif config.banks[bank].database:  # An earlier command may have been killed within `retire_file`.
+            mark_database(config.folder, bank, location)
     wait_for_bank(config, bank, until_ready=False)
+
+
+def _require_server(config: ClusterConfig, bank: str) -> None:
+    """Find a wrong URL or password while the bank still runs. Raises `CommandError` and `DatabaseError`."""
+    running = [node.name for node in fetch_nodes(config.folder.control_socket)]
+    if config.banks[bank].database == SUPERVISED and POSTGRES not in running:
+        raise CommandError(
+            "the cluster was started without its PostgreSQL server: run `cluster down`, and then `cluster recover`"
+        )
+    with suppress(CorruptDatabase):
+        database_at(config.database(bank)).check(bank)
 
 
 @contextmanager
