@@ -390,6 +390,13 @@ def find_timeline(folder: Path, key: bytes | None) -> int:
     return 0
 
 
+def read_starts(folder: Path, timeline: int, key: bytes) -> Iterator[tuple[Path, LogPosition]]:
+    """Yield each authentic segment of a timeline with the position before it, oldest first. Raises OSError."""
+    for file in _list_segments(folder, timeline):
+        if isinstance(start := _read_start(file, key), LogPosition):
+            yield file, start
+
+
 def list_set_aside(folder: Path) -> list[Path]:
     """Return the directories into which a gateway has moved segments that it did not continue."""
     return sorted(folder.glob("set-aside-*"))

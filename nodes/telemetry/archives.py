@@ -94,8 +94,7 @@ class Archiver:
     def _tidy(self, archive: Path) -> None:
         age_ns = clock.now_us() * 1000 - archived_at_ns(archive) if clock.is_trusted else 0
         if self._retention_days and age_ns > self._retention_days * _DAY_NS:
-            for suffix in ("", _SUFFIX):
-                Path(f"{archive}{suffix}").unlink(missing_ok=True)
+            delete(archive)
         elif not self._is_closed:
             with suppress(FileNotFoundError):  # it is already compressed, or has been set aside
                 self._compress(archive)
@@ -123,6 +122,16 @@ def move(file: Path, target: Path) -> None:
     for suffix in ("", _SUFFIX):
         with suppress(FileNotFoundError):
             Path(f"{file}{suffix}").rename(f"{target}{suffix}")
+
+
+def delete(file: Path) -> int:
+    """Delete a log file or an archive, in all of its forms, and return the bytes freed. Raises OSError."""
+    size_bytes = 0
+    for path in (file, Path(f"{file}{_SUFFIX}")):
+        with suppress(FileNotFoundError):
+            size_bytes += path.lstat().st_size
+            path.unlink()
+    return size_bytes
 
 
 def list_archives(log: Path) -> list[Path]:

@@ -109,9 +109,9 @@ class AdminClient(Connection):
         request = operator_pb2.CreateSnapshotRequest(retain_state=retain_state, allow_absent=allow_absent)
         return self._call(lambda: self._operator.CreateSnapshot, request, timeout=deadlines.slow_call_s)
 
-    def record_backup(self) -> None:
+    def record_backup(self, request: operator_pb2.RecordBackupRequest) -> None:
         """Tell the gateway that a backup has been completed."""
-        self._call(lambda: self._operator.RecordBackup, operator_pb2.RecordBackupRequest())
+        self._call(lambda: self._operator.RecordBackup, request)
 
     def readmit_bank(self, bank: str, actor: str, reason: str) -> operator_pb2.ReadmitBankResponse:
         """Have the gateway accept a bank's rebuilt ledger, unless its totals differ. It is safe to repeat."""

@@ -1,11 +1,21 @@
 """The part of a full audit that verifies the commit logs, so that damage is found before a recovery needs them."""
 
+from pathlib import Path
+
 from nodes.audit.checks import AuditReport
 from nodes.audit.reconcile import Finding
 from nodes.common.hung_disk import within_timeout
 from nodes.common.location import LogLocation
 from nodes.core.records import GATEWAY
-from nodes.storage.commit_log import Fault, LogDamaged, list_timelines, read_head, read_log, recorded_positions
+from nodes.storage.commit_log import (
+    Fault,
+    LogDamaged,
+    list_timelines,
+    read_head,
+    read_log,
+    read_starts,
+    recorded_positions,
+)
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
 
@@ -54,8 +64,7 @@ def check_commit_log(location: LogLocation, key: bytes, *, is_running: bool) -> 
     warnings = []
     newest = max((position.timeline for position in positions.values()), default=0)
     for timeline in timelines:
-        items = read_log(folder, timeline, key, label="verifying the commit log")
-        damage = next((item for item in items if isinstance(item, LogDamaged)), None)
+        damage = _find_damage(folder, timeline, key)
         if damage is None or damage.fault is Fault.TORN:
             continue
         if timeline < newest:
@@ -70,3 +79,13 @@ def check_commit_log(location: LogLocation, key: bytes, *, is_running: bool) -> 
     if not (is_running or findings) and any(not end or other.is_after(end) for other in positions.values()):
         warnings.append(f"{folder} lacks the newest commits: start the gateway, which adds them")
     return findings, warnings
+
+
+def _find_damage(folder: Path, timeline: int, key: bytes) -> LogDamaged | None:
+    while True:
+        oldest = next(read_starts(folder, timeline, key), None)
+        items = read_log(folder, timeline, key, label="verifying the commit log")
+        damage = next((item for item in items if isinstance(item, LogDamaged)), None)
+        # `cluster backup --keep` may have deleted segments after they were listed.
+        if damage is None or oldest == next(read_starts(folder, timeline, key), None):
+            return damage

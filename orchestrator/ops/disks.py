@@ -37,7 +37,7 @@ def explain_misplaced_backups(config: ClusterConfig, directory: Path) -> str:
             f"{directory} is on the same disk as the databases, so one failure can destroy both: mount the"
             " backups' disk, or choose another disk with `cluster backup --into`"
         )
-    if mount_point := _find_missing_mount(folder, directory):
+    if mount_point := find_missing_mount(folder, directory):
         return (
             f"{directory} used to be on the disk at {mount_point}: mount that disk, or delete"
             f" {folder.backup_place} if you have removed the disk on purpose"
@@ -55,11 +55,12 @@ def read_backup_place(folder: ClusterFolder) -> BackupPlace | None:
 def record_backup_place(folder: ClusterFolder, directory: Path) -> None:
     """Remember the directory of a new backup. A disk that is missing stays on record until it returns."""
     with suppress(OSError):  # The backup is good even if the cluster's own disk is full.
-        mount_point = _find_missing_mount(folder, directory) or _find_mount_point(directory)
+        mount_point = find_missing_mount(folder, directory) or _find_mount_point(directory)
         atomic_write(folder.backup_place, json.dumps([str(directory), str(mount_point)]).encode())
 
 
-def _find_missing_mount(folder: ClusterFolder, directory: Path) -> Path | None:
+def find_missing_mount(folder: ClusterFolder, directory: Path) -> Path | None:
+    """Return the mount point of the disk that ``directory`` used to be on, if that disk is not mounted."""
     last = read_backup_place(folder)
     if last and last.directory == directory and _find_mount_point(directory) in last.mount_point.parents:
         return last.mount_point

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shlex
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -25,6 +26,7 @@ from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.core.records import GATEWAY
 from nodes.core.roles import Role
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
+from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError
 from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig, load_config
 from orchestrator.config.lock import LockHeld, file_lock, is_held
@@ -41,6 +43,7 @@ from orchestrator.ops.providers import declare_provider
 from orchestrator.ops.status import describe_nodes, exit_code, is_down, list_warnings, summarize
 from orchestrator.ops.users import has_served, is_running, list_users
 from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import format_size
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
 from orchestrator.pki.key_file import unsaved_keys_warning
@@ -51,6 +54,8 @@ from orchestrator.supervisor.postmaster import find_programs
 DISK_FULL = 16 * 1024**2
 """The free disk space, in bytes, below which a node may soon be unable to commit."""
 _DISK_LOW = 1024**3
+_LEFTOVERS = ("*.before-recovery-*", "before-restore-*", "*.migrated", "replaced")
+"""The names in state/ of what a recovery, or a restore or a migration of release 2.0, has replaced."""
 _EDITABLE_CLAIMS = ("preferred_username", "name", "nickname", "upn")
 _FRESH_LOGIN_EFFECTS = {
     "assumed": "the gateway cannot verify that users enter their credentials again before they grant a mandate",
@@ -94,6 +99,7 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
     checks: dict[str, Callable[[ClusterConfig], Iterator[CheckResult]]] = {
         "commit log": _check_commit_log,
         "backups": _check_backups,
+        "leftovers": _check_leftovers,
         "users": _check_users,
         "certificates": _check_certificates,
         "ports": _check_ports,
@@ -161,6 +167,25 @@ def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
             yield _from_message("backups", "warn", problem)
         else:
             yield CheckResult("backups", "ok", f"the last backup was written into {last.directory}")
+
+
+def _check_leftovers(config: ClusterConfig) -> Iterator[CheckResult]:
+    """List the files that nothing deletes automatically, because they may be the only copy of some records."""
+    paths = sorted({path for pattern in _LEFTOVERS for path in config.folder.state.glob(pattern)})
+    for log in preflight.own_commit_logs(config):
+        with suppress(OSError):  # `_check_commit_log` reports that disk.
+            paths += within_timeout(log, partial(list_set_aside, log))
+    for path in paths:
+        size_bytes = 0
+        for file in (path, *path.rglob("*")):
+            with suppress(OSError):
+                size_bytes += file.lstat().st_size if file.is_file() else 0
+        yield _describe_leftover(str(path), size_bytes, f"rm -r {shlex.quote(str(path))}")
+
+
+def _describe_leftover(name: str, size_bytes: int, command: str) -> CheckResult:
+    advice = f"once `cluster audit` passes and you have a newer backup, delete it with `{command}`"
+    return CheckResult("leftovers", "warn", f"{name} ({format_size(size_bytes)}) is no longer in use", advice)
 
 
 def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
@@ -483,6 +508,10 @@ def _check_servers(config: ClusterConfig) -> Iterator[CheckResult]:
             continue
         yield CheckResult("databases", "ok", f"{node}: {database} is reachable, and its settings are safe")
         yield from (_from_message("databases", "warn", warning) for warning in warnings)
+        with suppress(DatabaseError):  # A schema that is being dropped cannot be measured.
+            for schema, size_bytes in database.measure_replaced_schemas().items():
+                command = f"DROP SCHEMA {schema} CASCADE"
+                yield _describe_leftover(f"the schema {schema} of {database}", size_bytes, command)
 
 
 def _check_databases(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -74,3 +74,4 @@ class BackupWarning(StrEnum):
     BACKUP_NOT_SYNCED = auto()
     BACKUP_BUILT_LOCALLY = auto()
     KEYS_NOT_SAVED = auto()
+    NOT_PRUNED = auto()

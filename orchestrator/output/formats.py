@@ -29,3 +29,9 @@ def parse_duration(text: object) -> float:
     if match is None:
         raise ValueError(f"{text!r} is not a duration; write 500ms, 30s, 5m or 1h")
     return float(match[1]) * _UNIT_SECONDS[match[2]]
+
+
+def format_size(size_bytes: int) -> str:
+    """Return a size on disk, such as ``1.5 MiB``."""
+    power = 1 + (size_bytes >= 1024**2) + (size_bytes >= 1024**3)
+    return f"{size_bytes / 1024**power:,.1f} {'KMG'[power - 1]}iB"

@@ -93,7 +93,7 @@ def test_scheduled_backups_delete_only_the_oldest_that_they_have_named(cluster):
     first.rename(cluster.backups / "2001-01-01T00-00-00Z")
     (foreign := cluster.backups / "2000-01-01T00-00-00Z").mkdir()
     for name in "2002-01-01T00-00-00Z", "2003-01-01T00-00-00Z":
-        cluster.inside("backup", "--into", cluster.backups, "--keep", "2")
+        assert "in the background" in cluster.inside("backup", "--into", cluster.backups, "--keep", "2")
         max(cluster.backups.glob("2*")).rename(cluster.backups / name)
     assert sorted(path.name[:4] for path in cluster.backups.glob("2*")) == [foreign.name[:4], "2002", "2003"]
     assert named.exists()

@@ -35,7 +35,7 @@ def test_payments_that_were_made_while_the_disk_hung_reach_the_log_when_it_retur
         cluster.shell("alice", "pay bob@HDFC 11 from ICICI")
         wait_until(lambda: cluster.warnings() == {("gateway", "commit_log_hung")}, "the warning")
         assert str(disk) in cluster.run("doctor", expect=1).stdout
-        cluster.run("backup")
+        assert str(disk) in cluster.run("backup", "--keep=1").stderr
         cluster.run("down")
         assert str(disk) in cluster.run("up", expect=16).stdout
         cluster.shell("alice", "pay bob@HDFC 12 from ICICI")

@@ -31,13 +31,27 @@ DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
 @typing.final
 class RecordBackupRequest(google.protobuf.message.Message):
-    """The request message of `RecordBackup`. It has no fields."""
+    """The request message of `RecordBackup`."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    TIMELINE_FIELD_NUMBER: builtins.int
+    OLDEST_ENTRY_FIELD_NUMBER: builtins.int
+    OLDEST_TIMELINE_FIELD_NUMBER: builtins.int
+    timeline: builtins.int
+    """The timeline of the new backup, or 0 to delete nothing."""
+    oldest_entry: builtins.int
+    """The lowest number of an entry of the gateway's hash chain at which a kept backup ends."""
+    oldest_timeline: builtins.int
+    """The lowest timeline of a kept backup, or 0 if it is unknown. The logs of lower timelines are deleted."""
     def __init__(
         self,
+        *,
+        timeline: builtins.int = ...,
+        oldest_entry: builtins.int = ...,
+        oldest_timeline: builtins.int = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["oldest_entry", b"oldest_entry", "oldest_timeline", b"oldest_timeline", "timeline", b"timeline"]) -> None: ...
 
 Global___RecordBackupRequest: typing_extensions.TypeAlias = RecordBackupRequest
 

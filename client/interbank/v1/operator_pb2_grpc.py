@@ -309,7 +309,9 @@ class OperatorServiceServicer(object):
 
     def RecordBackup(self, request, context):
         """Records that a backup has been completed. The gateway writes this to its audit log, and reports the time for
-        monitoring.
+        monitoring. If the request has a `timeline`, every replica then deletes the segments of its commit log that
+        the kept backups do not need. The call fails with `FAILED_PRECONDITION` if the gateway is on another timeline,
+        or has not reached `oldest_entry` or `oldest_timeline`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -508,7 +508,9 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
 
     RecordBackup: _OperatorServiceRecordBackupType
     """Records that a backup has been completed. The gateway writes this to its audit log, and reports the time for
-    monitoring.
+    monitoring. If the request has a `timeline`, every replica then deletes the segments of its commit log that
+    the kept backups do not need. The call fails with `FAILED_PRECONDITION` if the gateway is on another timeline,
+    or has not reached `oldest_entry` or `oldest_timeline`.
     """
 
     AuthorizeOverview: _OperatorServiceAuthorizeOverviewType
@@ -730,7 +732,9 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.operator_pb2.RecordBackupResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.RecordBackupResponse]]:
         """Records that a backup has been completed. The gateway writes this to its audit log, and reports the time for
-        monitoring.
+        monitoring. If the request has a `timeline`, every replica then deletes the segments of its commit log that
+        the kept backups do not need. The call fails with `FAILED_PRECONDITION` if the gateway is on another timeline,
+        or has not reached `oldest_entry` or `oldest_timeline`.
         """
 
     @abc.abstractmethod

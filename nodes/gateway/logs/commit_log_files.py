@@ -11,7 +11,8 @@ from nodes.common.errors import ConfigError
 from nodes.common.files import replace_file
 from nodes.common.location import LogLocation
 from nodes.core.records import LogPosition
-from nodes.storage.commit_log import HeadFile, LogWriter, recorded_positions
+from nodes.storage.commit_log import HeadFile, LogWriter, find_timeline, recorded_positions
+from nodes.storage.log_retention import Horizon, delete_oldest_segment
 
 _LOCK_WAIT_S = 1.0
 """How long after a start to wait for the lock, which the previous process may still hold while it exits."""
@@ -111,6 +112,15 @@ class LogFiles:
         with self._using_writer():
             if not self._head.is_in_place:
                 self.lock(position)
+
+    def find_end(self) -> LogPosition:
+        """Return the end of the newest authentic timeline, which is timeline 0 if there is none."""
+        folder = self._location.folder
+        return LogWriter(folder, find_timeline(folder, self._key), self._key).end
+
+    def prune(self, horizon: Horizon, end: LogPosition) -> int | None:
+        """Run `delete_oldest_segment`. This needs no lock, because no writer returns to such a segment."""
+        return delete_oldest_segment(self._location.folder, self._key, horizon, end)
 
     def store_trust_record(self, name: str, content: bytes, version: int) -> None:
         """Replace the `nodes.security.trust_record` beside the log, and record its version in the head file."""

@@ -59,10 +59,13 @@ class DirectCaller:
 
 
 class ProcessCaller:
-    """Calls `LogFiles` in a child process, and replaces the child if it exits. Use it on the main thread only."""
+    """Calls `LogFiles` in a child process, and replaces the child if it exits. Use it on the main thread only.
 
-    def __init__(self, location: LogLocation, key: bytes) -> None:
-        self._location, self._key = location, key
+    With ``is_silent``, the child does not inherit standard error, whose reader would wait for a child that hangs.
+    """
+
+    def __init__(self, location: LogLocation, key: bytes, *, is_silent: bool = False) -> None:
+        self._location, self._key, self._is_silent = location, key, is_silent
         self._lock = asyncio.Lock()
         self._child: _Child | None = None
 
@@ -76,7 +79,7 @@ class ProcessCaller:
                 with suppress(ChildProcessError):
                     await self._wait(self._child)  # Its caller has timed out, or was cancelled.
             if self._child is None:
-                self._child = _Child(self._location, self._key)
+                self._child = _Child(self._location, self._key, is_silent=self._is_silent)
             self._child.begin((method.__name__, args, kwargs))
             result = await self._wait(self._child)
         if isinstance(result, OSError):
@@ -109,11 +112,12 @@ class ProcessCaller:
 class _Child:
     """One child process, and the progress of its current call."""
 
-    def __init__(self, location: LogLocation, key: bytes) -> None:
+    def __init__(self, location: LogLocation, key: bytes, *, is_silent: bool) -> None:
         self.process = subprocess.Popen(  # noqa: S603 - this module
             [sys.executable, "-P", "-m", __name__],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL if is_silent else None,
             bufsize=0,
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
         )

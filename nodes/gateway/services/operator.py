@@ -7,6 +7,7 @@ from functools import partial
 from itertools import count
 
 from google.protobuf.field_mask_pb2 import FieldMask
+from msgspec import json
 
 from interbank.deadlines import deadlines
 from interbank.names import is_user_name
@@ -52,6 +53,9 @@ from nodes.gateway.queries.views import describe_payment, describe_request_state
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.rpc.interceptors.base import current_call
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.log_retention import HORIZON_NOTE, Horizon
+from nodes.storage.registry_tables import RegistryWrites
 from nodes.telemetry.audit_log import Actor, NodeItself
 from nodes.telemetry.logs import describe
 from nodes.wire.codec import (
@@ -176,8 +180,11 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     # -- what the console does by itself, once the interceptors have checked access and recorded it
 
     async def RecordBackup(self, request: pb.RecordBackupRequest, context: Context) -> pb.RecordBackupResponse:
-        """Record that a backup has been completed, so that monitoring can report the age of the last backup."""
+        """Record that a backup has been completed, and tell all replicas how much of their commit logs to keep."""
         self._audit.record_backup(current_caller())
+        horizon = Horizon(request.timeline, request.oldest_entry, request.oldest_timeline)
+        if horizon.timeline and not await self._engine.query(lambda state: _store_horizon(state, horizon)):
+            raise FailedPrecondition("the backups do not belong to the gateway's current history")
         return pb.RecordBackupResponse()
 
     async def AuthorizeOverview(
@@ -480,3 +487,14 @@ def _bank_traces(
         if transactions := [record for record in response.transactions if record.key.payer == initiator]:
             traces.append(pb.BankTrace(bank=bank, transactions=transactions))
     return sorted(traces, key=lambda trace: trace.bank)
+
+
+async def _store_horizon(state: GatewayState, horizon: Horizon) -> bool:
+    """Store a horizon if it lies within the current history, and return whether it does."""
+    position = await state.store.tables.position()
+    is_current = horizon.oldest_timeline <= horizon.timeline == position.timeline
+    if not is_current or horizon.oldest_entry > position.head.number:
+        return False
+    notes = {HORIZON_NOTE: json.encode(horizon).decode()}
+    await state.store.commit(GatewayChanges(registry=RegistryWrites(notes=notes)))
+    return True

@@ -87,6 +87,10 @@ class PostgresDatabase(Database):
                 with suppress(CorruptDatabase):  # No replica can renew a damaged lease.
                     block_on(await_expiry(connection))
 
+    def measure_replaced_schemas(self) -> dict[str, int]:
+        with self._connect() as connection:
+            return block_on(staging.measure_replaced(connection, self._schema))
+
     def exists(self) -> bool:
         with self._connect() as connection:
             return block_on(schema.exists(connection))

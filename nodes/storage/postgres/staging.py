@@ -21,6 +21,11 @@ _HAS_OBJECTS = """
 SELECT true FROM pg_depend JOIN pg_namespace ON refclassid = 'pg_namespace'::regclass AND refobjid = oid
 WHERE nspname = current_setting('search_path') AND deptype = 'n' LIMIT 1
 """
+_MEASURE_SCHEMAS = """
+SELECT nspname::text, coalesce(sum(pg_total_relation_size(pg_class.oid)), 0)::bigint
+FROM pg_namespace LEFT JOIN pg_class ON relnamespace = pg_namespace.oid AND relkind = 'r'
+WHERE nspname ~ $1 GROUP BY nspname ORDER BY nspname
+"""
 _REVOKE_LEASE = """
 UPDATE lease SET holder = '', renewals = renewals + 1 WHERE renewals = {renewals};
 IF NOT FOUND THEN RAISE 'a replica has taken the lease: stop all replicas first'; END IF;
@@ -65,3 +70,8 @@ async def replace_schema(connection: Connection, name: str, staged: str, renewal
     swap = f"DO $$ BEGIN {revoke} {retire}; ALTER SCHEMA {staged} RENAME TO {name}; END $$"
     await connection.execute(swap, prepare=False)
     return kept
+
+
+async def measure_replaced(connection: Connection, name: str) -> dict[str, int]:
+    """Return the size in bytes of each schema that `replace_schema` has kept, by name."""
+    return {row[0]: row[1] for row in await connection.execute(_MEASURE_SCHEMAS, f"^{name}_before_[0-9]+$")}

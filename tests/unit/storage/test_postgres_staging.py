@@ -81,6 +81,7 @@ async def test_a_damaged_database_is_reported_and_is_kept_when_it_is_replaced(po
         with pytest.raises(DamagedPage, match="cluster recover"):
             database.check_pages()
     kept = (await replace(database, source, "gateway")).split()[2]
+    assert {name: size > 0 for name, size in database.measure_replaced_schemas().items()} == {kept: True}
     postgres.sql(f"DROP SCHEMA {kept} CASCADE; DROP TABLE lease", location)
     with pytest.raises(CorruptDatabase):
         database.check_pages()

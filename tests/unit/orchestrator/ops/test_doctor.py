@@ -2,7 +2,9 @@
 
 import errno
 import json
+import shlex
 import socket
+import subprocess
 from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
@@ -65,6 +67,18 @@ def run(folder, *words):
 def test_a_healthy_cluster_passes(folder):
     assert problems(folder) == []
     assert run(folder).exit_code == 0
+
+
+def test_leftovers_are_listed_with_their_sizes_and_a_command_that_deletes_them(folder):
+    names = "HDFC.db.before-recovery-1", "api.db.migrated", "before-restore-1/HDFC.db", "replaced/users.json.1"
+    for path in *map(folder.state.joinpath, names), folder.root / "commit-log/gateway/set-aside-1/1.log":
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(bytes(2048))
+    found = [result for result in run_checks(folder) if result.check == "leftovers"]
+    assert [(result.status, "2.0 KiB" in result.detail) for result in found] == [("warn", True)] * 5
+    for result in found:
+        subprocess.run(shlex.split(result.advice.split("`")[-2]), check=True)
+    assert problems(folder) == []
 
 
 def test_a_cluster_before_its_first_up_passes(tmp_path, folder):

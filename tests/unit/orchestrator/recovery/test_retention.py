@@ -13,8 +13,8 @@ from orchestrator.cli.backup import backup as backup_command
 from orchestrator.ops.doctor import run_checks
 from orchestrator.output.errors import CommandError
 from orchestrator.recovery.access import AccessChoice
-from orchestrator.recovery.backup import delete_old_backups
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
+from orchestrator.recovery.retention import delete_old_backups
 from tests.support.backups import back_up, pay, restore_backup
 from tests.support.backups import folder as folder
 from tests.support.disks import Disk

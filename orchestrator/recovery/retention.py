@@ -1,0 +1,154 @@
+"""Implements `cluster backup --keep`, which deletes old backups and the part of the commit log that they needed.
+
+Every backup that stays beside the new one, or in the cluster's own backups/, can still be rolled forward. Backups
+in other directories are unknown here. They still stand alone, but the log may no longer reach back to them.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from itertools import dropwhile
+from pathlib import Path
+
+from msgspec import Struct
+
+from nodes.common.hung_disk import within_timeout
+from nodes.core.records import GATEWAY, LogPosition
+from nodes.gateway.logs.commit_log_files import LogFiles
+from nodes.gateway.logs.commit_log_process import ProcessCaller
+from nodes.storage.commit_log import list_timelines
+from nodes.storage.log_retention import Horizon
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.ops.disks import find_missing_mount
+from orchestrator.ops.users import is_running
+from orchestrator.output.errors import CommandError
+from orchestrator.output.formats import format_size, pluralize
+from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
+from orchestrator.recovery.destination import discard
+from orchestrator.recovery.manifest import Problem, find_backups, open_backup
+from orchestrator.supervisor.preflight import own_commit_logs
+
+_NAME_PATTERN = "????-??-??T??-??-??Z"
+_POSSIBLY_NEEDED = Problem.DAMAGED, Problem.WRONG_KEY, Problem.NEWER_RELEASE
+_Logs = Mapping[Path, tuple[ProcessCaller, LogPosition]]
+"""The process that accesses each log, and the log's end, by directory."""
+
+
+class Pruned(Struct):
+    """What was deleted on this host. ``problems`` says why something else was not."""
+
+    backups: list[Path] = []
+    segments: int = 0
+    segment_bytes: int = 0
+    horizon: Horizon | None = None
+    oldest: Path | None = None
+    """The backup that determines ``horizon``."""
+    problems: list[str] = []
+
+    def describe(self) -> list[str]:
+        """Return the lines of the command's output, without the problems."""
+        lines = [f"Deleted the backup {path}." for path in self.backups]
+        if self.segments:
+            size = format_size(self.segment_bytes)
+            lines.append(f"Deleted {pluralize(self.segments, 'segment')} of the commit log ({size}).")
+        if self.oldest:
+            lines.append(f"The commit log is kept from the backup {self.oldest} on.")
+        return lines
+
+
+def prune(config: ClusterConfig, new: Path, keep: int) -> Pruned:
+    """Run `delete_old_backups`, and then delete the segments on this host that the other backups do not need.
+
+    Raises `CommandError` if a backup cannot be deleted. A log that fails or hangs is only listed as a problem.
+    """
+    if not new.exists():  # A concurrent command has taken a later backup, and does the rest.
+        return Pruned()
+    try:
+        return asyncio.run(_prune(config, new, keep))
+    except OSError as error:
+        raise CommandError(
+            f"the backup {new} is complete, but the old backups cannot be deleted ({error}): check that directory"
+        ) from error
+
+
+def delete_old_backups(folder: ClusterFolder, new: Path, keep: int) -> list[Path]:
+    """Keep the backup ``new`` and the ``keep - 1`` backups before it, and delete and return the earlier ones.
+
+    Only authenticated backups of this cluster that are in the same directory under their default name are counted
+    or deleted, except for those with a `Backup.keep_marker`. A backup that is later in the history than ``new``
+    always stays, so two concurrent commands cannot delete each other's backups. Raises OSError.
+    """
+    new = new.resolve()
+    backups, _ = find_backups(new.parent, require_backup_key(folder), folder.read_cluster_id())
+    paths = [backup.path for backup in backups if not backup.keep_marker.exists()]
+    own = [path for path in paths if path.parent == new.parent and path.match(_NAME_PATTERN)]
+    expired = list(dropwhile(lambda path: path != new, own))[keep:]
+    for path in expired:
+        with suppress(FileNotFoundError):  # A concurrent command has deleted it.
+            discard(path)
+    return expired
+
+
+async def _prune(config: ClusterConfig, new: Path, keep: int) -> Pruned:
+    folder, pruned = config.folder, Pruned()
+    timeline = open_backup(new, require_backup_key(folder)).manifest.timeline
+    with ExitStack() as stack:
+        logs = {} if config.deployment else await _open_logs(config, stack, pruned)
+        logged = max((end.timeline for _, end in logs.values()), default=0)
+        # A running gateway has begun its timeline, even if its log cannot be read from here.
+        if timeline > logged and (logged or not is_running(config)):
+            pruned.problems.append(
+                "nothing was deleted, because this backup's timeline was not found in the commit log, so"
+                " `cluster recover` may still need the older backups: take a backup while the cluster is up"
+            )
+            return pruned
+        pruned.backups = delete_old_backups(folder, new, keep)
+        _find_horizon(folder, new.parent, timeline, pruned)
+        for path in logs.keys() & own_commit_logs(config) if logs else ():
+            files, end = logs[path]
+            try:
+                while (
+                    pruned.horizon and (size := await files.call(LogFiles.prune, pruned.horizon, end)) is not None
+                ):
+                    pruned.segments += 1
+                    pruned.segment_bytes += size
+            except OSError as error:
+                pruned.problems.append(_explain(path, error))
+    return pruned
+
+
+async def _open_logs(config: ClusterConfig, stack: ExitStack, pruned: Pruned) -> _Logs:
+    """Start a child process for each log, because this process could not exit if it wrote to a hung disk."""
+    logs, key = {}, read_hmac_key(config.folder, config.folder.commit_log_key)
+    for location in config.commit_logs():
+        try:
+            if key and within_timeout(location.folder, partial(list_timelines, location.folder)):
+                files = stack.enter_context(closing(ProcessCaller(location, key, is_silent=True)))
+                logs[location.folder] = files, await files.call(LogFiles.find_end)
+        except OSError as error:
+            pruned.problems.append(_explain(location.folder, error))
+    return logs
+
+
+def _find_horizon(folder: ClusterFolder, parent: Path, timeline: int, pruned: Pruned) -> None:
+    """Set the horizon of ``pruned``, unless a backup may exist whose position is unknown."""
+    kept, doubts = [], []
+    for directory in {parent.resolve(), folder.backups.resolve()}:
+        backups, errors = find_backups(directory, require_backup_key(folder), folder.read_cluster_id())
+        kept += reversed(backups)
+        doubts += [f"{each.cause}: move that backup away" for each in errors if each.problem in _POSSIBLY_NEEDED]
+    if mount_point := find_missing_mount(folder, parent):
+        doubts.append(f"the earlier backups are on the disk at {mount_point}: mount that disk")
+    if doubts:
+        pruned.problems.append(f"no segment of the commit log was deleted, because {doubts[0]}")
+    elif kept and timeline:
+        oldest = min(kept, key=lambda backup: backup.manifest.heads[GATEWAY].number)
+        oldest_timeline = min(backup.manifest.timeline for backup in kept)
+        pruned.horizon = Horizon(timeline, oldest.manifest.heads[GATEWAY].number, oldest_timeline)
+        pruned.oldest = oldest.path
+
+
+def _explain(log: Path, error: OSError) -> str:
+    return f"the old segments in {log} cannot be deleted ({error.strerror or error}): check that disk"
