@@ -76,19 +76,6 @@ def add_key(keys: Sequence[ApiKey], new: ApiKey) -> tuple[ApiKey, ...] | None:
     return (*(key for key in keys if key not in dropped), new)
 
 
-def keep_revocations(keys: Sequence[ApiKey], others: Sequence[ApiKey]) -> tuple[ApiKey, ...]:
-    """Return ``keys``, updated with every revocation in ``others``, which come from another record of the user.
-
-    An unrevoked key that appears only in ``others`` is left out, because it may have been revoked and then dropped
-    from ``keys``.
-    """
-    merged = {key.digest: key for key in keys}
-    for other in others:
-        if other.revoked_at_us and not (other.digest in merged and merged[other.digest].revoked_at_us):
-            merged[other.digest] = other
-    return tuple(merged.values())
-
-
 def describe_keys(old: Sequence[ApiKey], new: Sequence[ApiKey]) -> list[str]:
     """Return a human-readable description of each key that was created or revoked between ``old`` and ``new``."""
     return [f"API key {key.id} {'revoked' if key.revoked_at_us else 'created'}" for key in new if key not in old]

@@ -62,21 +62,6 @@ def digest_transaction(transaction: Transaction) -> bytes:
     return sha256(b"transaction " + json.encode(replace(without_start(transaction), expires_at_us=0))).digest()
 
 
-def keep_removals(
-    passkeys: Sequence[Passkey], others: Sequence[Passkey], others_at_us: int
-) -> tuple[Passkey, ...]:
-    """Return ``passkeys``, without any passkey that may have been removed in another record of the same user.
-
-    ``others`` lists the passkeys in that other record, which were last changed at ``others_at_us``. If a passkey
-    was created before that time and is not in ``others``, it was either removed or never known there. A removal
-    leaves no trace, so the passkey is dropped in both cases.
-    """
-    other_ids = {passkey.id for passkey in others}
-    return tuple(
-        passkey for passkey in passkeys if passkey.id in other_ids or passkey.created_at_us >= others_at_us
-    )
-
-
 def describe_passkeys(old: Sequence[Passkey], new: Sequence[Passkey]) -> list[str]:
     """Return a human-readable description of each passkey that was added, renamed or removed."""
     old_ids, new_ids = ({passkey.id for passkey in passkeys} for passkeys in (old, new))

@@ -30,10 +30,10 @@ from msgspec.structs import replace
 
 from interbank.money import format_amount
 from nodes.core.activation import Activation
-from nodes.core.api_keys import ApiKey, KeyStatus, describe_keys, keep_revocations
+from nodes.core.api_keys import ApiKey, KeyStatus, describe_keys
 from nodes.core.limits import UserLimits
 from nodes.core.models import Record
-from nodes.core.passkeys import Passkey, describe_passkeys, keep_removals
+from nodes.core.passkeys import Passkey, describe_passkeys
 from nodes.core.providers import DEFAULT_CLAIM, STAFF, Provider
 from nodes.core.roles import Role
 
@@ -651,42 +651,6 @@ def stamp(old: User | None, new: User, actor: str, now_us: int) -> User:
     if new.activation == old.activation and changed.keys() & {"credential_digest", "passkeys", "is_disabled"}:
         new = replace(new, activation=None)
     return replace(new, changed_at_us=at_us, changed_by=actor, set_at_us={**new.set_at_us, **changed})
-
-
-def reconcile(one: User, other: User) -> User:
-    """Merge two different records of one user, from a restored database and a log, or from two logs.
-
-    The newer record is not necessarily correct, because a gateway may have started without its database and
-    recreated the user from users.json. Each field is therefore taken from the record in which it changed last. An
-    API key that is revoked in either record stays revoked, and a passkey that was removed in either record stays
-    removed.
-    """
-    older, newer = sorted((one, other), key=lambda user: (bool(user.set_at_us), user.changed_at_us))
-    if older.enrolled_by != newer.enrolled_by:
-        # These are two different users. The second was given the name while the gateway had lost its record of the
-        # first. Keep the first user, who owns the name's history and accounts.
-        return min(one, other, key=lambda user: user.changed_at_us)
-    later = {name: at_us for name, at_us in older.set_at_us.items() if at_us > newer.set_at_us.get(name, 0)}
-    fields = {name: getattr(older, name) for name in (*ACCESS_FIELDS, "credential_digest") if name in later}
-    last, earlier = (older, newer) if "api_keys" in later else (newer, older)
-    fields["api_keys"] = keep_revocations(last.api_keys, earlier.api_keys)
-    last, earlier = (older, newer) if "passkeys" in later else (newer, older)
-    fields["passkeys"] = keep_removals(last.passkeys, earlier.passkeys, earlier.set_at_us.get("passkeys", 0))
-    accounts = (*newer.accounts, *(account for account in older.accounts if not newer.account_at(account.bank)))
-    user = replace(newer, **fields, accounts=accounts, set_at_us={**newer.set_at_us, **later})
-    for lesser, promoted in ((one, other), (other, one)):
-        if _is_promotion(lesser.role, user.role):  # A credential of the lesser role must not gain the new role.
-            user = replace(
-                user,
-                password_digest=user.password_digest if user.password_digest == promoted.password_digest else "",
-                passkeys=tuple(passkey for passkey in user.passkeys if passkey in promoted.passkeys),
-                identity=user.identity if user.identity == promoted.identity else None,
-            )
-    # The identity, the passkeys and the password may have come from different records, as may the role and the
-    # merchant. Remove any combination that is not allowed.
-    user = user if is_same_login(last.identity, user.identity) else replace(user, passkeys=())
-    user = replace(user, password_digest="") if user.identity or user.passkeys else user
-    return user if user.role == Role.CUSTOMER else replace(user, merchant=None)
 
 
 def declare_as(user: User, declared: Declaration | None) -> User:

@@ -7,22 +7,22 @@ Each commit log directory belongs to one process, and contains these files:
     head                        the position of the database, which the log should have reached
     set-aside-<time>/           segments that the gateway could not authenticate, and therefore did not continue
 
-A *timeline* is one line of history. A restore starts a new timeline, and so does a recovery that is not exact. The
-log of a new timeline starts again from the first entry of the hash chain, so that records from an abandoned
-timeline are never replayed.
+A *timeline* is one line of history. A recovery starts a new timeline if the old one may have continued elsewhere,
+or if it goes back in time. The log of a new timeline starts again from the first entry of the hash chain, so that
+records from an abandoned timeline are never replayed.
 
 A segment is a sequence of frames, each of which consists of a length, a CRC-32, a MessagePack value and a *tag*.
 The first frame is a `_Header`, and every other frame is a `Commit`. The tag is an HMAC of the timeline, the
 previous tag and the value, and a header names the last tag of the previous segment. Without the key, a frame can
 therefore not be added, removed or moved. The CRC distinguishes damage from a wrong key, and still detects damage
-when the key is lost. The frames of release 1.2 have no tag.
+when the key is lost.
 
 Wherever a ``key`` may be None, None means that the files are read without authentication.
 
 The *head file* reveals a log that has been truncated or has fallen behind the database. It is overwritten in
 place, which works even on a full disk. The gateway keeps a second head file next to its audit log, in case the
-whole commit log directory fails. An HMAC cannot show that a file is the newest version, so a head file also
-records its own inode number and change time, which a copy cannot keep.
+whole commit log directory fails.
+A head file can show that a log is incomplete, but never that it is complete.
 
 Source: PostgreSQL manual, Continuous Archiving and Point-in-Time Recovery (segments and timelines).
 """
@@ -47,7 +47,7 @@ from msgspec.structs import replace
 from nodes.common.errors import ConfigError
 from nodes.common.files import open_regular
 from nodes.common.location import LogLocation
-from nodes.common.platform import boot_id, fsync, fsync_directory
+from nodes.common.platform import fsync, fsync_directory
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
 from nodes.core.models import Decision
@@ -68,10 +68,6 @@ _FRAME_BYTES_MAX = 1024 * 1024 * 1024
 _HEAD_BYTES = 512
 _HEAD_TEXT_BYTES = _HEAD_BYTES - 2 * _TAG_BYTES
 _HEAD_ATTEMPTS = 3
-_HEAD_WRITE_NS = 10_000_000
-"""How much later than the time that a head file records its change time may be."""
-_TIMESTAMP_RESOLUTION_NS = 2_000_000_000
-"""How much earlier the change time may be, because file systems round it down."""
 _SEGMENT_NAME = re.compile(r"([0-9]{1,18})\.log")
 
 
@@ -93,7 +89,7 @@ class _Header(Struct):
     version: int
     start: LogPosition
     crc: int
-    tag: bytes = b""
+    tag: bytes
 
 
 _encode, _decode_commit = msgpack.Encoder().encode, msgpack.Decoder(Commit).decode
@@ -125,42 +121,23 @@ def _sign_head(key: bytes, text: bytes) -> bytes:
 # -- head files -----------------------------------------------------------------
 
 
-class _HeadRecord(Struct):
-    position: LogPosition
-    boot_id: str
-    inode: int = 0
-    written_at_ns: int = 0
-    trust_version: int = 0
-
-
 class Head(Struct, frozen=True):
-    """What a head file shows. ``boot_id`` shows whether the machine has restarted since it was written."""
+    """The contents of a head file."""
 
     position: LogPosition
-    boot_id: str
-    is_original: bool
-    """Whether this is the very file that the gateway wrote, and nothing else has changed it since."""
     trust_version: int = 0
     """The version of the gateway's `nodes.security.trust_record`, or 0 if it is unknown."""
 
 
 def read_head(path: Path, key: bytes | None) -> Head | None:
     """Return what a head file shows, or None if the file is missing, unreadable or not authentic."""
-    head = None
     for _ in range(_HEAD_ATTEMPTS):  # A running gateway may be overwriting the file.
         with suppress(OSError, DecodeError, UnicodeError), open(path, "rb", opener=open_regular) as file:
-            status, data = os.fstat(file.fileno()), file.read(_HEAD_BYTES)
+            data = file.read(_HEAD_BYTES)
             text = data[:_HEAD_TEXT_BYTES]
             if key is None or (key and hmac.compare_digest(data, _sign_head(key, text))):
-                record = json.decode(text, type=_HeadRecord)
-                is_on_time = (
-                    -_TIMESTAMP_RESOLUTION_NS <= status.st_ctime_ns - record.written_at_ns <= _HEAD_WRITE_NS
-                )
-                is_original = is_on_time and status.st_ino == record.inode
-                head = Head(record.position, record.boot_id, is_original, record.trust_version)
-                if head.is_original:
-                    break
-    return head
+                return json.decode(text, type=Head)
+    return None
 
 
 def read_heads(location: LogLocation, key: bytes | None) -> dict[Path, Head]:
@@ -174,9 +151,7 @@ class HeadFile:
     def __init__(self, path: Path, key: bytes) -> None:
         self._path = path
         self._key = key
-        self._inode = 0
         self._descriptor: int | None = None
-        self._boot_id = boot_id()
         self.trust_version = 0
         """The `Head.trust_version` to write. Unless it is set, the file keeps its value."""
 
@@ -190,11 +165,8 @@ class HeadFile:
 
         Raises `ConfigError` if another gateway has locked the file, and OSError if it cannot be opened.
         """
-        if self._descriptor is not None:
-            if _is_at(self._descriptor, self._path):
-                return False
-            with suppress(OSError):  # If its directory is moved back later, the file must not confirm an old end.
-                os.ftruncate(self._descriptor, 0)
+        if self.is_in_place:
+            return False
         self.close()
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._descriptor = open_regular(self._path, os.O_WRONLY | os.O_CREAT)
@@ -216,27 +188,17 @@ class HeadFile:
                 self.close()
                 raise
         fsync_directory(self._path.parent)
-        status = os.fstat(self._descriptor)
-        self._inode = status.st_ino
         if not self.trust_version and (head := read_head(self._path, self._key)):
             self.trust_version = head.trust_version
-        return not status.st_size
+        return not os.fstat(self._descriptor).st_size
 
     def write(self, position: LogPosition, *, sync: bool) -> None:
         """Overwrite the file, if it is open. Raises OSError."""
         if self._descriptor is None:
             return
-        for _ in range(_HEAD_ATTEMPTS):  # After a delayed write, the file would look like a copy.
-            record = _HeadRecord(position, self._boot_id, self._inode, time.time_ns(), self.trust_version)
-            os.pwrite(self._descriptor, _sign_head(self._key, json.encode(record).ljust(_HEAD_TEXT_BYTES)), 0)
-            if time.time_ns() - record.written_at_ns <= _HEAD_WRITE_NS:
-                break
+        text = json.encode(Head(position, self.trust_version)).ljust(_HEAD_TEXT_BYTES)
+        os.pwrite(self._descriptor, _sign_head(self._key, text), 0)
         if sync:
-            self.sync()
-
-    def sync(self) -> None:
-        """Make the file survive a power failure, if it is open. Raises OSError."""
-        if self._descriptor is not None:
             fsync(self._descriptor)
 
     def close(self) -> None:
@@ -257,8 +219,6 @@ class Fault(Enum):
     """The reasons why a commit log, or the rest of one, cannot be used."""
 
     WRONG_KEY = auto()
-    UNAUTHENTICATED = auto()
-    """The segment has the format of release 1.2."""
     DAMAGED = auto()
     """A record is damaged or forged."""
     GAP = auto()
@@ -273,9 +233,9 @@ class Fault(Enum):
 class LogDamaged(Exception):
     """A part of a commit log cannot be trusted."""
 
-    def __init__(self, message: str, fault: Fault = Fault.DAMAGED) -> None:
+    def __init__(self, message: str, fault: Fault = Fault.DAMAGED, *, is_in_current_segment: bool = False) -> None:
         super().__init__(message)
-        self.fault = fault
+        self.fault, self.is_in_current_segment = fault, is_in_current_segment
 
 
 class _SegmentReader:
@@ -291,14 +251,9 @@ class _SegmentReader:
         if (frame := self._read_frame()) is None:
             raise self._torn()
         payload, is_intact = frame
-        untagged = _decode_header(payload)
-        data, tag = (payload, b"") if untagged else (payload[:-_TAG_BYTES], payload[-_TAG_BYTES:])
+        data, tag = payload[:-_TAG_BYTES], payload[-_TAG_BYTES:]
         if not is_intact or not (header := _decode_header(data)) or header.start.timeline != self._timeline:
             raise LogDamaged(f"{name} has a damaged or forged header")
-        if key is not None and untagged:
-            raise LogDamaged(
-                f"{name} has no HMAC, so it was written by release 1.2 or forged", Fault.UNAUTHENTICATED
-            )
         if not self._is_authentic(b"", data, tag):
             raise LogDamaged(
                 f"{name} was written with another key, so the key is wrong, or the file belongs to another"
@@ -314,7 +269,7 @@ class _SegmentReader:
         previous_tag = self.link[1]
         while frame := self._read_frame():
             payload, is_intact = frame
-            data, tag = (payload[:-_TAG_BYTES], payload[-_TAG_BYTES:]) if previous_tag else (payload, b"")
+            data, tag = payload[:-_TAG_BYTES], payload[-_TAG_BYTES:]
             if is_intact and self._is_authentic(previous_tag, data, tag):
                 self.link, self.offset = (self._crc, tag), self._read_bytes
                 yield data
@@ -334,7 +289,7 @@ class _SegmentReader:
         if len(prefix) < _FRAME.size:
             raise self._torn()
         size, crc = _FRAME.unpack(prefix)
-        if not _TAG_BYTES * (self._key is not None) < size <= _FRAME_BYTES_MAX:
+        if not _TAG_BYTES < size <= _FRAME_BYTES_MAX:
             raise self._damaged(self._read_bytes)
         if len(payload := self._stream.read(size)) < size:
             # A flipped bit in the length also points past the end, but then the whole frame is present.
@@ -347,7 +302,10 @@ class _SegmentReader:
         return payload, is_intact
 
     def _damaged(self, offset: int) -> LogDamaged:
-        return LogDamaged(f"{self._name} has a damaged or forged record at byte {offset:,}")
+        return LogDamaged(
+            f"{self._name} has a damaged or forged record at byte {offset:,}",
+            is_in_current_segment=bool(_SEGMENT_NAME.fullmatch(self._name.name)),
+        )
 
     def _torn(self) -> LogDamaged:
         fault = Fault.TORN if _SEGMENT_NAME.fullmatch(self._name.name) else Fault.DAMAGED
@@ -407,8 +365,8 @@ def recorded_positions(
 ) -> tuple[dict[Path, LogPosition], bool]:
     """Return the positions that a log and its head files record, and whether those positions are authenticated.
 
-    Files that cannot be authenticated count only if no file can, as on the first start after an upgrade or with a
-    new key. ``end`` is the position of an open `LogWriter`, which saves reading its segment.
+    Files that cannot be authenticated count only if no file can, as on the first start with a new key.
+    ``end`` is the position of an open `LogWriter`, which saves reading its segment.
     """
     for tried in (key, None):
         known = {path: head.position for path, head in read_heads(location, tried).items()}
@@ -574,7 +532,7 @@ class LogWriter:
         unwanted = own[own.index(self._continued) + 1 :] if self._continued in own else own
         for timeline in list_timelines(folder):
             for file in _list_segments(folder, timeline):
-                if _read_start(file, self._key) in (Fault.WRONG_KEY, Fault.UNAUTHENTICATED):
+                if _read_start(file, self._key) is Fault.WRONG_KEY:
                     unwanted.append(file)
         target = folder / f"set-aside-{time.time_ns()}"
         for file in unwanted:

@@ -74,7 +74,7 @@ def rotate(*, output: str, folder: ClusterFolder) -> None:
     from orchestrator.config.cluster_yaml import delivery_hint, export_hint, load_config
     from orchestrator.pki.hmac_keys import write_hmac_key
     from orchestrator.proxy.addresses import GATEWAY
-    from orchestrator.recovery.restore import stopped
+    from orchestrator.recovery.recover import stopped
     from orchestrator.supervisor.preflight import explain_missing_databases
 
     config = load_config(folder.config)

@@ -78,13 +78,18 @@ class LogFilter:
 
 
 def parse_since(text: str, now: datetime | None = None) -> str:
-    """Convert an age (``90s``, ``5m``, ``2h``, ``1d``) or an RFC 3339 time to a log time. Raises ValueError."""
+    """Return the result of `parse_time` as a log time."""
+    return format_time(parse_time(text, now).timestamp())
+
+
+def parse_time(text: str, now: datetime | None = None) -> datetime:
+    """Convert an age (``90s``, ``5m``, ``2h``, ``1d``) or an RFC 3339 time to a UTC time. Raises ValueError."""
     if match := re.fullmatch(r"(\d{1,9})([smhd])", text):
         age_s = int(match[1]) * _UNIT_SECONDS[match[2]]
-        return format_time(max(0.0, (now or datetime.now(UTC)).timestamp() - age_s))
+        return datetime.fromtimestamp(max(0.0, (now or datetime.now(UTC)).timestamp() - age_s), UTC)
     try:
         at = datetime.fromisoformat(text)
-        return format_time((at if at.tzinfo else from_local(at)).timestamp())
+        return (at if at.tzinfo else from_local(at)).astimezone(UTC)
     except (ValueError, OverflowError):
         raise ValueError(
             f"{text!r} is not a time; use an age such as 90s, 5m, 2h or 1d, or a timestamp such as"

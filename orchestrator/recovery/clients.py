@@ -10,10 +10,13 @@ from contextlib import ExitStack, aclosing, contextmanager
 from pathlib import Path
 
 from interbank import Outbox, OutboxError
+from nodes.core.validation import format_payment_id
 from nodes.storage import SqliteDatabase
+from nodes.storage.copy import pages
 from nodes.storage.errors import CorruptDatabase
 from nodes.storage.interface import API, Database
 from nodes.storage.webhooks import WebhookStore, copy_webhooks
+from orchestrator.ops.audit import read_receipts
 from orchestrator.recovery.copies import extracted, name_copy
 from orchestrator.recovery.manifest import OUTBOX, Backup, BackupError
 from orchestrator.recovery.roll_forward import RecoveryOrder
@@ -77,6 +80,24 @@ def recover_outbox(path: Path, backups: Sequence[Backup], order: RecoveryOrder) 
             outbox.copy_to(staged.path, without=waiting)
             step.previous = None if order.dry_run else database.replace_with(staged)
     return step
+
+
+async def forget_dropped(path: Path, gateway: Database) -> None:
+    """Remove the outcomes that the gateway no longer has from the shell's outbox, or every audit would fail."""
+    database = SqliteDatabase(path)
+    try:
+        receipts = [receipt.key for receipt in read_receipts(path) if receipt.outcome] if database.exists() else []
+    except OutboxError:
+        return
+    dropped: list[tuple[str, str]] = []
+    async with await gateway.open_gateway() as store:
+        for keys in pages(receipts):
+            unknown = set(keys).difference(await store.load_decisions(keys))
+            dropped += [(user, format_payment_id(payment_id)) for payment_id, user in unknown]
+    if dropped:
+        with database.staging() as staged:
+            Outbox(path).copy_to(staged.path, without=dropped)
+            database.replace_with(staged)
 
 
 @contextmanager

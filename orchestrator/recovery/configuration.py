@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodes.security.trust_record import TrustRecord
-from nodes.storage import database_at
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import ClusterFolder, is_unedited_template
 from orchestrator.config.users import read_users
@@ -69,7 +68,6 @@ def fill_directory(
     *,
     unauthenticated: bool = False,
     into: ClusterFolder | None = None,
-    keeps_databases: bool = False,
 ) -> Filled:
     """Give ``folder`` the configuration and the keys that it lacks. The caller holds the cluster's lock.
 
@@ -77,12 +75,10 @@ def fill_directory(
     unless it contains databases, the backup's users file and cluster.yaml. A cluster.yaml that the operator has
     provided is kept. The marker ``folder.restoring`` then blocks `cluster up` until the caller deletes it.
 
-    - ``unauthenticated`` allows new keys in place of lost ones, and the keys in a backup of release 1.2.
+    - ``unauthenticated`` allows new keys in place of lost ones.
     - ``into`` receives the files instead of ``folder``, which then does not change.
-    - ``keeps_databases`` accepts PostgreSQL servers that still contain data.
 
-    Raises `CommandError`, `ConfigError` or `DatabaseError` before anything is replaced. An interrupted call can be
-    repeated.
+    Raises `CommandError` or `ConfigError` before anything is replaced. An interrupted call can be repeated.
     """
     target = into or folder
     if folder.ca_certificate.exists():
@@ -103,8 +99,6 @@ def fill_directory(
         notes = list(_stage_settings(folder, source, staged, is_new=is_new))
         config = load_config(staged.config)
         notes += _stage_keys(folder, source, config, keys, unauthenticated=unauthenticated)
-        if is_new and not (into or keeps_databases):
-            _require_empty_servers(config, folder)
         atomic_write(target.restoring, _WITH_CONFIGURATION if is_new and backup else b"")
         notes += _install(_read(staged, staged.root), target)
     finally:
@@ -168,9 +162,6 @@ def _stage_keys(
     cluster_id = backup.read_cluster_id() or keys.cluster_id
     if keys.cluster_id not in ("", cluster_id):
         raise CommandError("the keys and the backup belong to different clusters: specify a matching pair")
-    if not saved and unauthenticated and backup.key("operator").exists():  # as until release 1.2
-        saved = _read(backup, backup.certs)
-        yield "The keys come from the backup. If others can read or change it, run `cluster certs rotate --ca`."
     _write(staged, {name: saved[name] for name in saved if name.is_relative_to(RELATIVE.certs) and is_saved(name)})
     if cluster_id:
         atomic_write(staged.cluster_id, f"{cluster_id}\n".encode())
@@ -189,21 +180,6 @@ def _stage_keys(
     yield f"If you revoked a certificate or replaced the CA after {known_until}, repeat that before `cluster up`."
     records.append(TrustRecord([], known_revocations(folder)))
     yield from update_certificates(config, backup, records, unauthenticated=unauthenticated)
-
-
-def _require_empty_servers(config: ClusterConfig, folder: ClusterFolder) -> None:
-    """Prevent a restore in a new directory from overwriting the databases of the original cluster."""
-    for node in (name for name, settings in config.stores.items() if settings.database not in ("", SUPERVISED)):
-        password = config.stores[node].password_file
-        is_provided = password and (folder.root / password).exists()
-        database = database_at(config.database(node, folder if is_provided else None))
-        database.check(node)
-        if database.exists():
-            raise CommandError(
-                f"{database} still contains the data of {node}, which may be newer than the backup: run `cluster"
-                f" recover` to keep that data, or copy the backup's {folder.config_name} into {folder.root} and"
-                " specify an empty database in the copy"
-            )
 
 
 def _install(files: Files, target: ClusterFolder) -> Iterator[str]:

@@ -13,11 +13,14 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import replace
 
 from nodes.audit.checkpoint import AuditCheckpoint
-from nodes.core.hash_chain import genesis_head
+from nodes.core.hash_chain import ChainPage, genesis_head
+from nodes.core.ledger import LedgerChanges
 from nodes.core.records import GATEWAY
 from nodes.core.replay import RecoveryError
 from nodes.storage import SqliteDatabase
 from nodes.storage.copy import copy_node, read_node
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import RECENT_COMMIT, UNCHAINED
 from nodes.storage.interface import Database
 from orchestrator.recovery.manifest import Backup
 
@@ -55,6 +58,21 @@ async def stage_copy(copy: Copy, node: str, staged: Database, time_zone: tzinfo)
         with extracted(copy, node) as source:
             if error := await _copy_records(source, node, staged, time_zone):
                 raise UnusableBackup(f"the database of {node} in {copy.path} is damaged: {error}")
+
+
+async def stage_move(source: Database, node: str, staged: Database, time_zone: tzinfo) -> None:
+    """Copy a current database together with what other copies omit, such as sessions and a bank's outbox."""
+    await stage_copy(source, node, staged, time_zone)
+    if node != GATEWAY:
+        async with await source.open_bank(node) as ledger, await staged.open_bank(node) as copy:
+            changes = LedgerChanges(outbox=await ledger.outbox(), proof=await ledger.gateway_proof())
+            await copy.commit(changes, ChainPage())
+        return
+    async with await source.open_gateway() as old, await staged.open_gateway() as new:
+        async for change in old.tables.snapshot([*UNCHAINED, RECENT_COMMIT]):
+            await new.commit(GatewayChanges(rows=[change]))
+        for bank, address in (await old.banks()).items():
+            await new.save_bank(bank, address)
 
 
 @contextmanager

@@ -1,84 +1,48 @@
 """Rolls a copy of the gateway's database forward from its commit log and, if the log ends early, from the ledgers.
 
 `choose_start` picks the copy that reaches furthest together with a log, `replay_history` replays that log, and
-`complete_history` records the recovery. It is *exact* if the head files confirm the log's end, and no bank
-shows any later history. If it is not exact, three more things happen:
+`complete_history` adds what the ledgers prove (`orchestrator.recovery.rescue`), and records the recovery.
 
-    - The missing payments and settlements are inferred from the banks' ledgers (`orchestrator.recovery.rules`).
-    - The operator decides what to do about access that may have been revoked (`orchestrator.recovery.access`).
-    - All sessions are deleted, and a new timeline begins.
-
-A commit log never overrules a bank's ledger. If the log's end is confirmed and no bank proves otherwise, the
-operator must either remove or vouch for a ledger that claims a later history.
+Nothing can prove that a log is complete. A recovery therefore reports when its history ends, and any *loss*, which
+is evidence that more once existed. A bank can write anything into its ledger, so its later postings are believed
+only if such evidence is authentic, or if there is no log to compare them with.
 """
 
-import pickle
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Mapping, Sequence
 from datetime import UTC, tzinfo
-from itertools import chain
-from typing import Any
 
-from msgspec import Struct, msgpack
-from msgspec.structs import replace
+from msgspec import Struct
 
 from nodes.audit.checkpoint import AuditCheckpoint
-from nodes.audit.checks import check_journal
-from nodes.audit.reconcile import summarize_findings
-from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
-from nodes.core.ledger import Entry, Hold
-from nodes.core.models import Decision, Outcome
+from nodes.core.models import Outcome
 from nodes.core.records import (
     GATEWAY,
-    RECORDS_LOST,
-    BankRecords,
     LogPosition,
     Recovery,
     encode_checkpoints,
 )
-from nodes.core.registry import DeclaredUser
-from nodes.core.replay import RecoveryError
-from nodes.core.settlement import Window, Windows
-from nodes.core.validation import ProtocolError, format_payment_id
-from nodes.gateway.banks.handshake import check_gateway_checkpoint
-from nodes.gateway.batch import cancelled_debts
-from nodes.storage import Grouping
+from nodes.core.validation import format_payment_id
 from nodes.storage.commit_log import Fault
-from nodes.storage.copy import current_totals, pages
-from nodes.storage.errors import NotInChain
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Database, GatewayStore
-from nodes.storage.registry_tables import USERS_NOTE, RegistryWrites
-from nodes.wire.validation import validate_ledger_records
-from orchestrator.recovery.access import (
-    AccessChoice,
-    UncertainAccess,
-    outdate_users_file,
-    prepare_new_timeline,
-    review_uncertain_access,
-    was_users_file_applied_after,
-)
-from orchestrator.recovery.copies import AlteredDatabase, Copy
+from orchestrator.recovery.access import end_sessions
+from orchestrator.recovery.copies import Copy
 from orchestrator.recovery.manifest import Backup
 from orchestrator.recovery.replay import (
     Heads,
     TrustedLog,
-    describe_position,
     next_timeline,
     raise_epoch,
     replay_log,
 )
-from orchestrator.recovery.rules import (
-    RebuiltRecords,
-    rebuild_decisions,
-    recover_windows,
-    settle_again,
-    trace_journals,
-)
+from orchestrator.recovery.rescue import BuildTrial, Rescue
 from orchestrator.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
+
+WENT_BACK_NOTE = "went back in epoch"
+"""The registry note that marks a step back in time. A start of the gateway raises the epoch, and so voids it."""
 
 
 class GatewayRecovery(Struct, frozen=True, kw_only=True):
@@ -87,45 +51,33 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     actor: str
     reason: str
     heads: Heads
-    choice: AccessChoice | None = None
-    declared: Sequence[DeclaredUser] = ()
-    """The users that are declared in users.json."""
-    is_users_file_old: bool = False
-    """Whether users.json comes from a backup, so that applying it must not undo later changes."""
-    users_edited_at_us: int = 0
-    """The modification time of users.json, or 0. A file that predates the last apply contains no new edits."""
-    remote_banks: Sequence[str] = ()
-    """The banks whose databases are files on other hosts, and cannot be read."""
-    ledgers_advice: str = (
-        "stop each of these banks, copy its state/NAME.db (and the -wal file, if it exists) to this host, and pass"
-        " --bank NAME FILE"
-    )
-    waives_ledgers: bool = False
-    """Whether the operator gives up any payments that only the ``remote_banks`` have recorded."""
     time_zone: tzinfo = UTC
-    dry_run: bool = False
-    """Whether to report the result without changing anything. A dry run does not require ``choice``."""
 
 
 class GatewayRecoveryResult(Struct, kw_only=True):
-    """The result of recovering the gateway. The recovery was exact if ``uncertain`` is None."""
+    """The result of recovering the gateway."""
 
     commit_log: str | None
     """The directory of the commit log that was replayed, or None if no log was replayed."""
     replayed: int
     """The number of decisions that came from the commit log and from the old copy of the database."""
+    ends_at_us: int
+    """The Unix time of the last of those decisions and of the operators' actions, or 0 if there are none."""
+    losses: list[str] = []
+    """Sentences that describe the evidence of a later history."""
+    is_new_timeline: bool = False
     committed: int = 0
     declined: int = 0
     """``committed`` and ``declined`` count the decisions that were inferred from the banks' ledgers."""
+    rescued: dict[str, int] = {}
+    dropped: dict[str, int] = {}
+    """``rescued`` and ``dropped`` count the later transactions that each bank had posted."""
     unknown: list[str] = []
     """One line of text for each hold whose outcome is unknown, and so requires a heuristic decision."""
     epoch: int = 0
     windows: dict[int, bool] = {}
     """Maps the number of each settlement window that replaces lost windows to whether it is settled."""
-    uncertain: UncertainAccess | None = None
     without_password: list[str] = []
-    unconfirmed_end: str = ""
-    """Where the log ends, if no file on another disk rules out that the log's disk had stopped responding."""
 
 
 class Start(Struct):
@@ -137,19 +89,14 @@ class Start(Struct):
     log: TrustedLog | None
     logs: Sequence[TrustedLog]
 
-    def explain_doubt(self, heads: Heads) -> str:
-        """Return why the history may have continued after ``position``, or an empty string."""
-        if self.log:
-            return self.log.explain_doubt(heads)
-        return heads.explain_doubt(self.position, heads.entries) or "no commit log continues this history"
-
-    def describe(self, heads: Heads) -> str:
-        """Describe how far the known history reaches."""
-        lines = [log.describe() for log in self.logs] or [heads.describe_missing_logs()]
-        if self.copy:
-            name = f"backup {self.copy.path}" if isinstance(self.copy, Backup) else "existing database"
-            lines.append(f"The {name} ends at {describe_position(self.copied.head)}.")
-        return "\n".join(lines)
+    def find_loss(self, heads: Heads) -> str:
+        """Return a sentence with evidence that the history continued after ``position``, or an empty string."""
+        if not self.logs:
+            return heads.describe_missing_logs()
+        if self.logs[0].fault not in (None, Fault.TORN, Fault.BEHIND):
+            return self.logs[0].describe()
+        later = heads.find_later(self.position, self.log.known if self.log else heads.entries)
+        return later and f"The commit log is incomplete: {later}."
 
 
 async def choose_start(own: Database | None, backup: Backup | None, heads: Heads) -> Start:
@@ -165,7 +112,7 @@ async def choose_start(own: Database | None, backup: Backup | None, heads: Heads
             raise abandoned(backup)
     else:
         starts.append(_examine(None, LogPosition(), heads))
-    if own and starts[0].explain_doubt(heads):
+    if own and (starts[0].find_loss(heads) or not heads.are_in_place):
         async with await own.open_gateway() as store:
             start = _examine(own, await store.tables.position(), heads)
         if not _is_abandoned(start, heads):
@@ -203,202 +150,100 @@ async def replay_history(store: GatewayStore, start: Start, own: Database | None
                 await store.save_bank(bank, address)
 
 
+class Witnesses(Struct, frozen=True):
+    """What else may know a later history than the commit log."""
+
+    ledgers: Mapping[str, Ledger]
+    banks: Sequence[str]
+    """The names of all banks, including those without a usable ledger."""
+    audited: AuditCheckpoint | None
+    """The checkpoint of a backup that the recovered history contains."""
+    build_trial: BuildTrial
+    undone: LogPosition | None
+    """The position of the gateway's database, if that is the result of a step back which is being undone."""
+
+
 async def complete_history(
-    store: GatewayStore,
-    start: Start,
-    current: Mapping[str, Ledger],
-    lost: Sequence[str],
-    audited: AuditCheckpoint | None,
-    order: GatewayRecovery,
+    store: GatewayStore, start: Start, witnesses: Witnesses, rescue: Rescue, order: GatewayRecovery
 ) -> GatewayRecoveryResult:
-    """Record the recovery in ``store``, and add what only the ``current`` ledgers know.
-
-    ``lost`` lists the banks whose ledgers will be rolled forward, and ``audited`` is the checkpoint of a backup
-    that ``store`` contains. Raises `RecoveryError`, which includes `ChoiceNeeded` and `AlteredDatabase`.
-    """
-    absent = [*lost, *order.remote_banks]
-    with ExitStack() as stack:
-        ledgers = [_read_verified(bank, ledger.database, audited, stack) for bank, ledger in current.items()]
-        unknown = [await _without_known(store, ledger, stack) for ledger in ledgers]
-        doubt = start.explain_doubt(order.heads)
-        proven = await find_proven_loss(store, order.heads, start.position, current)
-        if not (doubt or proven or order.heads.admits_unauthenticated):
-            await _refuse_claims(store, unknown, current)
-        rebuilt = await _infer_tail(store, unknown, absent, stack.enter_context(closing(Grouping())))
-        seen = [checkpoint for ledger in ledgers if (checkpoint := _newest_checkpoint(ledger))]
-        later_at_banks = await _find_later_at_banks(store, seen, rebuilt, (await store.tables.position()).epoch)
-
-        # An honest bank whose checkpoint is not at hand has seen the known history at most.
-        head, now_us = start.position.head, time.time_ns() // 1000
-        others = {*current, *absent} - {checkpoint.node for checkpoint in seen} if head.number else ()
-        superseded = encode_checkpoints(
-            [*seen, *(PeerCheckpoint(bank, head.number, head.hash) for bank in others)]
-        )
-        entry = 1 + max([head.number, *(checkpoint.number for checkpoint in seen)])
-        recovery = Recovery(entry, head.number, order.actor, order.reason, now_us, superseded)
-        bank_heads = {bank: ledger.head for bank, ledger in current.items() if ledger.head.number}
-        await record_recovery(store, recovery, bank_heads)
-        return await _finish(store, start, rebuilt, doubt or later_at_banks or proven, order)
-
-
-async def _without_known(store: GatewayStore, ledger: BankRecords, stack: ExitStack) -> BankRecords:
-    """Return a ledger with only those entries and holds on which ``store`` has no decision."""
-    kept, count = stack.enter_context(closing(Grouping())), 0
-    with Progress(f"comparing with the ledger of {ledger.name}", ledger.count) as progress:
-        for page in progress.track(ledger.entries()):
-            entries = [entry for entry in page if entry.payment_id]
-            _validate_records(ledger.name, entries)
-            known = await store.load_decisions({entry.key for entry in entries})
-            rows = [(b"", entry.sequence, pickle.dumps(entry)) for entry in entries if entry.key not in known]
-            kept.add(rows)
-            count += len(rows)
-    _validate_records(ledger.name, ledger.holds)
-    known = await store.load_decisions({hold.key for hold in ledger.holds})
-    holds = [hold for hold in ledger.holds if hold.key not in known]
-    return replace(ledger, entries=lambda: pages(_unpickle(kept)), holds=holds, count=count + len(holds))
-
-
-async def _refuse_claims(
-    store: GatewayStore, unknown: Sequence[BankRecords], current: Mapping[str, Ledger]
-) -> None:
-    """Raise `RecoveryError` if any result of `_without_known` implies that ``store`` is incomplete."""
-    epoch, recoveries, claimants = (await store.tables.position()).epoch, await store.recoveries(), []
-    for ledger in unknown:
-        checkpoint, entries = _newest_checkpoint(ledger), chain.from_iterable(ledger.entries())
-        if (
-            any(entry.outcome is Outcome.COMMITTED or entry.epoch > epoch for entry in entries)
-            or any(hold.epoch > epoch for hold in ledger.holds)
-            or (checkpoint and await check_gateway_checkpoint(store, recoveries, ledger.name, checkpoint))
-        ):
-            claimants.append(f"{ledger.name} ({current[ledger.name].database})")
-    if claimants:
-        raise RecoveryError(
-            "nothing was changed. The commit log is complete, but these ledgers claim a later history without"
-            f" proof: {', '.join(claimants)}. Move them away and repeat this command, which then rebuilds them. If"
-            " you trust them, for example because their banks run release 1.2, pass --unauthenticated instead"
-        )
-
-
-async def _infer_tail(
-    store: GatewayStore, ledgers: Sequence[BankRecords], absent: Sequence[str], tail: Grouping
-) -> RebuiltRecords:
-    """Infer the decisions that the results of `_without_known` imply, and sort them in ``tail``."""
-
-    def sort(decisions: Iterable[Decision]) -> Iterable[Decision]:
-        for page in pages(decisions):
-            tail.add([(b"", decision.sequence, pickle.dumps(decision)) for decision in page])
-        return _unpickle(tail)
-
-    count, last_sequence = sum(ledger.count for ledger in ledgers), (await store.chain_head()).last_sequence
-    with closing(Grouping()) as missing, Progress("inferring the missing transactions", 2 * count) as progress:
-        for traces in progress.track(pages(trace_journals(ledgers, absent))):
-            missing.add([(msgpack.encode(trace.key), trace.position, pickle.dumps(trace)) for trace in traces])
-        by_key = chain.from_iterable(progress.track(pages(_unpickle(missing))))
-        return rebuild_decisions(by_key, last_sequence, ledgers, sort)
-
-
-def _unpickle(grouping: Grouping) -> Iterator[Any]:
-    # This process wrote the values, and no other process can open their file.
-    return (pickle.loads(value) for _, values in grouping.groups() for value in values)  # noqa: S301
-
-
-async def _finish(
-    store: GatewayStore, start: Start, rebuilt: RebuiltRecords, doubt: str, order: GatewayRecovery
-) -> GatewayRecoveryResult:
-    """Deal with the missing history if there is any ``doubt``, and set the position of the new database."""
-    heads, position, now_us = order.heads, start.position, time.time_ns() // 1000
-    if order.remote_banks and not order.waives_ledgers and (doubt or not heads.are_from_this_boot):
-        raise RecoveryError(
-            f"the commit log may lack decisions, because {doubt or 'the machine has restarted'}. The recovery"
-            f" therefore needs the ledgers of {', '.join(order.remote_banks)}: {order.ledgers_advice}"
-        )
+    """Record the recovery in ``store``, and add what only the ledgers know. Raises `AlteredDatabase`."""
+    heads, position, undone = order.heads, start.position, witnesses.undone or LogPosition()
     result = GatewayRecoveryResult(
         commit_log=str(start.log.folder) if start.log else None,
         replayed=position.head.last_sequence,
-        epoch=await raise_epoch(store, rebuilt.epoch),
+        ends_at_us=await read_time(store, position.head),
     )
-    if start.log and not all(location.head_files[1].exists() for location in heads.locations):
-        result.unconfirmed_end = describe_position(position.head, start.log.at_us)
-    edited_at_us = order.users_edited_at_us
-    if order.is_users_file_old or (edited_at_us and await was_users_file_applied_after(store, edited_at_us)):
-        await outdate_users_file(store, order.declared, order.actor)
-    if doubt:
-        await _add_tail(store, HashChain(await store.chain_head()), rebuilt, start.copied.epoch, order.time_zone)
-        result.committed, result.declined = rebuilt.ended[Outcome.COMMITTED], rebuilt.ended[Outcome.DECLINED]
-        result.windows = await _add_windows(store, rebuilt, order.actor, now_us)
-        choice = order.choice or (AccessChoice.KEEP if order.dry_run else None)
-        cause = f"{start.describe(heads)}\nThere may be later changes that are not known, because {doubt}."
-        result.uncertain = await review_uncertain_access(store, cause, choice, order.actor, order.declared)
-        result.without_password = await prepare_new_timeline(store, order.actor)
+    claim, loss = await rescue.read(witnesses.ledgers, witnesses.audited), start.find_loss(heads)
+    proof = await find_proven_loss(store, heads, position, witnesses.ledgers)
+    result.losses += [loss] if loss else []
+    seen = {checkpoint.node: checkpoint for checkpoint in rescue.checkpoints}
+    bank_heads = {bank: ledger.head for bank, ledger in witnesses.ledgers.items() if ledger.head.number}
+    # An honest bank whose checkpoint is not at hand has seen the known history at most.
+    await record_gateway(
+        store, order, dict.fromkeys(witnesses.banks, position.head) | seen, bank_heads, after=undone.head.number
+    )
+    result.epoch = await raise_epoch(store, max(rescue.epoch, undone.epoch))
+    if loss or proof or (claim and heads.admits_unauthenticated):
+        result.losses += [f"The ledgers reach further: {claim or proof}."] if claim or proof else []
+        await rescue.append(witnesses.build_trial, start.copied.epoch, order.time_zone)
+        result.windows = await rescue.append_windows(order.actor, time.time_ns() // 1000)
+    elif claim:
+        result.losses.append(f"A ledger claims a later history without proof, and is not believed: {claim}.")
+        rescue.drop_all()
+    result.committed, result.declined = rescue.appended[Outcome.COMMITTED], rescue.appended[Outcome.DECLINED]
+    result.rescued, result.dropped = dict(rescue.count(dropped=False)), dict(rescue.count(dropped=True))
+    result.without_password = await end_sessions(store, order.actor)
 
-    # The gateway logs a decision before it tells anybody. So if even its unsynced commits have survived, an
-    # attempt without a decision was never decided, and presumed abort ends it as after any crash.
-    unknown = rebuilt.unknown if doubt or not heads.are_from_this_boot else ()
+    # A new timeline makes the gateway write its whole log again, which is needless if the old one can continue.
+    is_intact = start.log and not any(log.fault is Fault.DAMAGED for log in start.logs)
+    result.is_new_timeline = bool(result.losses or witnesses.undone or not (is_intact and heads.are_in_place))
+    # The gateway logs a decision before it tells anybody. On the same timeline, an attempt without a decision was
+    # therefore never decided, and presumed abort ends it as after any crash.
+    unknown = rescue.in_doubt() if result.is_new_timeline else []
     result.unknown = [
         f"payment {format_payment_id(hold.payment_id)} of {hold.initiator}: {hold.received}" for hold in unknown
     ]
-    timeline, serial = position.timeline, position.serial + 1
-    if start.copy:
-        # A copy lacks the older sessions and notes. The skipped serial makes the log take a new snapshot of them.
-        await store.commit(GatewayChanges(registry=RegistryWrites(notes={USERS_NOTE: ""})))
-        serial += 1
-    if doubt or any(log.fault is Fault.DAMAGED for log in start.logs):
-        timeline, serial = next_timeline(heads, position), 0
-    await store.commit(with_serial(GatewayChanges(contradictions=unknown), timeline, serial))
+    # The skipped serial makes the log take a new snapshot of the unchained tables.
+    timeline, serial = position.timeline, position.serial + 2
+    if result.is_new_timeline:
+        timeline, serial = next_timeline(heads, position, undone), 0
+    last = GatewayChanges(contradictions=unknown, rows=[RowChange("registry_note", deleted=[WENT_BACK_NOTE])])
+    await store.commit(with_serial(last, timeline, serial))
     return result
 
 
-async def _find_later_at_banks(
-    store: GatewayStore, checkpoints: Sequence[PeerCheckpoint], rebuilt: RebuiltRecords, epoch: int
-) -> str:
-    """Describe something that the banks have seen and ``store`` lacks, or return an empty string."""
-    recoveries = await store.recoveries()
-    for checkpoint in checkpoints:
-        _require_plausible(checkpoint.node, "chain entry", checkpoint.number)
-    if posted := rebuilt.ended[Outcome.COMMITTED]:
-        return f"the banks have posted later transactions ({posted:,})"
-    for checkpoint in checkpoints:
-        if await check_gateway_checkpoint(store, recoveries, checkpoint.node, checkpoint):
-            return (
-                f"{checkpoint.node} has seen chain entry {checkpoint.number:,}, which is not part of the known"
-                " history"
-            )
-    return "the banks have seen a later start of the gateway" if rebuilt.epoch > epoch else ""
+async def read_action_times(store: GatewayStore) -> dict[int, int]:
+    """Return the Unix time in microseconds of each operator action other than a recovery, by chain entry."""
+    times = {change.entry: change.at_us for change in (await store.registry.changes())[0]}
+    times |= {resolution.entry: resolution.at_us for resolution in await store.resolutions()}
+    return times | {window.entry: window.settled_at_us or window.closed_at_us for window in await store.windows()}
 
 
-async def _add_tail(
-    store: GatewayStore, hash_chain: HashChain, rebuilt: RebuiltRecords, copied_epoch: int, time_zone: tzinfo
+async def read_time(store: GatewayStore, head: ChainHead) -> int:
+    """Return the Unix time in microseconds of the last decision or operator action up to ``head``, or else 0."""
+    times = await read_action_times(store)
+    action_at_us = times.get(max((entry for entry in times if entry <= head.number), default=0), 0)
+    last = await store.read_decisions(max(head.last_sequence - 1, 0), head.last_sequence)
+    return max([action_at_us, *(decision.decided_at_us for decision in last)])
+
+
+async def record_gateway(
+    store: GatewayStore,
+    order: GatewayRecovery,
+    seen: Mapping[str, PeerCheckpoint | ChainHead],
+    heads: Mapping[str, ChainHead] = {},
+    *,
+    after: int = 0,
 ) -> None:
-    """Append the decisions that the banks' ledgers imply."""
-    totals = await current_totals(store, time_zone)
-    with Progress("writing the missing transactions", rebuilt.ended.total()) as progress:
-        for decisions in progress.track(pages(rebuilt.decisions)):
-            totals.replay(decisions, time_zone)
-            hash_chain.append(decisions, time.time_ns() // 1000)
-            await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
-    # Missing records caused the other contradictions. Each is now recovered, or listed in ``rebuilt.unknown``.
-    kept = [
-        found
-        for found in await store.contradictions()
-        if found.recorded != RECORDS_LOST and not 0 < copied_epoch < found.epoch <= rebuilt.epoch
-    ]
-    await store.commit(GatewayChanges(rows=[RowChange("contradiction", is_cleared=True)]))
-    await store.commit(GatewayChanges(contradictions=kept, totals=totals))
+    """Record a recovery of the gateway that supersedes the chain entry which each bank has ``seen``.
 
-
-async def _add_windows(store: GatewayStore, rebuilt: RebuiltRecords, actor: str, now_us: int) -> dict[int, bool]:
-    """Record the windows that the banks' ledgers show as settled, and return the replacements for lost ones."""
-    windows = Windows(await store.windows())
-    last = next(reversed(windows.closed.values()), Window(0, 0, 0, {}, 0))
-    cancelled = set(await cancelled_debts(store, windows))
-    records = settle_again(windows, cancelled, rebuilt.settlements, actor, now_us)
-    records += recover_windows(last, rebuilt.settlements, actor, now_us)
-    hash_chain, chained = HashChain(await store.chain_head()), []
-    for window in records:
-        hash_chain.append([], now_us, [window.action])
-        chained.append(replace(window, entry=hash_chain.head.number))
-    await store.commit(GatewayChanges(chain=hash_chain.take_changes(), windows=chained))
-    return {window.number: bool(window.settled_at_us) for window in chained if window.is_recovered}
+    The record gets a higher number than those entries and ``after``, and a checkpoint of each of the ``heads``.
+    """
+    follows, now_us = (await store.chain_head()).number, time.time_ns() // 1000
+    superseded = [PeerCheckpoint(bank, entry.number, entry.hash) for bank, entry in seen.items() if entry.number]
+    number = 1 + max(follows, after, *(checkpoint.number for checkpoint in superseded))
+    recovery = Recovery(number, follows, order.actor, order.reason, now_us, encode_checkpoints(superseded))
+    await record_recovery(store, recovery, heads)
 
 
 async def record_recovery(store: GatewayStore, recovery: Recovery, heads: Mapping[str, ChainHead]) -> HashChain:
@@ -421,48 +266,3 @@ async def record_ledger(store: GatewayStore, bank: str, head: ChainHead, actor: 
     superseded = encode_checkpoints(filter(None, [await store.newest_checkpoint(bank)]))
     recovery = Recovery(follows + 1, follows, actor, reason, now_us, superseded, bank)
     await record_recovery(store, recovery, {bank: head})
-
-
-def _read_verified(
-    bank: str, database: Database, audited: AuditCheckpoint | None, stack: ExitStack
-) -> BankRecords:
-    """Read and verify a ledger from the checkpoint on, or wholly if the ledger does not contain the checkpoint."""
-    try:
-        ledger = stack.enter_context(database.read_bank(bank, audited.heads[bank] if audited else None))
-    except NotInChain:
-        return _read_verified(bank, database, None, stack)
-    if findings := list(check_journal(ledger, audited.ledger(bank) if audited else None)):
-        raise AlteredDatabase(bank, summarize_findings(findings))
-    return ledger
-
-
-def _validate_records(bank: str, records: Sequence[Entry | Hold]) -> None:
-    """Reject impossible records. A valid hash chain is not enough, because a compromised bank can compute it."""
-    try:
-        validate_ledger_records(records)
-    except ProtocolError as error:
-        raise RecoveryError(
-            f"{bank}'s ledger was altered: it contains a record that a bank would never write ({error})"
-        ) from error
-    _require_plausible(bank, "epoch", max((record.epoch for record in records), default=0))
-
-
-def _require_plausible(bank: str, what: str, number: int) -> None:
-    """Reject an epoch or a chain entry number that exceeds the number of microseconds since 1970.
-
-    The limit grows with time. With a fixed limit, a compromised bank could claim a number exactly at the limit.
-    The gateway would then exceed the limit, and the next recovery would blame the honest banks.
-    """
-    if number > time.time_ns() // 1000:
-        raise RecoveryError(
-            f"{bank}'s ledger was altered: it refers to {what} {number} of the gateway, which is impossibly high"
-        )
-
-
-def _newest_checkpoint(ledger: BankRecords) -> PeerCheckpoint | None:
-    """Return a bank's highest checkpoint of the gateway's chain, under the bank's name.
-
-    It need not be the last one stored, because messages of an old stream can arrive late during a reconnect.
-    """
-    newest = max((each for _, each in ledger.chain.checkpoints() if each.node == GATEWAY), default=None)
-    return replace(newest, node=ledger.name) if newest else None

@@ -1,4 +1,4 @@
-"""Finds the keys for a restore or a recovery, and rebuilds certs/ on a new machine.
+"""Finds the keys for a recovery, and rebuilds certs/ on a new machine.
 
 Up to three sources of different ages describe the certificates: the key file (`orchestrator.pki.key_file`), the
 public files in the backup, and the record next to the commit log (`nodes.security.trust_record`). A certificate or
@@ -112,27 +112,19 @@ def learn_logged_revocations(config: ClusterConfig, keys: Keys) -> None:
                     _discard_revoked_essentials(config)
 
 
-def review_revocations(folder: ClusterFolder, keys: Keys, heads: Heads, *, is_accepted: bool) -> list[str]:
-    """Raise `CommandError` if the head files show that the certs/ in ``folder`` would revive a certificate.
-
-    If the operator has accepted uncertain access, return a note instead.
-    """
+def find_lost_revocations(folder: ClusterFolder, keys: Keys, heads: Heads) -> list[str]:
+    """Return a sentence if the head files show that the certs/ in ``folder`` would revive a certificate."""
     lists = [known_revocations(folder)]
     for log in heads.locations if keys.commit_log else ():  # A dry run has not added these to ``folder``.
         with suppress(CommandError, OSError):
             lists += [record.revoked for record in read_trust_records([log.folder], keys, unauthenticated=False)]
     if TrustRecord(load_trusted(folder), merge(lists)).version >= heads.trust_version:
         return []
-    problem = (
-        "the gateway had revoked a certificate or replaced a CA that would be valid again, because certs/ is out"
-        f" of date, or the commit log's file `{TRUST_RECORD_NAME}` was deleted or replaced"
-    )
-    remedy = "repeat those revocations, or run `cluster certs rotate --ca`, before `cluster up`"
-    if not is_accepted:
-        raise CommandError(
-            f"{problem}: put the newest files back. If you have none, pass --uncertain-access, and {remedy}"
-        )
-    return [f"Warning: {problem}: {remedy}."]
+    return [
+        "The gateway had revoked a certificate or replaced a CA that would be valid again, because certs/ is out"
+        f" of date, or the commit log's file `{TRUST_RECORD_NAME}` was deleted or replaced: repeat those"
+        " revocations, or run `cluster certs rotate --ca`, before `cluster up`."
+    ]
 
 
 def update_certificates(
@@ -140,8 +132,8 @@ def update_certificates(
 ) -> Iterator[str]:
     """Bring the saved certs/ in ``config.folder``, if any, up to date. Yields notes for the operator.
 
-    ``backup`` contains the public files of the backup. Raises `CommandError` if no current CA was saved, unless
-    ``unauthenticated`` allows a new CA.
+    ``backup`` contains the public files of the backup. A saved CA that has been replaced since is never used.
+    Raises `CommandError` if no keys were saved, unless ``unauthenticated`` allows new ones.
     """
     folder, trusted = config.folder, load_trusted(config.folder)
     records = [*records, *(TrustRecord(load_trusted(each), known_revocations(each)) for each in (folder, backup))]
@@ -149,11 +141,15 @@ def update_certificates(
     copy_record(backup, folder)
     needs_authority = not trusted or any(_is_replaced(ca, record) for ca in trusted for record in records)
     if needs_authority:
-        if not unauthenticated:
-            problem = "the CA was replaced after these keys were saved" if trusted else "backups contain no keys"
+        if trusted:
+            yield (
+                "The CA was replaced after these keys were saved. If you have a newer key file, delete certs/, and"
+                " repeat this command with that file."
+            )
+        elif not unauthenticated:
             raise CommandError(
-                f"{problem}: specify the newest file from `cluster keys save` with --keys. If you have no such"
-                " file, pass --unauthenticated to create a new CA"
+                "backups contain no keys: specify the newest file from `cluster keys save` with --keys. If you"
+                " have no such file, pass --unauthenticated to create a new CA"
             )
         install_new_authority(config)
         yield "The CA is new: export all remote nodes again, and give every client its new certificate."

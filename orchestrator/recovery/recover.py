@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import dropwhile
 from pathlib import Path
@@ -13,42 +13,55 @@ from zoneinfo import ZoneInfo
 from msgspec import Struct
 from msgspec.structs import replace
 
+from nodes.common.errors import ConfigError
 from nodes.common.location import Location
 from nodes.core.providers import STAFF
 from nodes.core.records import GATEWAY
-from nodes.core.registry import RegistryChange
+from nodes.core.registry import DeclaredUser, RegistryChange
 from nodes.core.replay import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.lock import cluster_lock, is_held
 from orchestrator.config.paths import API, MANIFEST, ClusterFolder
-from orchestrator.ops.audit import require_known_banks
+from orchestrator.config.users import read_users
+from orchestrator.ops.admin_client import connect_bank
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
-from orchestrator.recovery.access import AccessChoice
-from orchestrator.recovery.clients import recover_outbox, recover_webhooks
+from orchestrator.recovery.clients import forget_dropped, recover_outbox, recover_webhooks
 from orchestrator.recovery.configuration import Filled, fill_directory
-from orchestrator.recovery.keys import Keys, find_keys, review_revocations
+from orchestrator.recovery.keys import Keys, find_keys, find_lost_revocations
 from orchestrator.recovery.manifest import OUTBOX, Backup, find_backups
+from orchestrator.recovery.moving import find_former_files, retire_file
 from orchestrator.recovery.replay import Heads
-from orchestrator.recovery.restore import read_declared, stopped
 from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
 
 
 class RecoveryOptions(Struct, frozen=True, kw_only=True):
-    """The options of `cluster recover`. ``announce`` receives the lines of the plan."""
+    """The options of `cluster recover`. `RecoveryOrder` describes most of them."""
 
     actor: str
     reason: str
     backup: Path | None = None
     keys: Path | None = None
-    choice: AccessChoice | None = None
-    bank_files: Mapping[str, Path] = {}
-    own_ledgers: Mapping[str, bool] = {}
+    to_us: int | None = None
     is_unauthenticated: bool = False
     dry_run: bool = False
     announce: Callable[[str], None] = lambda _: None
+    confirm: Callable[[RecoveryResult], None] = lambda _: None
+
+
+@contextmanager
+def stopped(folder: ClusterFolder, advice: str = "run `cluster down` first") -> Iterator[None]:
+    """Require that the cluster is stopped, and prevent it from starting until the block exits.
+
+    SIGTERM is treated like Ctrl-C, so the block can clean up before the lock is released.
+    """
+    with sigterm_as_ctrl_c(), cluster_lock(folder.state):
+        if is_held(folder.supervisor_lock):
+            raise CommandError(f"the cluster is up: {advice}")
+        yield
 
 
 def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
@@ -68,15 +81,20 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
             for note in filled.notes:  # If the command stops below, its repetition does not produce them again.
                 options.announce(note)
             refuse_foreign_commit_logs(config, folder)
-        locations = {node: options.bank_files.get(node) or config.database(node, folder) for node in config.stores}
-        remote = [
-            bank for bank in config.remote_banks if not (bank in options.bank_files or config.banks[bank].database)
-        ]
-        locations = {node: location for node, location in locations.items() if node not in remote}
-        require_one_store(folder, locations)
+        locations = {
+            node: config.database(node, folder) for node in config.stores if node not in config.remote_banks
+        }
+        former = find_former_files(folder, {node: place for node, place in locations.items() if node != API})
+        order = replace(
+            order,
+            remote_banks={bank: partial(connect_bank, config, bank) for bank in config.remote_banks},
+            moves={node: database_at(locations[node]) for node in former},
+        )
         with postgres.running(config):
-            result = _recover(locations, folder.outbox, replace(order, remote_banks=remote))
+            result = _recover({**locations, **former}, folder.outbox, order)
         if not options.dry_run:
+            for node in former:
+                result.databases[node].previous = str(retire_file(folder, node, locations[node]))
             result.notes = filled.notes
             folder.restoring.unlink(missing_ok=True)
     return result
@@ -86,7 +104,7 @@ def rehearse(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
     """Recover all databases into temporary SQLite files, audit them in full, and delete them.
 
     This only reads the configuration, the keys, the backups and the commit logs, so the cluster can be running.
-    Raises `CommandError` if a recovery would fail, or if it could lose data and ``options.choice`` is None.
+    Raises `CommandError` if a recovery would fail.
     """
     with sigterm_as_ctrl_c(), _scratch(folder) as scratch:
         filled, order = _prepare(folder, options, scratch)
@@ -95,7 +113,7 @@ def rehearse(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
             _fill(empty, order.backups, find_keys(empty, options.keys), options, empty)
         locations = {node: scratch.database(node) for node in filled.config.stores}
         options.announce("This rehearsal treats every database as missing. The real databases are not touched.")
-        return _recover(locations, scratch.outbox, replace(order, needs_full_audit=True, is_rehearsal=True))
+        return _recover(locations, scratch.outbox, replace(order, reports=scratch.logs, is_rehearsal=True))
 
 
 @contextmanager
@@ -114,17 +132,17 @@ def _prepare(
     backups = _find_backups(folder, keys, options)
     filled = _fill(folder, backups, keys, options, into)
     config = filled.config
-    require_known_banks(config, [*options.bank_files, *options.own_ledgers])
     own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}
     heads = Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated)
-    for note in review_revocations(config.folder, keys, heads, is_accepted=options.choice is not None):
-        (options.announce if into else filled.notes.append)(note)
-    declared = read_declared(config)
+    declared = _read_declared(config)
     return filled, RecoveryOrder(
         actor=options.actor,
         reason=options.reason,
         heads=heads,
-        choice=options.choice,
+        reports=folder.logs,
+        to_us=options.to_us,
+        losses=find_lost_revocations(config.folder, keys, heads),
+        confirm=options.confirm,
         declared=declared,
         users_edited_at_us=_edited_at_us(config.users) if declared else 0,
         is_users_file_old=filled.is_users_file_old,
@@ -132,8 +150,7 @@ def _prepare(
         dry_run=options.dry_run,
         backups=backups,
         needs_backup=options.backup is not None,
-        own_ledgers={**own_ledgers, **options.own_ledgers},
-        needs_full_audit=options.is_unauthenticated,
+        own_ledgers=own_ledgers,
         announce=options.announce,
         check_settings=partial(_require_current_settings, config, is_from_backup=filled.is_users_file_old),
     )
@@ -163,23 +180,14 @@ def _fill(
     into: ClusterFolder | None,
 ) -> Filled:
     newest, unauthenticated = next(iter(backups), None), options.is_unauthenticated
-    return fill_directory(folder, newest, keys, unauthenticated=unauthenticated, into=into, keeps_databases=True)
+    return fill_directory(folder, newest, keys, unauthenticated=unauthenticated, into=into)
 
 
-def require_one_store(folder: ClusterFolder, locations: Mapping[str, Location]) -> None:
-    """Keep a database from being taken as lost only because cluster.yaml names the wrong kind of store."""
-    for node, location in locations.items():
-        file, marker = folder.database(node), folder.database_marker(node)
-        if file.exists() and not isinstance(location, Path):
-            raise CommandError(
-                f"cluster.yaml gives {node} a PostgreSQL database, but its data may be in {file}: run `cluster"
-                f" migrate {node}`, or move that file away"
-            )
-        if location == file and marker.exists() and not file.exists():
-            raise CommandError(
-                f"cluster.yaml gives {node} no `database`, but its data is in {marker.read_text().strip()}:"
-                f" configure that database again, or delete {marker} to recover into a SQLite file"
-            )
+def _read_declared(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
+    """Return the users of users.json. A file that is missing or invalid cannot be applied, so it declares none."""
+    with suppress(ConfigError):
+        return read_users(config)
+    return ()
 
 
 def _edited_at_us(path: Path) -> int:
@@ -223,8 +231,10 @@ def _recover(locations: Mapping[str, Location], outbox: Path, order: RecoveryOrd
         # The backups before the chosen one are damaged, or belong to another history.
         backups = list(dropwhile(lambda backup: str(backup.path) != result.backup, order.backups))
         if api:
-            result.databases[API], result.disabled_webhooks = asyncio.run(recover_webhooks(api, backups, order))
+            result.databases[API], _ = asyncio.run(recover_webhooks(api, backups, order))
         result.databases[OUTBOX] = recover_outbox(outbox, backups, order)
+        if not order.dry_run and GATEWAY in result.recovered:
+            asyncio.run(forget_dropped(outbox, order.moves.get(GATEWAY) or databases[GATEWAY]))
     except (RecoveryError, LogDamaged, *STORE_FAILURES) as error:
         raise CommandError(str(error)) from error
     result.duration_s = round(time.monotonic() - started_s, 3)

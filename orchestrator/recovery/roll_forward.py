@@ -5,25 +5,35 @@ killed before it has replaced a ledger, that ledger therefore fails the handshak
 stale. No other state is needed to repeat a recovery.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from itertools import chain
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from interbank import ClientError
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
+from nodes.audit.remote import NodeClient, download_ledger
 from nodes.bank.roll_forward import RolledLedger, roll_forward
-from nodes.core.records import GATEWAY, RECORDS_LOST
-from nodes.core.registry import RegistryChange
+from nodes.core.hash_chain import ChainHead
+from nodes.core.records import GATEWAY, RECORDS_LOST, LogPosition
+from nodes.core.registry import DeclaredUser, RegistryChange
 from nodes.core.replay import RecoveryError
+from nodes.gateway.banks.readmission import order_rebuild
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.bank_history import BankHistory
+from nodes.recovery.dropped import DroppedPosting, dropped_path, postings_of_decision, write_dropped
+from nodes.storage import SqliteDatabase
 from nodes.storage.commit_log import find_timeline
 from nodes.storage.errors import NotInChain
 from nodes.storage.interface import Database, GatewayStore
-from orchestrator.recovery.access import list_operators, outdate_users_file
+from orchestrator.recovery import point_in_time
+from orchestrator.recovery.access import list_operators, outdate_users_file, was_users_file_applied_after
 from orchestrator.recovery.copies import (
     OWN,
     AlteredDatabase,
@@ -32,62 +42,61 @@ from orchestrator.recovery.copies import (
     name_copy,
     read_checkpoint,
     stage_copy,
+    stage_move,
 )
 from orchestrator.recovery.gateway import (
     GatewayRecovery,
     GatewayRecoveryResult,
+    Witnesses,
     choose_start,
     complete_history,
     record_ledger,
     replay_history,
 )
 from orchestrator.recovery.manifest import Backup, BackupError
+from orchestrator.recovery.point_in_time import END_OF_BACKUP, StepBack
+from orchestrator.recovery.rescue import Rescue
 from orchestrator.recovery.survey import (
+    ForeignLedger,
     Ledger,
     State,
     Step,
     abandoned,
     find_loss,
+    find_proven_loss,
     find_stale_ledgers,
+    find_superseded,
     read_ledger,
     survey_gateway,
 )
 
 _CHECKS_OF_ONE_NODE = "file", "chain", "double entry"
 """The checks of an audit that compare a database only with itself, and so prove which database was altered."""
-
-
-class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
-    """Everything that a recovery needs apart from the databases."""
-
-    backups: Sequence[Backup] = ()
-    """The backups to try, newest first."""
-    needs_backup: bool = False
-    """Whether it is an error if none of ``backups`` is usable."""
-    own_ledgers: Mapping[str, bool] = {}
-    """Whether each bank has its own ledger. For the other banks, this is inferred from the records."""
-    needs_full_audit: bool = False
-    is_rehearsal: bool = False
-    """Whether the databases are temporary, so that the commit logs must not learn of the recovery."""
-    announce: Callable[[str], None] = lambda _: None
-    """Receives each line of the plan before the work that the line describes."""
-    check_settings: Callable[[RegistryChange], None] = lambda _: None
-    """Receives the recovered settings of cluster.yaml before anything is replaced, and may raise an error."""
+_ADVICE = (
+    "Nothing was changed. If you know which database is wrong, move it away and repeat this command, which then"
+    " rebuilds it from the other records"
+)
 
 
 class RecoveryResult(Struct, kw_only=True):
-    """What a recovery has found and done. `cluster recover -o json` prints these fields."""
+    """The plan of a recovery, and afterwards what it has done. `cluster recover -o json` prints these fields."""
 
     databases: dict[str, Step]
     backup: str | None = None
     """The directory of the newest backup that is part of the recovered history."""
     gateway: GatewayRecoveryResult | None = None
+    step_back: StepBack | None = None
     banks: dict[str, RolledLedger] = {}
+    remote_rebuilds: list[str] = []
+    """The banks that must rebuild their ledgers on their own hosts."""
+    losses: list[str] = []
+    """Sentences that say why better files may exist. The operator must accept them explicitly."""
+    dropped_postings: int = 0
+    dropped_file: str | None = None
     decisions: int = 0
     is_full_audit: bool = False
     operators: list[str] = []
     """The enabled operators, if files that are not authenticated were allowed."""
-    disabled_webhooks: int = 0
     notes: list[str] = []
     duration_s: float = 0.0
 
@@ -97,9 +106,46 @@ class RecoveryResult(Struct, kw_only=True):
         return [name for name, step in self.databases.items() if step.source]
 
     @property
-    def is_exact(self) -> bool:
-        """Whether the recovered history is known to be complete."""
-        return not (self.gateway and self.gateway.uncertain)
+    def ends_at_us(self) -> int | None:
+        """The Unix time up to which the new history is complete, or None if the gateway's history is unchanged."""
+        history = self.step_back or self.gateway
+        return history.ends_at_us if history else None
+
+
+class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
+    """Everything that a recovery needs apart from the databases."""
+
+    reports: Path
+    """The directory for the list of dropped postings."""
+    backups: Sequence[Backup] = ()
+    """The backups to try, newest first."""
+    needs_backup: bool = False
+    """Whether it is an error if none of ``backups`` is usable."""
+    to_us: int | None = None
+    """The Unix time to go back to, or `END_OF_BACKUP`."""
+    remote_banks: Mapping[str, Callable[[], AbstractContextManager[NodeClient]]] = {}
+    """A function that connects to each bank that runs on another host."""
+    moves: Mapping[str, Database] = {}
+    """The new database of each node that is moving to another store."""
+    own_ledgers: Mapping[str, bool] = {}
+    """Whether each bank has its own ledger. For the other banks, this is inferred from the records."""
+    declared: Sequence[DeclaredUser] = ()
+    """The users that are declared in users.json."""
+    is_users_file_old: bool = False
+    """Whether users.json comes from a backup, so that applying it must not undo later changes."""
+    users_edited_at_us: int = 0
+    """The modification time of users.json, or 0. A file that predates the last apply contains no new edits."""
+    losses: Sequence[str] = ()
+    """The `RecoveryResult.losses` that the caller has found outside the databases."""
+    dry_run: bool = False
+    is_rehearsal: bool = False
+    """Whether the databases are temporary, so that the commit logs must not learn of the recovery."""
+    announce: Callable[[str], None] = lambda _: None
+    """Receives each line of the plan before the work that the line describes."""
+    check_settings: Callable[[RegistryChange], None] = lambda _: None
+    """Receives the recovered settings of cluster.yaml before anything is replaced, and may raise an error."""
+    confirm: Callable[[RecoveryResult], None] = lambda _: None
+    """Receives the audited result before anything is replaced, and raises an error to stop the recovery."""
 
 
 async def recover_databases(
@@ -110,134 +156,236 @@ async def recover_databases(
     Raises `RecoveryError` or `BackupError` if that is impossible, `DatabaseError` if a database cannot be used,
     `LogDamaged` if the commit log changes meanwhile, and OSError.
     """
+    for node, target in order.moves.items():
+        target.check(node)
     lost = {node: step for node, database in databases.items() if (step := await find_loss(node, database))}
     lost |= known_losses
     backups = list(order.backups)
+    if undone := None if GATEWAY in lost else await _find_step_back(databases[GATEWAY]):
+        lost = dict.fromkeys(databases, Step(State.STALE, "it was taken back in time, which is being undone"))
+        backups = [backup for backup in backups if backup.manifest.timeline != undone.timeline]
     while True:  # Each failed attempt rules out one copy.
-        try:
-            with ExitStack() as staging:
-                return await _Attempt(databases, lost, next(iter(backups), None), order, staging).run()
-        except AlteredDatabase as error:
-            if error.node in lost:
-                raise
-            lost[error.node] = Step(State.DAMAGED, str(error))
-        except (BackupError, UnusableBackup) as error:
-            del backups[0]
-            if order.needs_backup and not backups:
-                raise
-            order.announce(f"skipping a backup: {error}")
+        with ExitStack() as staging:
+            attempt = _Attempt(databases, lost, replace(order, backups=backups), undone, staging)
+            try:
+                return await attempt.run()
+            except AlteredDatabase as error:
+                if error.node in lost:
+                    raise
+                lost[error.node] = Step(State.DAMAGED, str(error))
+            except ForeignLedger as error:
+                if error.node not in order.remote_banks:  # A member bank must not be able to block a recovery.
+                    raise
+                lost[error.node] = Step(State.DAMAGED, "it belongs to another history")
+            except (BackupError, UnusableBackup) as error:
+                backups = [backup for backup in backups if backup is not attempt.backup]
+                if order.needs_backup and not backups:
+                    raise
+                order.announce(f"skipping a backup: {error}")
+
+
+async def _find_step_back(gateway: Database) -> LogPosition | None:
+    async with await gateway.open_gateway() as store:
+        return await store.tables.position() if await point_in_time.has_gone_back(store) else None
 
 
 class _Attempt:
-    """A recovery with one backup or none, and without the databases in ``lost``."""
+    """A recovery with one ``backup`` or none, and without the databases in ``lost``."""
 
     def __init__(
         self,
         databases: Mapping[str, Database],
         lost: Mapping[str, Step],
-        backup: Backup | None,
         order: RecoveryOrder,
+        undone: LogPosition | None,
         staging: ExitStack,
     ) -> None:
         self._databases = databases
+        self._targets = {**databases, **order.moves}
         self._lost = lost
-        self._backup = backup
         self._order = order
+        self._undone = undone
         self._staging = staging
-        self._banks = sorted(databases.keys() - {GATEWAY})
-        self._audited = read_checkpoint(backup, self._banks)
+        self.backup = next(iter(order.backups), None)
+        self._banks = sorted({*databases, *order.remote_banks} - {GATEWAY})
         self._ledgers: dict[str, Ledger] = {}
+        """The readable ledgers that contain nothing which the recovery drops."""
         self._staged: dict[str, Database] = {}
+        self._dropped: list[Callable[[], Iterable[DroppedPosting]]] = []
         self._steps = {node: lost.get(node) or Step(State.CURRENT) for node in (GATEWAY, *self._banks)}
-        self._steps |= {bank: Step(State.REMOTE) for bank in order.remote_banks}
-        self._result = RecoveryResult(databases=self._steps, backup=str(backup.path) if backup else None)
+        self._result = RecoveryResult(databases=self._steps, losses=list(order.losses))
 
     async def run(self) -> RecoveryResult:
+        order, result = self._order, self._result
         await self._survey()
-        if self._steps[GATEWAY].state is State.CURRENT:
-            self._announce(GATEWAY)
-        else:
+        if self._steps[GATEWAY].state is not State.CURRENT:
             await self._roll_gateway()
+        elif order.to_us is None:
+            await self._keep(GATEWAY)
+        if order.to_us is not None:
+            await self._go_back(order.to_us)
         async with await self._newest(GATEWAY).open_gateway() as gateway:
             if settings := await gateway.registry.newest_banks():
-                self._order.check_settings(settings)
-            if self._order.heads.admits_unauthenticated:
-                self._result.operators = await list_operators(gateway, self._order.declared)
+                order.check_settings(settings)
+            if order.heads.admits_unauthenticated:
+                result.operators = await list_operators(gateway, order.declared)
             for bank, copies in (await self._plan_banks(gateway)).items():
                 await self._roll_bank(gateway, bank, copies)
         self._audit()
-        if (self._staged or self._order.is_users_file_old) and not self._order.dry_run:
-            await self._record()
-            self._swap([GATEWAY])
-            if not self._order.is_rehearsal:
-                await self._append_to_logs()
-            self._swap(self._banks)
-        return self._result
+        result.backup = str(self.backup.path) if self.backup else None
+        result.dropped_postings = sum(1 for read in self._dropped for _ in read())
+        if self._staged or result.remote_rebuilds or result.losses or order.is_users_file_old:
+            order.confirm(result)
+            if not order.dry_run:
+                await self._record()
+                self._swap([GATEWAY])
+                if not order.is_rehearsal:
+                    await self._append_to_logs()
+                self._swap(self._banks)
+        return result
+
+    # -- the survey -------------------------------------------------------------
 
     async def _survey(self) -> None:
         for bank in self._banks:
-            if bank not in self._lost:
-                self._ledgers[bank] = await read_ledger(bank, self._databases[bank])
+            if bank not in self._lost and (database := self._databases.get(bank) or await self._download(bank)):
+                self._ledgers[bank] = await read_ledger(bank, database)
         if GATEWAY not in self._lost:
-            own, heads = self._databases[GATEWAY], self._order.heads
-            self._steps[GATEWAY] = await survey_gateway(own, heads, self._backup, self._ledgers)
+            own = self._databases[GATEWAY]
+            async with await own.open_gateway() as store:
+                self._give_up(await find_superseded(store, self._ledgers))
+            self._steps[GATEWAY] = await survey_gateway(own, self._order.heads, self.backup, self._ledgers)
+
+    async def _download(self, bank: str) -> Database | None:
+        """Return a temporary copy of a remote bank's ledger, or None if the ledger cannot be read."""
+        for copy in self._saved_copies(bank):
+            await stage_copy(copy, bank, database := self._temporary(), self._order.time_zone)
+            try:
+                with self._order.remote_banks[bank]() as client:
+                    await download_ledger(client, bank, database)
+            except NotInChain:
+                continue
+            except ClientError as error:
+                self._steps[bank] = Step(State.UNREACHABLE, str(error))
+                return None
+            if not await find_loss(bank, database):
+                return database
+        raise AlteredDatabase(bank, "its records do not match its hash chain")
+
+    # -- the gateway ------------------------------------------------------------
 
     async def _roll_gateway(self) -> None:
-        order, backup = self._order, self._backup
+        order, backup = self._order, self.backup
         own = None if GATEWAY in self._lost else self._databases[GATEWAY]
         start = await choose_start(own, backup, order.heads)
         if not (start.position.head.number or self._ledgers):
             raise RecoveryError(
-                f"there is nothing to recover from. {start.describe(order.heads)} Pass a backup with --backup"
+                f"there is nothing to recover from. {start.find_loss(order.heads)} Pass a backup with --backup"
             )
         self._plan(GATEWAY, start.copy)
-        staged = self._staged[GATEWAY] = self._staging.enter_context(self._databases[GATEWAY].staging())
+        for log in start.logs:
+            order.announce(log.describe())
+        staged = self._staged[GATEWAY] = self._stage(GATEWAY) if order.to_us is None else self._temporary()
         await stage_copy(start.copy, GATEWAY, staged, order.time_zone)
         async with await staged.open_gateway() as store:
             with store.bulk_load():
                 await replay_history(store, start, own, order)
                 if backup and not await store.tables.has_entry(backup.manifest.heads[GATEWAY]):
                     raise abandoned(backup)
-                self._steps |= await find_stale_ledgers(store, self._ledgers, backup)
-                current = self._current_ledgers()
-                others = [bank for bank in self._banks if bank not in current]
-                self._result.gateway = await complete_history(store, start, current, others, self._audited, order)
+                ledgers, rescue = await self._choose_witnesses(store, start.position), Rescue(store, self._staging)
+                witnesses = Witnesses(ledgers, self._banks, self._audited(), self._build_trial, self._undone)
+                result = self._result.gateway = await complete_history(store, start, witnesses, rescue, order)
+        self._dropped.append(rescue.dropped_postings)
+        self._give_up({bank: Step(State.AHEAD, "it has posted dropped transactions") for bank in result.dropped})
+        self._result.losses += result.losses
+
+    async def _choose_witnesses(self, store: GatewayStore, position: LogPosition) -> dict[str, Ledger]:
+        self._give_up(await find_superseded(store, self._ledgers))
+        # A ledger with proof of a later history is not stale, even if it was rebuilt in that history.
+        unproven = {
+            bank: ledger
+            for bank, ledger in self._ledgers.items()
+            if not await find_proven_loss(store, self._order.heads, position, {bank: ledger})
+        }
+        self._steps |= await find_stale_ledgers(store, unproven, self.backup)
+        return self._current_ledgers()
+
+    async def _build_trial(self, gateway: GatewayStore) -> dict[str, tuple[Database, bool]]:
+        """Implement `rescue.BuildTrial`. A bank whose ledger cannot be rebuilt is left out."""
+        ledgers = {}
+        for bank in self._banks:
+            for copy in self._saved_copies(bank):
+                await stage_copy(copy, bank, database := self._temporary(), self._order.time_zone)
+                with suppress(RecoveryError):
+                    ledgers[bank] = database, (await self._roll(gateway, bank, database)).has_own_ledger
+                    break
+        return ledgers
+
+    async def _go_back(self, to_us: int) -> None:
+        order, source = self._order, self._newest(GATEWAY)
+        async with await source.open_gateway() as latest:
+            logged = (await choose_start(None, self.backup, order.heads)).position.head
+            if (await latest.chain_head()).last_sequence > logged.last_sequence:
+                self._result.losses.append(
+                    "The commit log lacks transactions, which an undo would therefore lose."
+                )
+            backup = self.backup = await point_in_time.choose_backup(latest, order.backups, to_us)
+            end = await point_in_time.find_end(latest, backup, to_us)
+            self._give_up({node: Step(State.AHEAD, "it goes back in time") for node in self._steps})
+            self._plan(GATEWAY, backup)
+            staged = self._staged[GATEWAY] = self._stage(GATEWAY)
+            await stage_copy(backup, GATEWAY, staged, order.time_zone)
+            async with await staged.open_gateway() as store:
+                with store.bulk_load():
+                    await point_in_time.copy_until(store, latest, end, order)
+                at_us = backup.manifest.created_at_us if to_us == END_OF_BACKUP else to_us
+                self._result.step_back = await point_in_time.step_back(store, latest, self._banks, at_us, order)
+        self._result.gateway = None
+        self._dropped.append(lambda: _read_postings(source, end))
+
+    # -- the banks --------------------------------------------------------------
 
     async def _plan_banks(self, gateway: GatewayStore) -> dict[str, list[Copy]]:
-        """Return the copies from which each lost or stale ledger can start, the best first."""
+        """Return the copies from which each local ledger that must be rebuilt can start, the best first."""
         # A ledger that agrees with the commit log can still lack a decision that was inferred from another ledger.
-        self._steps |= await find_stale_ledgers(gateway, self._current_ledgers(), self._backup)
+        self._steps |= await find_stale_ledgers(gateway, self._current_ledgers(), self.backup)
         in_doubt = {found.key for found in await gateway.contradictions() if found.recorded == RECORDS_LOST}
-        plans = {}
-        for bank in (*self._banks, *self._order.remote_banks):
-            state, own = self._steps[bank].state, self._ledgers.get(bank)
-            copies: list[Copy] = [self._backup] if self._backup and self._backup.has_database(bank) else []
-            if state is State.MISSING and not (copies or await _has_joined(gateway, bank)):
+        plans, history = {}, self._result.gateway
+        for bank in self._banks:
+            state, own, copies = self._steps[bank].state, self._ledgers.get(bank), self._saved_copies(bank)
+            if (state is State.UNREACHABLE and history and history.is_new_timeline) or (
+                state is State.DAMAGED and bank in self._order.remote_banks
+            ):
+                self._result.losses.append(f"The ledger of {bank} was not used, and may contain later payments.")
+            # After a loss, an unread ledger may contain a dropped payment that its handshake would not reveal.
+            if state is State.CURRENT or (state is State.UNREACHABLE and not (history and history.losses)):
+                await self._keep(bank)
+            elif bank in self._order.remote_banks:
+                self._result.remote_rebuilds.append(bank)
+                self._announce(bank)
+            elif state is State.MISSING and not (copies[0] or await _has_joined(gateway, bank)):
                 self._steps[bank] = Step(state, "the gateway has no record of this bank")
-            elif state not in (State.CURRENT, State.REMOTE):
+                self._announce(bank)
+            else:
                 if own and own.head.number:  # No decision can bring back a hold whose outcome is unknown.
-                    is_needed = any(hold.key in in_doubt for hold in own.holds)
-                    copies.insert(0 if is_needed else len(copies), own.database)
-                plans[bank] = [*copies, None]
-                self._plan(bank, plans[bank][0])
-                continue
-            self._announce(bank)
+                    copies.insert(0 if any(hold.key in in_doubt for hold in own.holds) else -1, own.database)
+                plans[bank] = copies
+                self._plan(bank, copies[0])
         return plans
 
     async def _roll_bank(self, gateway: GatewayStore, bank: str, copies: Sequence[Copy]) -> None:
-        history, has_own_ledger = BankHistory(gateway, bank, self._audited), self._order.own_ledgers.get(bank)
+        has_own_ledger = self._order.own_ledgers.get(bank)
         with ExitStack() as stack:
-            staged = stack.enter_context(self._databases[bank].staging())
+            staged = stack.enter_context(self._targets[bank].staging())
             await stage_copy(copies[0], bank, staged, self._order.time_zone)
             try:
-                async with await staged.open_bank(bank) as store:
-                    self._result.banks[bank] = await roll_forward(store, history, has_own_ledger)
+                self._result.banks[bank] = await self._roll(gateway, bank, staged)
             except RecoveryError as error:
                 # The node's own ledger may be the only evidence that the gateway's records are wrong.
-                # Likewise, only the backup may show that the operator has named the wrong kind of ledger.
+                # Likewise, only the backup may show that cluster.yaml names the wrong kind of ledger.
                 saved = copies[0].manifest.contents if isinstance(copies[0], Backup) else None
                 if not saved or has_own_ledger not in (None, bank in saved.own_ledgers):
-                    raise RecoveryError(f"{bank}'s ledger cannot be rebuilt: {error}{self._advise()}") from error
+                    raise RecoveryError(f"{bank}'s ledger cannot be rebuilt: {error}. {_ADVICE}") from error
                 self._order.announce(f"skipping the backup of {bank}: {error}")
             else:
                 self._staged[bank] = staged
@@ -246,16 +394,23 @@ class _Attempt:
         self._plan(bank, copies[1])
         await self._roll_bank(gateway, bank, copies[1:])
 
+    async def _roll(self, gateway: GatewayStore, bank: str, copy: Database) -> RolledLedger:
+        history = BankHistory(gateway, bank, self._audited())
+        async with await copy.open_bank(bank) as store:
+            return await roll_forward(store, history, self._order.own_ledgers.get(bank))
+
+    # -- the audit and the swap -------------------------------------------------
+
     def _audit(self) -> None:
         """Audit the records after the backup, or all records if that would not prove enough.
 
         If the survey has found nothing, the operator may know of an altered record, which only a full audit finds.
         """
-        is_own_used = any(step.source == OWN for step in self._steps.values())
-        is_full = self._order.needs_full_audit or is_own_used or not self._staged
-        banks = [bank for bank in self._banks if bank in self._staged or bank in self._ledgers]
+        order, is_own_used = self._order, any(step.source == OWN for step in self._steps.values())
+        is_full = order.is_rehearsal or order.heads.admits_unauthenticated or is_own_used or not self._staged
+        banks = sorted({*self._staged, *self._current_ledgers()} - {GATEWAY})
         try:
-            report = self._run_audit(banks, None if is_full else read_checkpoint(self._backup, banks))
+            report = self._run_audit(banks, None if is_full else read_checkpoint(self.backup, banks))
         except NotInChain:  # A ledger was rebuilt from an older copy than the backup's.
             report = self._run_audit(banks, None)
         findings = [
@@ -266,10 +421,11 @@ class _Attempt:
         for finding in findings:
             if finding.check in _CHECKS_OF_ONE_NODE and self._steps[finding.node].source in (None, OWN):
                 raise AlteredDatabase(finding.node, str(finding))
+        for finding in findings:
+            for bank in order.remote_banks.keys() & {finding.node, finding.witness}:
+                raise AlteredDatabase(bank, str(finding))
         if findings:
-            raise RecoveryError(
-                f"the databases contradict each other: {summarize_findings(findings)}{self._advise()}"
-            )
+            raise RecoveryError(f"the databases contradict each other: {summarize_findings(findings)}. {_ADVICE}")
         self._result.decisions, self._result.is_full_audit = report.decisions, not report.is_incremental
 
     def _run_audit(self, banks: Sequence[str], since: AuditCheckpoint | None) -> AuditReport:
@@ -277,44 +433,39 @@ class _Attempt:
         with ExitStack() as stack:
             gateway = stack.enter_context(self._newest(GATEWAY).read_gateway(after.get(GATEWAY)))
             ledgers = [stack.enter_context(self._newest(bank).read_bank(bank, after.get(bank))) for bank in banks]
-            absent = dict.fromkeys(self._order.remote_banks, "its database is on another host")
+            absent = dict.fromkeys(self._order.remote_banks.keys() - banks, "its ledger is on another host")
             return audit(replace(gateway, absent=absent), ledgers, since=since)
 
-    def _advise(self) -> str:
-        if self._result.is_exact:
-            return (
-                ". Nothing was changed. If you know which database is wrong, move it away and repeat this command,"
-                " which then rebuilds it from the other records"
-            )
-        return (
-            ". Nothing was changed. Put back a newer copy of the commit log or of a ledger. If there is none, move"
-            " the banks' databases away and repeat this command, which loses the payments that only they recorded"
-        )
-
     async def _record(self) -> None:
-        order = self._order
+        order, result = self._order, self._result
+        path = dropped_path(order.reports)
+        if write_dropped(path, chain.from_iterable(read() for read in self._dropped)):
+            result.dropped_file = str(path)
         async with await self._newest(GATEWAY).open_gateway() as gateway:
-            if order.is_users_file_old and GATEWAY not in self._staged:
+            edited_at_us = order.users_edited_at_us if result.gateway else 0
+            if order.is_users_file_old or (
+                edited_at_us and await was_users_file_applied_after(gateway, edited_at_us)
+            ):
                 await outdate_users_file(gateway, order.declared, order.actor)
-            for bank, rolled in self._result.banks.items():
+            for bank, rolled in result.banks.items():
                 await record_ledger(gateway, bank, rolled.head, order.actor, order.reason)
+            for bank in result.remote_rebuilds:
+                await order_rebuild(gateway, bank, order.actor, order.reason)
 
     def _swap(self, nodes: Sequence[str]) -> None:
         for node in nodes:
             if node in self._staged:
-                self._steps[node].previous = self._databases[node].replace_with(self._staged[node])
+                self._steps[node].previous = self._targets[node].replace_with(self._staged[node])
 
     async def _append_to_logs(self) -> None:
         """Log the recovery now, because the databases may be lost again before the gateway starts.
 
-        A new timeline is left to the gateway, and until then the old log still allows the same recovery. A copied
-        log is left alone too, because new head files would make it pass for the original.
+        A new timeline is left to the gateway, and until then the old log still allows the same recovery.
         """
         heads = self._order.heads
-        async with await self._databases[GATEWAY].open_gateway() as store:
+        async with await self._targets[GATEWAY].open_gateway() as store:
             position = await store.tables.position()
-            known = [entry for entry in heads.entries if await store.tables.has_entry(entry)]
-            if heads.explain_doubt(position, known) or not heads.are_authenticated:
+            if not (heads.are_in_place and heads.are_authenticated):
                 return
             for location in heads.locations:
                 if find_timeline(location.folder, heads.key) == position.timeline:
@@ -322,11 +473,37 @@ class _Attempt:
                         await log.require_current(store)
                         await log.lead(store)
 
+    # -- bookkeeping ------------------------------------------------------------
+
+    async def _keep(self, node: str) -> None:
+        """Leave a database as it is, unless it moves to another store."""
+        if target := self._order.moves.get(node):
+            self._steps[node] = Step(State.CURRENT, f"it moves to {target}", OWN)
+            self._staged[node] = self._stage(node)
+            await stage_move(self._databases[node], node, self._staged[node], self._order.time_zone)
+        self._announce(node)
+
+    def _give_up(self, steps: Mapping[str, Step]) -> None:
+        self._steps |= steps
+        self._ledgers = {bank: ledger for bank, ledger in self._ledgers.items() if bank not in steps}
+
+    def _stage(self, node: str) -> Database:
+        return self._staging.enter_context(self._targets[node].staging())
+
+    def _temporary(self) -> Database:
+        return SqliteDatabase(Path(self._staging.enter_context(TemporaryDirectory(prefix="cluster-")), "copy.db"))
+
+    def _saved_copies(self, bank: str) -> list[Copy]:
+        return [self.backup, None] if self.backup and self.backup.has_database(bank) else [None]
+
+    def _audited(self) -> AuditCheckpoint | None:
+        return read_checkpoint(self.backup, self._banks)
+
     def _current_ledgers(self) -> dict[str, Ledger]:
         return {bank: ledger for bank, ledger in self._ledgers.items() if self._steps[bank].state is State.CURRENT}
 
     def _newest(self, node: str) -> Database:
-        return self._staged.get(node) or self._databases[node]
+        return self._staged.get(node) or self._databases.get(node) or self._ledgers[node].database
 
     def _plan(self, node: str, copy: Copy) -> None:
         found = self._steps[node]
@@ -335,6 +512,12 @@ class _Attempt:
 
     def _announce(self, node: str) -> None:
         self._order.announce(self._steps[node].describe(node))
+
+
+def _read_postings(gateway: Database, after: ChainHead) -> Iterator[DroppedPosting]:
+    with gateway.read_gateway(after) as records:
+        for decision in chain.from_iterable(records.decisions()):
+            yield from postings_of_decision(decision)
 
 
 async def _has_joined(gateway: GatewayStore, bank: str) -> bool:

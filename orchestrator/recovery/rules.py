@@ -9,10 +9,10 @@
     anything else                           declined, because no attempt got all votes, or it was aborted
 
 A transaction with an unknown outcome stays in doubt until an operator makes a heuristic decision
-(`nodes.core.heuristic`), and cannot be started again with the same ID. The ledger of every bank that has a
-transaction is required, because that ledger may contain the only record of it. Memos and the times of votes are
-lost. A decline that never reached a bank is lost too, so that transaction is attempted again if the client resends
-it. For lost settlement windows, `recover_windows` restores enough to prevent a debt from being settled twice.
+(`nodes.core.heuristic`), and cannot be started again with the same ID. A commit that only one of its two banks has
+recorded may be impossible to complete (`orchestrator.recovery.rescue`). Memos and the times of votes are lost. A
+decline that never reached a bank is lost too, so that transaction is attempted again if the client resends it. For
+lost settlement windows, `recover_windows` restores enough to prevent a debt from being settled twice.
 
 `nodes.core.replay` succeeds because the money that a transaction spends arrived through earlier
 decisions. Rebuilt decisions must have the same property. Timestamps cannot guarantee it, so `_merge_journals`
@@ -45,20 +45,15 @@ from nodes.core.models import (
     Transaction,
 )
 from nodes.core.records import RECORDS_LOST, BankRecords
-from nodes.core.replay import RecoveryError
 from nodes.core.settlement import Debt, Window, Windows, window_number
 from nodes.core.totals import Flow, Flows
-from nodes.core.validation import format_payment_id
 
 
 class RebuiltRecords(Struct, frozen=True):
     """The gateway's lost records, as reconstructed from the banks' ledgers."""
 
     decisions: Iterable[Decision]
-    """The rebuilt decisions, oldest first. They can be iterated only once.
-
-    Their sequence numbers continue from the gateway's last known decision.
-    """
+    """The rebuilt decisions, oldest first. They can be iterated only once, and must still be numbered."""
     ended: Counter[Outcome]
     """The number of rebuilt decisions with each outcome."""
     unknown: Sequence[Contradiction]
@@ -67,6 +62,8 @@ class RebuiltRecords(Struct, frozen=True):
     """The newest epoch that any bank has seen."""
     settlements: Sequence[tuple[Transaction, bool]]
     """The settlements that committed or may have committed, each paired with True if it is known to have."""
+    one_sided: int
+    """The number of commits of which one bank has no record. Their payee may be `UNKNOWN_USER`."""
 
 
 class Trace(Record, frozen=True):
@@ -81,39 +78,34 @@ class Trace(Record, frozen=True):
     record: Entry | Hold
 
 
-def trace_journals(banks: Sequence[BankRecords], absent: Sequence[str] = ()) -> Iterator[Trace]:
-    """Yield the journal entries and holds of all banks, merged into a single order.
-
-    Raises `RecoveryError` if a record refers to a bank that is in neither ``banks`` nor ``absent``.
-    """
-    return (
-        Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks, absent))
-    )
+def trace_journals(banks: Sequence[BankRecords]) -> Iterator[Trace]:
+    """Yield the journal entries and holds of all banks, merged into a single order."""
+    return (Trace(record.key, at, bank, record) for at, (bank, record) in enumerate(_merge_journals(banks)))
 
 
 def rebuild_decisions(
     traces: Iterable[Trace],
-    last_sequence: int,
     banks: Sequence[BankRecords],
     sort: Callable[[Iterable[Decision]], Iterable[Decision]],
 ) -> RebuiltRecords:
     """Reconstruct the gateway's records of the transactions that it has lost.
 
     ``traces`` contains every trace of those transactions, grouped by key and ordered by position within each
-    group. ``last_sequence`` is the sequence number of the gateway's newest known decision. ``sort`` must consume
-    all of the decisions that it receives, which may not fit in memory, and return them ordered by sequence number.
-    Raises `RecoveryError` if a bank's database turns out to be an old copy.
+    group. ``sort`` must consume all of the decisions that it receives, which may not fit in memory, and return
+    them ordered by sequence number.
     """
-    currencies = _currencies(banks)
+    currencies, one_sided = _currencies(banks), 0
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
     settlements: list[tuple[Transaction, bool]] = []
 
     def decide() -> Iterator[Decision]:
+        nonlocal one_sided
         for key, group in groupby(traces, key=attrgetter("key")):
             history = _TransactionHistory(key, group)
             epochs.update(record.epoch for record in history.records())
             if history.posted:
                 decision = history.commit()
+                one_sided += not history.is_recorded_at(decision.transaction.banks)
             elif holds := history.held_everywhere():
                 unknown.extend(
                     Contradiction(*hold.key, hold.epoch, f"{bank} holds it for epoch {hold.epoch}", RECORDS_LOST)
@@ -130,8 +122,7 @@ def rebuild_decisions(
             yield decision
 
     decisions = sort(decide())
-    numbered = (replace(each, sequence=number) for number, each in enumerate(decisions, last_sequence + 1))
-    return RebuiltRecords(numbered, ended, unknown, max(epochs), settlements)
+    return RebuiltRecords(decisions, ended, unknown, max(epochs), settlements, one_sided)
 
 
 def settle_again(
@@ -209,6 +200,10 @@ class _TransactionHistory:
         """Yield the records of all banks."""
         return chain(self.posted.values(), self._aborted.values(), self._held.values())
 
+    def is_recorded_at(self, banks: Iterable[str]) -> bool:
+        """Return whether each of the banks has posted or holds the transaction."""
+        return all(bank in self.posted or bank in self._held for bank in banks)
+
     def held_everywhere(self) -> dict[str, Hold]:
         """Return the holds of the newest attempt on which all of its banks voted yes; empty if there is none."""
         for hold in sorted(self._held.values(), key=lambda hold: -hold.epoch):
@@ -220,17 +215,8 @@ class _TransactionHistory:
 
     def commit(self) -> Decision:
         """Return the decision on a transaction that a bank has posted."""
-        bank, entry = next(iter(self.posted.items()))
+        entry = next(iter(self.posted.values()))
         transaction = infer_transaction(self._key, {**self.posted, **self._held})
-        if transaction.payee == UNKNOWN_USER:
-            other = next(each for each in transaction.banks if each != bank)
-            raise RecoveryError(
-                f"payment {format_payment_id(transaction.payment_id)} of {entry.initiator} is posted at {bank},"
-                f" but {other} has neither posted it nor placed a hold for it, so that bank's database is an old"
-                " copy or is lost, and no record names its customer. Put back a newer copy of that database or of"
-                f" the commit log. If there is none, move {bank}'s database away and repeat this command, which"
-                " loses the payments that only that database recorded"
-            )
         at_us = min(each.at_us for each in self.posted.values())
         return Decision(self._position, entry.epoch, transaction, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
 
@@ -269,7 +255,7 @@ class _NextRecord(Record, frozen=True, order=True):
     record: Entry | Hold
 
 
-def _merge_journals(banks: Sequence[BankRecords], absent: Sequence[str]) -> Iterator[tuple[str, Entry | Hold]]:
+def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry | Hold]]:
     """Yield (bank, record) for the entries and holds of all banks, in an order consistent with every journal.
 
     A transaction between two banks is in both journals. The bank that reaches it first waits for the other, so
@@ -289,10 +275,6 @@ def _merge_journals(banks: Sequence[BankRecords], absent: Sequence[str]) -> Iter
         if record is None:
             return
         other = counterparty_bank(record.debit_account) or counterparty_bank(record.credit_account)
-        if other and other not in journals and other not in absent:
-            raise RecoveryError(
-                f"{bank} has payments with {other}, so the recovery also needs that bank's database"
-            )
         attempt, current = record.attempt, _NextRecord(_time(record), bank, record)
         if attempt in waiting:
             heappush(ready, waiting.pop(attempt))

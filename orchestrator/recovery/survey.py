@@ -10,7 +10,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from nodes.bank.roll_forward import explain_staleness
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.hash_chain import ChainHead, PeerCheckpoint, check_checkpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import AttemptKey
 from nodes.core.records import GATEWAY, LogPosition
@@ -34,8 +34,10 @@ class State(StrEnum):
     MISSING = "missing"
     STALE = "stale"
     DAMAGED = "damaged"
-    REMOTE = "remote"
-    """The database is a file on another host, and was not examined."""
+    AHEAD = "ahead"
+    """The database contains transactions that the recovery drops."""
+    UNREACHABLE = "unreachable"
+    """The bank runs on another host, and its ledger could not be read."""
 
 
 class Step(Struct):
@@ -57,6 +59,14 @@ class Step(Struct):
             return found
         copies = {OWN: "its own copy", EMPTY: "an empty database"}
         return f"{found}; starting from {copies.get(self.source, f'the backup {self.source}')}"
+
+
+class ForeignLedger(RecoveryError):
+    """The ledger of ``node`` belongs to another history, so replacing it would discard unknown transactions."""
+
+    def __init__(self, node: str, message: str) -> None:
+        super().__init__(message)
+        self.node = node
 
 
 class Ledger(Struct, frozen=True):
@@ -128,9 +138,9 @@ async def survey_gateway(
 
 
 def examine_authentic_logs(heads: Heads, copy: LogPosition) -> list[TrustedLog]:
-    """Like `examine_logs`, but raise `RecoveryError` if only a missing key or HMAC makes the logs unusable."""
+    """Like `examine_logs`, but raise `RecoveryError` if only a wrong key makes the logs unusable."""
     logs = examine_logs(heads, copy)
-    if logs and logs[0].fault in (Fault.WRONG_KEY, Fault.UNAUTHENTICATED):
+    if logs and logs[0].fault is Fault.WRONG_KEY:
         raise RecoveryError(
             f"nothing was changed. {logs[0].describe()} If the log belongs to another cluster, move it away."
         )
@@ -141,7 +151,7 @@ def abandoned(backup: Backup) -> UnusableBackup:
     """Return the error for a backup that the gateway's history does not continue."""
     return UnusableBackup(
         f"the cluster's history does not continue the backup {backup.path}, which belongs to another cluster or to"
-        " a timeline that a restore or a recovery has abandoned; to return to that backup, use `cluster restore`"
+        " a timeline that a recovery has abandoned; to use that backup, recover it in an empty directory"
     )
 
 
@@ -167,24 +177,36 @@ async def _find_later_at_bank(store: GatewayStore, bank: str, ledger: Ledger) ->
     return await check_gateway_checkpoint(store, await store.recoveries(), bank, ledger.checkpoint)
 
 
+async def find_superseded(gateway: GatewayStore, ledgers: Mapping[str, Ledger]) -> dict[str, Step]:
+    """Return a step for each ledger that an earlier recovery has given up, and that is therefore no evidence."""
+    steps = {}
+    for bank, entry in {recovery.node: recovery.entry for recovery in await gateway.recoveries()}.items():
+        if (ledger := ledgers.get(bank)) and not (ledger.checkpoint and ledger.checkpoint.number >= entry):
+            async with await ledger.database.open_bank(bank) as store:
+                for _, head in (await gateway.read_chain(entry - 1, entry)).checkpoints:
+                    if head.node == bank and check_checkpoint(head, await store.chain_entry(head.number), GATEWAY):
+                        steps[bank] = Step(State.STALE, "an earlier recovery has superseded it")
+    return steps
+
+
 async def find_stale_ledgers(
     gateway: GatewayStore, ledgers: Mapping[str, Ledger], backup: Backup | None
 ) -> dict[str, Step]:
     """Return a step for each ledger that lacks something that the gateway has recorded.
 
-    Raises `RecoveryError` if such a ledger has also posted a transaction that the gateway did not commit. That
-    ledger is not merely old, and replacing it would discard the transaction.
+    Raises `ForeignLedger` if such a ledger has also posted a transaction that the gateway did not commit.
     """
     stale, audited = {}, read_checkpoint(backup, ledgers)
     for bank, ledger in ledgers.items():
         async with await ledger.database.open_bank(bank) as store:
             detail = await explain_staleness(store, BankHistory(gateway, bank, audited))
         if detail and (posted := ledger.posted) and not await has_committed(gateway, bank, posted):
-            raise RecoveryError(
-                f"{ledger.database} and the gateway's records contradict each other: {detail}, but it has posted"
+            raise ForeignLedger(
+                bank,
+                f"{bank}'s ledger and the gateway's records contradict each other: {detail}, but it has posted"
                 f" payment {format_payment_id(posted.payment_id)} of {posted.initiator}, which the gateway did not"
                 " commit. Either that ledger or the gateway's database and commit log belong to another cluster or"
-                " to an abandoned timeline: move the wrong files away, and repeat this command"
+                " to an abandoned timeline: move the wrong files away, and repeat this command",
             )
         if detail:
             stale[bank] = Step(State.STALE, detail)

@@ -1,7 +1,6 @@
 """A stopped cluster with one payment, and ways to take, damage and restore its backups."""
 
 from contextlib import closing, contextmanager
-from functools import partial
 
 import apsw
 import pytest
@@ -15,18 +14,23 @@ from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
 from orchestrator.recovery import backup as backup_module
-from orchestrator.recovery import restore as restore_module
-from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.backup import audit_copy, take_backup
+from orchestrator.recovery.point_in_time import END_OF_BACKUP
+from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
 from tests.support.credentials import COMMIT_LOG_KEY
-from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.recovery import declare_in_file
 
 CONFIG = "banks:\n" + "".join(
     f"  {bank}:\n    address: localhost:{port}\n" for port, bank in enumerate(BANKS, 7000)
 )
 
 
-restore_backup = partial(restore_module.restore_backup, actor="priya", choice=AccessChoice.KEEP)
+def restore_backup(folder, backup, **options):
+    """Do what `cluster restore --accept-loss` does. The ``options`` are fields of `RecoveryOptions`."""
+    return recover_cluster(
+        folder, RecoveryOptions(actor="priya", reason="test", backup=backup, to_us=END_OF_BACKUP, **options)
+    )
 
 
 @pytest.fixture
@@ -39,6 +43,7 @@ def folder(tmp_path):
     list(ensure_certificates(load_config(folder.config)))
     write_hmac_key(folder, folder.commit_log_key, COMMIT_LOG_KEY)
     pay(folder)
+    declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
     return folder
 
 

@@ -2,7 +2,6 @@
 
 import errno
 import os
-import time
 from contextlib import ExitStack, closing, contextmanager
 from unittest.mock import patch
 
@@ -16,20 +15,19 @@ from nodes.core.models import Contradiction, Reason
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.records import RegisteredFile
 from nodes.core.registry import RegistryChange, StoredPassword, new_user, stamp
+from nodes.core.replay import RecoveryError
 from nodes.core.roles import Scope
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.gateway_tables import CHAINED, UNCHAINED
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
-from orchestrator.recovery.access import ChoiceNeeded
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import close, payment, settle
 from tests.support.gateway.administered import entry
 from tests.support.in_process_cluster import InProcessCluster, complete
-from tests.support.recovery import log_location, logging_commits, rebuild_gateway
+from tests.support.recovery import log_location, logging_commits, rebuild_gateway, refuse_losses
 from tests.support.statuses import codes_from
-from tests.support.timing import wait_until
 
 KEY = ApiKey("ab" * 32, "till", (Scope.PAY,), "", 1)
 COMPARED = sorted({*CHAINED, *UNCHAINED, "decision", "counters", "open_authorization", "history"} - {"recovery"})
@@ -113,14 +111,14 @@ class Logged:
     def assert_exact_recovery(self, *others):
         before = self.tables()
         self.database.unlink()
-        assert self.recover(*others).uncertain is None
+        assert self.recover(*others).losses == []
         assert self.tables() == before
 
-    def assert_refused(self, message, error=ChoiceNeeded):
+    def assert_refused(self, message, error=RecoveryError):
         """Require a refusal that leaves every file as it was, and return its message."""
         before = {path: path.read_bytes() for path in self.folder.rglob("*") if path.is_file()}
         with pytest.raises(error, match=message) as raised:
-            self.recover()
+            self.recover(confirm=refuse_losses)
         assert {path: path.read_bytes() for path in self.folder.rglob("*") if path.is_file()} == before
         return str(raised.value)
 
@@ -137,10 +135,6 @@ def full_disk():
 
 
 def put_back(files):
-    """Overwrite files in place with their earlier contents, at a time that the file system tells apart."""
-    later_ns = time.time_ns() + 20_000_000
+    """Overwrite files with their earlier contents."""
     for path, data in files.items():
-        wait_until(
-            lambda path=path, data=data: path.write_bytes(data) and path.stat().st_ctime_ns > later_ns,
-            "the file's change time advances",
-        )
+        path.write_bytes(data)

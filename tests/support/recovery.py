@@ -14,11 +14,11 @@ from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.heuristic import Resolution
 from nodes.core.records import Recovery, encode_checkpoints
 from nodes.core.registry import Bank
+from nodes.core.replay import RecoveryError
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
-from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.gateway import GatewayRecoveryResult
 from orchestrator.recovery.replay import Heads
 from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
@@ -93,16 +93,22 @@ def logging_commits(
     store.around_commit = None
 
 
+def refuse_losses(plan: RecoveryResult) -> None:
+    """Confirm a plan as --yes does."""
+    if plan.losses:
+        raise RecoveryError(f"{' '.join(plan.losses)} Pass --accept-loss")
+
+
 def recover_files(paths: Mapping[str, Path], *logs: LogLocation, **options: Any) -> RecoveryResult:
     """Have eve recover whichever of the ``paths`` need it. The ``options`` are fields of `RecoveryOrder`."""
     options = {"heads": Heads(logs, COMMIT_LOG_KEY)} | options
-    order = RecoveryOrder(actor="eve", reason="disk lost", **options)
+    order = RecoveryOrder(actor="eve", reason="disk lost", reports=paths["gateway"].parent, **options)
     return asyncio.run(recover_databases({node: database_at(path) for node, path in paths.items()}, order))
 
 
 def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: Any) -> GatewayRecoveryResult | None:
-    """Return the gateway's part of `recover_files`, or None if it is current. Without logs, all access stays."""
-    return recover_files(paths, *logs, **{"choice": None if logs else AccessChoice.KEEP} | options).gateway
+    """Return the gateway's part of `recover_files`, or None if it is current."""
+    return recover_files(paths, *logs, **options).gateway
 
 
 def rebuild_bank(

@@ -1,25 +1,31 @@
 """A cluster's directory with a backup, a commit log and earlier copies of its databases."""
 
 import asyncio
+import csv
 import shutil
 from contextlib import aclosing, contextmanager
 from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from nodes.core.registry import Bank
+from nodes.storage import SqliteDatabase
 from nodes.storage.webhooks import Endpoint, WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
+from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
 from orchestrator.recovery.backup import take_backup
 from orchestrator.recovery.keys import find_keys
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
+from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
-from tests.support.recovery import log_location, logging_commits, open_store
+from tests.support.recovery import log_location, logging_commits, open_store, refuse_losses
 from tests.support.registry import seed_registry
 
 NODES = ["gateway", *BANKS]
@@ -64,8 +70,23 @@ class Site:
         for name in directories:
             shutil.rmtree(self.root / name)
 
-    def recover(self, run=recover_cluster, **options):
+    def recover(self, run=recover_cluster, *, accept_loss=False, **options):
+        """Recover as with --yes, or else as with --accept-loss."""
+        options |= {} if accept_loss else {"confirm": refuse_losses}
         return run(self.folder, RecoveryOptions(actor="eve", reason="disk lost", **options))
+
+    @contextmanager
+    def killed_before(self, node):
+        """Require that the block is interrupted just before it replaces the database of ``node``."""
+        swap = SqliteDatabase.replace_with
+
+        def swap_or_die(database, staged):
+            if database.path.stem == node:
+                raise KeyboardInterrupt
+            return swap(database, staged)
+
+        with patch.object(SqliteDatabase, "replace_with", swap_or_die), pytest.raises(KeyboardInterrupt):
+            yield
 
     def contents(self):
         """Return the decisions and the balances, after a full audit."""
@@ -96,6 +117,12 @@ class Site:
         return asyncio.run(run())
 
 
+def read_dropped(result):
+    """Return the account and the amount of each row in a recovery's list of dropped postings."""
+    with Path(result.dropped_file).open(newline="") as file:
+        return [(row["account"], row["amount"]) for row in csv.DictReader(file)]
+
+
 def flip(path):
     data = bytearray(path.read_bytes())
     data[-100] ^= 1
@@ -108,6 +135,7 @@ def original(tmp_path_factory):
     site = Site(tmp_path_factory.mktemp("original"))
     init_folder(site.root)
     list(ensure_certificates(config := load_config(site.folder.config)))
+    write_hmac_key(site.folder, site.folder.commit_log_key, COMMIT_LOG_KEY)
     save_keys(config, site.root / "keys")
     accounts = dict.fromkeys(BANKS, OPENING_MINOR)
     users = [replace(user, accounts=accounts) for user in read_users(config) if user.name in ("alice", "bob")]

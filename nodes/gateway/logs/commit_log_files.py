@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from msgspec import msgpack
@@ -39,7 +39,6 @@ class LogFiles:
         self._writer: LogWriter | None = None
         self._recorded: tuple[dict[Path, LogPosition], bool] | None = None
         self._lock_deadline_s = time.monotonic() + _LOCK_WAIT_S
-        self._is_head_synced = True
         self._position = LogPosition()
 
     def read_positions(self, *, is_repeat: bool) -> tuple[dict[Path, LogPosition], bool]:
@@ -92,20 +91,13 @@ class LogFiles:
 
     def write_head(self, position: LogPosition, *, sync: bool) -> None:
         """Record the database's ``position``, if the head file is locked. This works even on a full disk."""
-        self._position, self._is_head_synced = position, sync
+        self._position = position
         try:
             self._head.write(position, sync=sync)
         except OSError:
             self._close_writer()
             self._head.close()
             raise
-
-    def sync_head(self) -> None:
-        """Sync the head file if it has changed. No answer needs to wait for this, because the log is synced."""
-        if not self._is_head_synced:
-            self._is_head_synced = True
-            with suppress(OSError):  # Either head file suffices.
-                self._head.sync()
 
     def check(self, position: LogPosition) -> None:
         """Raise `SegmentChanged` unless the segment is in place, and write the head file again if it is not."""
@@ -132,7 +124,6 @@ class LogFiles:
 
     def close(self) -> None:
         """Close the files, which releases the lock."""
-        self.sync_head()
         self._close_writer()
         self._head.close()
 

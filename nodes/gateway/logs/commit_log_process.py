@@ -187,7 +187,6 @@ def _serve() -> None:
                 result = pickle.dumps(error)
             sys.stdout.buffer.write(len(result).to_bytes(_LENGTH_BYTES) + result)
             sys.stdout.buffer.flush()
-            files.sync_head()
     os._exit(0)  # The kernel releases the log's lock only after the last thread has stopped writing.
 
 

@@ -25,10 +25,8 @@ from orchestrator.config.lock import cluster_lock, file_lock
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity
-from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.keys import find_keys
 from orchestrator.recovery.recover import rehearse
-from orchestrator.recovery.restore import restore_backup
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 from tests.support.recovery import log_location, logging_commits, open_store
@@ -36,8 +34,6 @@ from tests.support.recovery_site import NODES, Site, flip
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site
 from tests.support.registry import seed_registry
-
-KEEP = AccessChoice.KEEP
 
 
 @pytest.mark.parametrize("has_backup", [True, False], ids=["a backup", "no backup"])
@@ -58,7 +54,7 @@ def test_exactly_the_affected_databases_are_recovered_and_the_old_ones_kept(site
     before = site.files()
     with patch.object(reader, "_check_file", wraps=reader._check_file) as read_whole:
         result = site.recover()
-    assert (result.recovered, result.is_exact) == (list(faults), True)
+    assert (result.recovered, result.losses) == (list(faults), [])
     assert result.is_full_audit is read_whole.called is not has_backup
     after = {str(path): content for path, content in site.files().items()}
     for node in {*faults, *BANKS}:
@@ -78,7 +74,7 @@ def test_further_disasters_are_recovered_exactly_from_the_same_backup(site, is_s
         before = site.contents()
         site.suffer(**dict.fromkeys(lost, "lost"))
         result = site.recover()
-        assert (result.recovered, result.is_exact, result.is_full_audit) == (lost, True, False)
+        assert (result.recovered, result.losses, result.is_full_audit) == (lost, [], False)
         assert site.contents() == before
         if is_started:
             site.pay()
@@ -104,7 +100,7 @@ def test_an_interrupted_recovery_can_be_repeated(site, point):
     with dying, pytest.raises(KeyboardInterrupt):
         site.recover()
     order, result = [*NODES, "api"], site.recover()
-    assert (result.recovered, result.is_exact) == (order[1 if point == "log" else order.index(point) :], True)
+    assert result.recovered == order[1 if point == "log" else order.index(point) :]
     assert site.contents() == site.before
 
 
@@ -141,21 +137,6 @@ def test_a_damaged_backup_is_skipped_unless_it_was_named(site, name):
     assert site.contents() == site.before
 
 
-@pytest.mark.parametrize("is_started", [True, False])
-@pytest.mark.slow
-def test_payments_that_a_restore_discarded_do_not_return_with_a_newer_backup(site, is_started):
-    second = site.back_up("second")
-    restore_backup(site.folder, second.with_name("first"), "eve")
-    if is_started:
-        site.pay()
-    before = site.contents()
-    assert site.recover().recovered == []
-    site.lose("state")
-    site.assert_refused("abandoned", backup=second)
-    site.recover(choice=None if is_started else KEEP)
-    assert site.contents() == before
-
-
 @pytest.mark.slow
 def test_deleted_segments_are_a_gap_only_for_a_backup_that_does_not_cover_them(site, monkeypatch):
     monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 1)
@@ -165,7 +146,7 @@ def test_deleted_segments_are_a_gap_only_for_a_backup_that_does_not_cover_them(s
     min(site.root.glob("commit-log/gateway/*.log.*")).unlink()
     site.lose("state")
     site.assert_refused("before the gap end at transaction 4", backup=site.root / "backups" / "first")
-    assert site.recover().is_exact
+    site.recover()
     assert site.contents() == before
 
 
@@ -175,28 +156,7 @@ def test_a_database_of_another_cluster_is_neither_used_nor_replaced(site, node):
     with logging_commits(other.gateway.store, log_location(site.root / "other")):
         other.pay(), other.stop()
     site.suffer(**{node: "other"})
-    site.assert_refused("another cluster", choice=KEEP)
-
-
-def test_a_kind_of_ledger_that_the_backup_contradicts_is_refused(site):
-    site.suffer(HDFC="lost")
-    site.assert_refused("built-in ledger", own_ledgers={"HDFC": True})
-
-
-def test_without_the_log_a_lost_ledger_gets_the_payments_that_the_others_prove(site):
-    site.lose("commit-log"), site.suffer(gateway="lost", ICICI="lost", SBI="late")
-    site.assert_refused("ends at transaction 4")
-    result = site.recover(choice=KEEP)
-    assert (result.recovered, result.is_exact) == (["gateway", "ICICI", "SBI"], False)
-    assert site.contents() | {"gateway": []} == site.before | {"gateway": []}
-
-
-def test_a_ledger_is_not_rewritten_to_forget_a_payment_whose_payee_is_unknown(site):
-    site.lose("commit-log"), site.suffer(gateway="lost", HDFC="lost")
-    site.assert_refused("HDFC has neither posted", choice=KEEP)
-    site.suffer(ICICI="lost", SBI="lost")
-    site.recover(choice=KEEP)
-    assert len(site.contents()["gateway"]) == 4
+    site.assert_refused("another cluster", accept_loss=True)
 
 
 def test_a_payment_that_was_in_flight_during_the_backup_is_posted_once(site):
@@ -219,20 +179,6 @@ def test_a_bank_that_joined_after_the_backup_starts_from_an_empty_ledger(site):
     site.lose("state")
     result = site.recover()
     assert (result.databases["AXIS"].source, result.is_full_audit) == ("empty", False)
-
-
-@pytest.mark.slow
-def test_the_ledger_of_a_remote_bank_is_needed_only_if_the_log_is_incomplete(site):
-    text = site.folder.config.read_text()
-    site.folder.config.write_text(text.replace("  SBI:\n", "  SBI:\n    runs: elsewhere\n"))
-    remote = site.paths["SBI"].rename(site.root / "SBI.db")
-    site.suffer(gateway="lost")
-    result = site.recover()
-    assert (result.recovered, result.databases["SBI"].state) == (["gateway"], "remote")
-    assert site.recover(bank_files={"SBI": remote}).recovered == []
-    site.suffer(gateway="lost"), site.lose("commit-log")
-    site.assert_refused("--bank NAME FILE", choice=KEEP)
-    assert site.recover(bank_files={"SBI": remote}, choice=KEEP).recovered == ["gateway"]
 
 
 @pytest.mark.parametrize("is_started", [True, False], ids=["created anew", "missing"])
@@ -265,9 +211,7 @@ def test_the_backups_users_file_does_not_bring_back_a_removed_user_on_a_new_mach
         bob = remove(complete(store.registry.load_users(["bob"]))["bob"])
         complete(store_registry_change(store, nodes.gateway.chain, change, [bob]))
     new, options = move_to_new_machine(site, tmp_path)
-    with pytest.raises(CommandError, match="--uncertain-access"):
-        new.recover(**options)
-    assert new.recover(**options, choice=KEEP).decisions == 8
+    assert new.recover(**options).decisions == 8
     assert not new.folder.restoring.exists()
     [entry] = [user for user in read_users(load_config(new.folder.config)) if user.name == "bob"]
     with new.running() as nodes:
@@ -282,7 +226,7 @@ def test_the_backups_configuration_must_list_the_banks_that_joined_later(site, t
         complete(seed_registry(nodes.gateway.store, [], map(Bank, ["AXIS", *BANKS]), nodes.gateway.chain))
     new, options = move_to_new_machine(site, tmp_path)
     with pytest.raises(CommandError, match="add the bank AXIS"):
-        new.recover(**options, choice=KEEP)
+        new.recover(**options, accept_loss=True)
 
 
 def test_a_rehearsal_touches_nothing_of_a_running_cluster_and_fails_if_data_would_be_lost(site):
@@ -291,9 +235,9 @@ def test_a_rehearsal_touches_nothing_of_a_running_cluster_and_fails_if_data_woul
         with cluster_lock(site.folder.state):
             before, result = site.files(), site.recover(rehearse, keys=site.root / "keys")
         assert site.files() == before
-    assert (result.decisions, result.is_exact, result.is_full_audit) == (8, True, True)
+    assert (result.decisions, result.is_full_audit) == (8, True)
     flip(next(site.root.glob("commit-log/gateway/*.log")))
-    site.assert_refused("can be trusted only up to", run=rehearse)
+    site.assert_refused("--accept-loss", run=rehearse)
 
 
 def test_the_command_prints_its_plan_and_its_result_and_a_dry_run_changes_nothing(site):
@@ -302,11 +246,15 @@ def test_the_command_prints_its_plan_and_its_result_and_a_dry_run_changes_nothin
 
     site.lose("state")
     before = site.files()
-    assert [run(*bad).exit_code for bad in ([], ["--reason=two\nlines"], ["--reason=x", "--by=a b"])] == [2] * 3
+    assert [
+        run(*bad).exit_code for bad in (["--to=soon"], ["--reason=two\nlines"], ["--reason=x", "--by=a b"])
+    ] == [2] * 3
     assert run("gateway", "--reason=lost").exit_code == 2
     assert "HDFC: missing" in run("--dry-run").stderr
+    with pytest.raises(CommandError, match="--yes"):
+        run()
     assert site.files() == before
-    assert json.loads(run("--reason=lost", "-ojson").stdout)["recovered"] == [*NODES, "api"]
+    assert json.loads(run("--yes", "-ojson").stdout)["recovered"] == [*NODES, "api"]
 
 
 def test_a_new_directory_does_not_write_to_a_commit_log_until_its_owner_is_released(site, tmp_path):
@@ -317,13 +265,11 @@ def test_a_new_directory_does_not_write_to_a_commit_log_until_its_owner_is_relea
     new.root.mkdir()
     before = site.files()
     with pytest.raises(CommandError, match=str(owner)):
-        restore_backup(new.folder, backup, "eve", KEEP, keys_file=keys)
-    with pytest.raises(CommandError, match=str(owner)):
         new.recover(backup=backup, keys=keys, announce=lines.append)
     assert site.files() == before
     assert any("certificate" in line for line in lines), "the notes about the installed keys are not lost"
     owner.unlink()
-    assert new.recover(backup=backup, keys=keys).is_exact
+    assert new.recover(backup=backup, keys=keys).decisions == 8
 
 
 def test_a_database_of_an_unsupported_release_is_not_taken_as_damaged(site):
@@ -351,12 +297,10 @@ def test_deleted_or_outdated_revocations_are_noticed_even_on_a_share_without_chm
             complete(site.log.run(None))
     assert path.read_bytes() == record
     site.lose("state", "logs"), path.unlink()
-    site.assert_refused("--uncertain-access")
+    site.assert_refused("--accept-loss")
     path.write_bytes(outdated)
-    with pytest.raises(CommandError, match="--uncertain-access"):
-        restore_backup(folder, site.root / "backups" / "first", "eve")
-    assert site.recover(choice=KEEP).notes
-    site.assert_refused("--uncertain-access")
+    assert site.recover(accept_loss=True).losses
+    site.assert_refused("--accept-loss")
     path.write_bytes(record)
     assert (site.recover().notes, known_revocations(folder)) == ([], revoked)
 
@@ -392,7 +336,7 @@ def test_the_recovered_spending_counts_until_midnight_in_the_clusters_time_zone(
     if source == "backup":
         site.back_up("second")
     site.suffer(gateway="late" if source == "own copy" else "lost")
-    site.recover(choice=KEEP)
+    site.recover(accept_loss=True)
     with open_store(site.paths["gateway"]) as store:
         totals = complete(store.totals())
     assert (totals.spent, totals.day_ends_at_us) == ({"alice": 32}, 18.5 * 3600 * 1e6)

@@ -1,0 +1,161 @@
+"""`recover --to` takes the money back to any moment, can be undone, and revives no withdrawn access."""
+
+import json
+from contextlib import contextmanager
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from nodes.core import mandates
+from nodes.core.api_keys import ApiKey, KeyStatus
+from nodes.core.models import Reason
+from nodes.core.payment_requests import cancellation_of
+from nodes.core.records import RegisteredFile
+from nodes.core.registry import RegistryChange, StoredPassword, digest_password, lock, new_user, secure, stamp
+from nodes.core.roles import Scope
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.registry_change import store_registry_change
+from orchestrator.cli.recover import restore
+from tests.support.checkout import approval, charge, grant, reason_of, request
+from tests.support.in_process_cluster import complete
+from tests.support.recovery_site import original as original
+from tests.support.recovery_site import read_dropped
+from tests.support.recovery_site import site as site
+from tests.support.registry import declare
+
+pytestmark = pytest.mark.slow
+
+MOMENT_US = 3600 * 1_000_000
+"""A time after everything that the fixture `site` has done."""
+
+
+@contextmanager
+def later(site, hours=1):
+    with site.running() as nodes:
+        nodes.now_us = (1 + hours) * MOMENT_US
+        yield nodes
+
+
+def load_user(nodes, name):
+    return complete(nodes.gateway.store.registry.load_users([name])).get(name)
+
+
+def store_user(nodes, user, password=""):
+    user = replace(user, password_digest=digest_password(password)) if password else user
+    users = [stamp(load_user(nodes, user.name), user, "eve", nodes.now_us)]
+    change, passwords = RegistryChange(0, "eve", "why", nodes.now_us), {user.name: StoredPassword(password)}
+    state = nodes.gateway
+    complete(store_registry_change(state.store, state.chain, change, users, passwords if password else {}))
+
+
+@pytest.fixture
+def paid(site):
+    """Pay after the moment, and return the cluster's contents."""
+    with later(site) as nodes:
+        nodes.pay(7)
+    return site.contents()
+
+
+@pytest.mark.parametrize("lost", [[], ["state"]], ids=["current databases", "lost databases"])
+def test_going_back_keeps_exactly_the_payments_up_to_that_time_and_lists_the_others(site, paid, lost):
+    site.back_up("second"), site.lose(*lost)
+    result = site.recover(to_us=paid["gateway"][-1].decided_at_us - 1)
+    assert (result.step_back.payments, result.step_back.locked) == (1, {})
+    assert read_dropped(result) == [("alice@ICICI", "-0.07"), ("bob@HDFC", "0.07")]
+    assert site.contents() == site.before
+
+
+def test_a_step_back_is_undone_or_corrected_until_the_cluster_starts(site, paid):
+    arguments = [f"--file={site.folder.config}", str(site.root / "backups/first"), "--yes", "-ojson"]
+    assert json.loads(CliRunner().invoke(restore, arguments, catch_exceptions=False).stdout)["decisions"] == 4
+    site.recover(to_us=MOMENT_US)
+    assert site.contents() == site.before
+    site.back_up("scheduled"), site.recover()
+    assert site.contents() == paid
+    assert site.recover().recovered == []
+    site.pay(), site.lose("state")
+    assert site.recover().decisions == 11
+
+
+@pytest.mark.usefixtures("paid")
+def test_once_the_cluster_has_started_the_discarded_payments_never_return(site):
+    second = site.back_up("second")
+    site.recover(to_us=MOMENT_US), site.pay()
+    before = site.contents()
+    assert site.recover().recovered == []
+    site.lose("state")
+    site.assert_refused("abandoned", backup=second)
+    site.recover()
+    assert site.contents() == before
+
+
+def test_a_step_back_and_its_undoing_can_be_repeated_after_a_kill(site, paid):
+    for options, expected in (({"to_us": MOMENT_US}, site.before), ({}, paid)):
+        with site.killed_before("ICICI"):
+            site.recover(**options)
+        site.recover(**options)
+        assert site.contents() == expected
+
+
+@pytest.mark.usefixtures("paid")
+def test_a_time_outside_the_kept_history_is_refused_with_the_times_that_are_possible(site):
+    site.assert_refused("from 1970-01-01T00:00:50Z to 1970-01-01T02:00:20Z", to_us=1)
+    site.assert_refused("ends at 1970-01-01T02:00:20Z", to_us=9 * MOMENT_US)
+
+
+@pytest.mark.usefixtures("paid")
+def test_a_step_back_that_the_log_could_not_undo_needs_more_than_yes(site):
+    site.lose("commit-log")
+    site.assert_refused("--accept-loss", to_us=MOMENT_US)
+
+
+@pytest.mark.parametrize(
+    ("withdraw", "password", "still_valid"),
+    [
+        (lambda user: user, "new", (False, False)),
+        (lambda user: secure(user, 5), "", (False, False)),
+        (lambda user: replace(user, is_disabled=True), "", (True, False)),
+        (lambda user: replace(user, api_keys=(replace(user.api_keys[0], revoked_at_us=5),)), "", (True, False)),
+        (lambda user: lock(user, 5), "", (True, True)),
+    ],
+    ids=["password changed", "secured", "disabled", "key revoked", "locked"],
+)
+def test_a_user_whose_access_was_withdrawn_later_is_locked_without_it(site, withdraw, password, still_valid):
+    with site.running() as nodes:
+        store_user(nodes, load_user(nodes, "bob"), "chosen after the backup")
+        alice, bob = load_user(nodes, "alice"), load_user(nodes, "bob")
+        key = ApiKey("ab" * 32, "till", (Scope.PAY,), alice.credential_digest, 1)
+        store_user(nodes, replace(alice, api_keys=(key,)))
+    with later(site) as nodes:
+        store_user(nodes, withdraw(load_user(nodes, "alice")), password)
+        store_user(nodes, new_user(declare("mallory"), "", "eve"), "hers")
+    back = site.recover(to_us=MOMENT_US).step_back
+    assert (list(back.locked), back.removed) == (["alice"], ["mallory"])
+    with site.running() as nodes:
+        alice, passwords = load_user(nodes, "alice"), complete(nodes.gateway.store.registry.read_passwords(0, 9))
+        assert (alice.is_enabled, load_user(nodes, "bob"), load_user(nodes, "mallory")) == (False, bob, None)
+    has_key = any(alice.status_of(key, 1) is KeyStatus.ACTIVE for key in alice.api_keys)
+    assert ("alice" in passwords, has_key) == still_valid
+    assert (passwords["bob"].password_hash, "mallory" in passwords) == ("chosen after the backup", False)
+
+
+def test_later_revocations_and_the_second_approver_stay_but_a_later_payment_file_is_forgotten(site):
+    with site.running() as nodes:
+        revoked, kept, asked = grant(nodes), grant(nodes), request(10, deadline_us=2**62)
+        nodes.submit(asked)
+    with later(site) as nodes:
+        store = nodes.gateway.store
+        files = [
+            RegisteredFile("bob", str(at_us), bytes(32), registered_at_us=at_us) for at_us in (1, nodes.now_us)
+        ]
+        complete(store.commit(GatewayChanges(files=files)))
+        nodes.submit(mandates.revocation_of(revoked, "alice", 1)), nodes.submit(cancellation_of(asked, 1))
+        settings = replace(complete(store.registry.newest_banks()), second_approver=True, at_us=nodes.now_us)
+        complete(store_registry_change(store, nodes.gateway.chain, settings))
+    site.recover(to_us=MOMENT_US)
+    with later(site) as nodes:
+        tried = charge(nodes, revoked, 1), approval(asked), charge(nodes, kept, 1)
+        assert [reason_of(nodes.submit(order)) is Reason.NONE for order in tried] == [False, False, True]
+        assert complete(nodes.gateway.store.registry.newest_banks()).second_approver
+        assert complete(nodes.gateway.store.read_files(0, 9)) == files[:1]

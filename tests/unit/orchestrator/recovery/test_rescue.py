@@ -1,0 +1,166 @@
+"""A copy of the commit log ends early: surviving ledgers rescue what they prove, and the rest is listed."""
+
+import shutil
+from contextlib import contextmanager
+
+import pytest
+from click.testing import CliRunner
+
+from interbank import Unavailable
+from nodes.core.models import Kind, Reason, Transaction
+from orchestrator.cli.recover import recover
+from orchestrator.output.errors import CommandError
+from tests.support.checkout import reason_of
+from tests.support.databases import alter
+from tests.support.in_process_cluster import BANKS, complete
+from tests.support.recovery_site import original as original
+from tests.support.recovery_site import read_dropped
+from tests.support.recovery_site import site as site
+
+pytestmark = pytest.mark.slow
+
+
+@contextmanager
+def unshipped(site, *lost):
+    """Yield the running nodes, and then lose the gateway's host, except for an earlier copy of its log."""
+    shipped = shutil.copytree(site.root / "commit-log", site.root / "shipped")
+    with site.running() as nodes:
+        yield nodes
+    site.lose("commit-log", "logs"), site.suffer(**dict.fromkeys(("gateway", *lost), "lost"))
+    shipped.rename(site.root / "commit-log")
+
+
+def gains(site):
+    """Return the change of each customer's balance since the log was shipped, after a full audit."""
+    after = site.contents()
+    return {
+        f"{user}@{bank}": change
+        for bank in BANKS
+        for user in ("alice", "bob")
+        if (change := after[bank][user] - site.before[bank][user])
+    }
+
+
+@pytest.fixture
+def remote(site, monkeypatch):
+    """Let SBI run elsewhere. It is reachable for as long as its file exists."""
+    config = site.folder.config
+    config.write_text(config.read_text().replace("  SBI:\n", "  SBI:\n    runs: elsewhere\n"))
+
+    async def download(_, bank, target):
+        if not site.paths[bank].exists():
+            raise Unavailable("SBI is down")
+        shutil.copy(site.paths[bank], target.path)
+
+    monkeypatch.setattr("orchestrator.recovery.roll_forward.download_ledger", download)
+
+
+def test_a_lost_machine_needs_no_choice_keeps_every_password_and_reports_its_last_record(site):
+    with unshipped(site, *BANKS) as nodes:
+        registry = nodes.gateway.store.registry
+        access = complete(registry.read_users("", 9)), complete(registry.read_passwords(0, 9))
+        nodes.now_us = 10**12
+        nodes.pay()
+    result = site.recover()
+    assert (result.ends_at_us, result.dropped_file) == (site.before["gateway"][-1].decided_at_us, None)
+    assert site.contents() == site.before
+    with site.running() as nodes:
+        registry = nodes.gateway.store.registry
+        assert (complete(registry.read_users("", 9)), complete(registry.read_passwords(0, 9))) == access
+
+
+@pytest.mark.parametrize(
+    "tail", [b"\x40", bytes(4096), b"\x20\0\0\0" + b"stale" * 99], ids=["cut", "zeros", "stale"]
+)
+def test_a_torn_last_record_needs_no_decision(site, tail):
+    with next(site.root.glob("commit-log/gateway/*.log")).open("ab") as segment:
+        segment.write(tail)
+    for _ in range(2):
+        site.lose("state"), site.recover()
+        assert site.contents() == site.before
+
+
+def test_yes_alone_is_not_enough_if_a_ledger_shows_that_more_existed(site):
+    def run(option):
+        return CliRunner().invoke(recover, [f"--file={site.folder.config}", option], catch_exceptions=False)
+
+    with unshipped(site) as nodes:
+        nodes.pay(7)
+    before = site.files()
+    with pytest.raises(CommandError, match=r"1970-01-01T00:00:50Z.*--accept-loss"):
+        run("--yes")
+    assert site.files() == before
+    assert "1970-01-01T00:00:50Z" in run("--accept-loss").output
+    assert gains(site) == {"alice@ICICI": -7, "bob@HDFC": 7}
+
+
+def test_without_the_log_a_lost_ledger_gets_the_payments_that_the_others_prove(site):
+    site.lose("commit-log"), site.suffer(gateway="lost", ICICI="lost", SBI="late")
+    site.assert_refused("--accept-loss")
+    assert site.recover(accept_loss=True).recovered == ["gateway", "ICICI", "SBI"]
+    assert gains(site) == {}
+
+
+def test_a_payment_to_a_lost_bank_is_dropped_and_listed_and_the_later_ones_are_rescued(site):
+    with unshipped(site, "HDFC") as nodes:
+        nodes.pay(1, payer_bank="SBI", payee_bank="HDFC")
+        nodes.pay(20, payer_bank="HDFC", payee_bank="SBI")
+        nodes.pay(300, payer_bank="SBI", payee_bank="ICICI")
+    result = site.recover(accept_loss=True)
+    assert (result.recovered, read_dropped(result)) == (["gateway", "HDFC", "SBI"], [("alice@SBI", "-0.01")])
+    assert gains(site) == {"alice@HDFC": -20, "bob@SBI": 20, "alice@SBI": -300, "bob@ICICI": 300}
+    site.pay()
+    assert site.recover().recovered == []
+
+
+def test_payments_and_refunds_that_depend_on_a_lost_payment_are_dropped_with_it(site):
+    with unshipped(site, "HDFC") as nodes:
+        nodes.pay(900, payer="bob", payer_bank="HDFC")
+        nodes.pay(1500, payer_bank="HDFC", payee_bank="SBI")
+        spent = nodes.pay(2000, payer="bob", payer_bank="SBI", payee_bank="ICICI").bytes, "bob"
+        refund = Transaction(bytes(15) + b"1", "alice", "ICICI", "bob", "SBI", 5, "INR", "", Kind.REFUND, spent)
+        assert reason_of(nodes.submit(refund)) is Reason.NONE
+        nodes.pay(4, payer_bank="ICICI", payee_bank="SBI")
+    assert read_dropped(site.recover(accept_loss=True)) == [
+        *(("alice@ICICI", amount) for amount in ("20.00", "-0.05")),
+        *(("bob@SBI", amount) for amount in ("15.00", "-20.00", "0.05")),
+    ]
+    assert gains(site) == {"alice@ICICI": -4, "bob@SBI": 4}
+
+
+def test_a_recovery_that_is_killed_before_it_sets_a_ledger_aside_can_be_repeated(site):
+    with unshipped(site, "HDFC") as nodes:
+        nodes.pay(20, payer_bank="HDFC", payee_bank="SBI"), nodes.pay(1, payer_bank="SBI")
+    with site.killed_before("HDFC"):
+        site.recover(accept_loss=True)
+    assert site.recover().recovered == ["HDFC", "SBI"]
+    assert gains(site) == {"alice@HDFC": -20, "bob@SBI": 20}
+    assert len(list(site.folder.logs.glob("dropped-*.csv"))) == 1
+
+
+@pytest.mark.usefixtures("remote")
+@pytest.mark.parametrize(("payee_bank", "rebuilds"), [("SBI", []), ("HDFC", ["SBI"])])
+def test_a_remote_ledger_is_only_read_and_must_be_rebuilt_only_if_it_is_ahead(site, payee_bank, rebuilds):
+    with unshipped(site, "HDFC", "ICICI") as nodes:
+        nodes.pay(1, payer_bank="SBI", payee_bank=payee_bank), nodes.pay(20, payee_bank="SBI")
+    before, result = site.paths["SBI"].read_bytes(), site.recover(accept_loss=True)
+    assert (result.remote_rebuilds, result.gateway.committed) == (rebuilds, 2 - len(rebuilds))
+    assert (site.paths["SBI"].read_bytes(), site.recover().recovered) == (before, [])
+
+
+@pytest.mark.usefixtures("remote")
+@pytest.mark.parametrize("fault", ["down", "altered"])
+def test_a_remote_bank_that_cannot_be_used_is_named_and_does_not_block_the_recovery(site, fault):
+    with unshipped(site, *["SBI"] if fault == "down" else []) as nodes:
+        nodes.pay(1, payer_bank="SBI", payee_bank="SBI")
+    if fault == "altered":
+        alter(site.paths["SBI"], "UPDATE journal SET amount_minor = 999 WHERE amount_minor = 1")
+    site.assert_refused("SBI")
+    assert site.recover(accept_loss=True).decisions == 8
+
+
+@pytest.mark.usefixtures("remote")
+def test_an_unreachable_bank_needs_no_decision_while_the_log_is_in_place(site):
+    site.lose("state")
+    result = site.recover()
+    assert (result.databases["SBI"].state, result.remote_rebuilds) == ("unreachable", [])
