@@ -74,8 +74,7 @@ class Reader:
     """Reads a pain.001 file, and reports its payments and mistakes through callbacks.
 
     ``chunks`` returns the file's text from the beginning, in parts of at most 65,535 characters. The reader calls
-    ``add(line, fields)`` for each payment, and ``note(line, code, text)`` for each mistake. It calls ``defer``
-    instead of ``note`` for the mistakes that belong in `PaymentFile.deferred_mistakes`.
+    ``add(line, fields)`` for each payment, and ``note(line, code, text)`` for each mistake.
     """
 
     def __init__(
@@ -83,7 +82,6 @@ class Reader:
         chunks: Callable[[], Iterator[str]],
         add: Callable[[int, Fields], None],
         note: Callable[[int, str, str], None],
-        defer: Callable[[int, str, str], None],
     ) -> None:
         try:
             from lxml import etree  # noqa: PLC0415 - an optional dependency
@@ -96,7 +94,7 @@ class Reader:
         """The paths of the elements that have content and are not read."""
         self.dates: list[tuple[int, str]] = []
         """The line and the text of each execution date."""
-        self._source, self._add, self._note, self._defer = chunks, add, note, defer
+        self._source, self._add, self._note = chunks, add, note
         self._namespace = ""
         self._scopes: list[Fields] = [{}]  # of the file, the open PmtInf and its open payment
         self._references: list[str] = []  # of the open payment
@@ -217,7 +215,7 @@ class Reader:
             self._end_batch(self._scopes.pop())
         elif field in _UNSUPPORTED:
             if text.strip():
-                self._defer(line, "AG03", f"{field} {_UNSUPPORTED[field]}, which is not supported; remove it")
+                self._note(line, "AG03", f"{field} {_UNSUPPORTED[field]}, which is not supported; remove it")
         elif field in ("memo", "document", "creditor_reference"):
             if field == "creditor_reference":
                 self._references.append(text)
@@ -243,7 +241,7 @@ class Reader:
         for role, scope in (("payer", batch), ("payee", fields)):
             if (stated := scope.get(f"{role}_currency")) and stated[1] != fields["currency"][1]:
                 problem = f"the {role}'s account is in {stated[1]}, but the amount is in {fields['currency'][1]}"
-                self._defer(stated[0], "AM03", f"{problem}; currencies are not converted, so correct one of them")
+                self._note(stated[0], "AM03", f"{problem}; currencies are not converted, so correct one of them")
         for name in batch.keys() & ("payer_bank", "payer_bic"):
             fields[name] = batch[name]
         if structured := fields.get("structured"):

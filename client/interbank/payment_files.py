@@ -146,16 +146,6 @@ class PaymentFile:
     """The requested execution dates (``ReqdExctnDt``) in a pain.001 file, as ``(line, text)`` pairs."""
     agents: Mapping[Agent, int] = field(default_factory=dict, repr=False)
     """Maps each bank that a pain.001 file specifies for an account to the line on which it first appears."""
-    deferred_mistakes: Sequence[tuple[int, str, str]] = field(default=(), repr=False)
-    """The mistakes in the file that release 1.0.0 did not detect, as ``(line, code, message)`` tuples.
-
-    `Client.pay_file` rejects a new file that has such mistakes, but completes a file that was already partly paid.
-    """
-    legacy_memos: Mapping[int, str] = field(default_factory=dict, repr=False)
-    """The memos that release 1.0.0 would have sent, by the position of the payment, where they differ.
-
-    They are needed to complete a file that was first submitted with that release.
-    """
 
     @property
     def count(self) -> int:
@@ -272,9 +262,7 @@ class _Reader:
         self._accounts: dict[str, str] = {}
         self._instructions: list[Instruction] = []
         self._mistakes: set[tuple[int, str, str]] = set()
-        self._deferred: set[tuple[int, str, str]] = set()
         self._agents: dict[Agent, int] = {}
-        self._legacy_memos: dict[int, str] = {}
         self._decimal_marks: set[str] = set()
         self._assumed_marks: dict[str, tuple[int, str]] = {}
         """For each decimal mark, the line and the text of the first amount that is only assumed to have it."""
@@ -285,7 +273,7 @@ class _Reader:
                 self._note(1, "FF01", f"the file is larger than {FILE_BYTES_MAX >> 20} MiB; split it")
             elif self._choose_encoding(encoding, encoding_option):
                 if next(self._chunks(), "").lstrip().startswith("<"):
-                    self._xml = pain.Reader(self._chunks, self._add, self._note, self._defer)
+                    self._xml = pain.Reader(self._chunks, self._add, self._note)
                     self._xml.read()
                 else:
                     self._read_csv()
@@ -293,9 +281,7 @@ class _Reader:
                 self._check_name(key)
         name, kind = (self._xml.name, self._xml.format) if self._xml else (key, "csv")
         if self._mistakes or not self._instructions:
-            raise InvalidFile(
-                self._mistakes | self._deferred or [(1, "AM18", "the file has no payments")], name, kind
-            )
+            raise InvalidFile(self._mistakes or [(1, "AM18", "the file has no payments")], name, kind)
         return PaymentFile(
             name,
             sha256(self._content).digest(),
@@ -305,13 +291,7 @@ class _Reader:
             ignored=sorted(self._xml.ignored) if self._xml else (),
             dates=self._xml.dates if self._xml else (),
             agents=self._agents,
-            deferred_mistakes=sorted(self._deferred),
-            legacy_memos=self._legacy_memos,
         )
-
-    def _defer(self, line: int, code: str, message: str) -> None:
-        if len(self._deferred) < pain.MISTAKES_MAX:
-            self._deferred.add((line, code, message))
 
     def _note(self, line: int, code: str, message: str) -> None:
         self._mistakes.add((line, code, message))
@@ -419,7 +399,7 @@ class _Reader:
             other = "," if mark == "." else "."
             if not self._mistakes and (other in self._decimal_marks or other in self._assumed_marks):
                 problem = f"{quote(text)} is ambiguous, because other amounts have the decimal mark {other!r}"
-                self._defer(line, "AM12", f"{problem}; write all amounts in the same format, with their decimals")
+                self._note(line, "AM12", f"{problem}; write all amounts in the same format, with their decimals")
 
     def _add(self, line: int, fields: pain.Fields, amount_as_written: str = "") -> None:
         if len(self._instructions) == FILE_PAYMENTS_MAX:
@@ -447,9 +427,8 @@ class _Reader:
         line, suffix = fields.get("memo_suffix", (0, ""))
         if not (suffix := " ".join(suffix.split())) or f" {suffix} " in f" {memo} ":
             return memo
-        self._legacy_memos[len(self._instructions)] = memo
         if problem := _check_text(memo := f"{memo} {suffix}".lstrip(), MEMO_MAX):
-            self._defer(line, "FF01", f"the memo, which is Ustrd followed by {quote(suffix)} from Strd, {problem}")
+            self._note(line, "FF01", f"the memo, which is Ustrd followed by {quote(suffix)} from Strd, {problem}")
         return memo
 
     def _account(self, line: int, text: str, role: str) -> str:

@@ -12,7 +12,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from tempfile import TemporaryFile
 from typing import IO, Protocol, TypeVar
 
@@ -236,8 +236,7 @@ class _RemoteReader:
 
     def verify_file(self) -> None:
         """Have the node verify all pages of its database, including the indexes, which an audit does not read."""
-        # A bank of release 1.2 ignores the field, and looks for a snapshot.
-        with Progress(f"verifying the database of {self.name}") as progress, suppress(SnapshotExpired):
+        with Progress(f"verifying the database of {self.name}") as progress:
             previous, first = 0, 1
             while first > previous:
                 response = self._call(self._client.read_state, pb.ReadSnapshotRequest(verify_from=first))

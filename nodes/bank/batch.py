@@ -224,9 +224,8 @@ async def commit(state: BankState, now_us: int) -> bool:
 async def open_accounts(state: BankState, opening_minor: Mapping[str, int], currency: str, now_us: int) -> int:
     """Open any accounts that do not exist yet, without OPEN transactions, and return how many were opened.
 
-    Release 1.0 opened accounts in this way, and this function is used to rebuild a ledger from that release. Call
-    it between batches. All the accounts go into one chain entry, which may be verified in full at startup, so pass
-    at most a few thousand at a time.
+    A roll-forward opens pending accounts in this way. Call it between batches. All the accounts go into one chain
+    entry, which may be verified in full at startup, so pass at most a few thousand at a time.
     """
     existing = {account.name for account in await state.store.load_accounts(opening_minor)}
     existing.update(state.participant.ledger.opening)

@@ -9,7 +9,7 @@ replaced by another recovery. The copy can therefore lack only:
     - the decisions after its newest checkpoint that is still part of the gateway's chain (`complete_until`).
 
 Those decisions pass through the bank's own rules again (`nodes.core.replay`), with their original
-times. Accounts that release 1.0 opened without a transaction receive the opening balances in the registry.
+times. Accounts without a committed OPEN receive the opening balances in the registry.
 
 For a bank with its own ledger, only the node's net flows are rolled forward. No transfer is ordered, because that
 ledger has already applied most of them. The node suspends its transfers until a reconciliation has ordered exactly
@@ -207,8 +207,8 @@ async def _has_own_ledger(store: BankStore, history: BankHistory, declared: bool
         return declared
     if await store.outbox():
         return True
-    # Such a bank answers that each account exists, and declines all operations on accounts. A bank of release 1.0
-    # whose accounts all began empty looks the same, until it commits such an operation.
+    # Such a bank answers that each account exists, and declines all operations on accounts. A built-in ledger
+    # whose accounts all began empty and without a decision looks the same, until it commits such an operation.
     has_declined = False
     async for page in history.decisions(0):
         for decision in page:

@@ -69,13 +69,11 @@ class NodeWarning:
 
 
 def add_warning(status: "GetStatusResponse", code: WarningCode, text: str, subject: str = "") -> None:
-    """Add a warning to ``status``, both with its code and as the plain text that clients of 1.2 read."""
+    """Add a warning to ``status``, both with its code and as plain text."""
     status.coded_warnings.add(code=code, text=text, subject=subject)
     status.warnings.append(text)
 
 
 def read_warnings(status: "GetStatusResponse") -> list[NodeWarning]:
-    """Return all warnings in ``status``. A node of release 1.2 sends no codes, so its warnings are `UNKNOWN`."""
-    coded = [NodeWarning(WarningCode(sent.code), sent.text, sent.subject) for sent in status.coded_warnings]
-    texts = {warning.text for warning in coded}
-    return coded + [NodeWarning(WarningCode.UNKNOWN, text) for text in status.warnings if text not in texts]
+    """Return all warnings in ``status``."""
+    return [NodeWarning(WarningCode(sent.code), sent.text, sent.subject) for sent in status.coded_warnings]

@@ -55,8 +55,6 @@ def fingerprint(transaction: Transaction) -> int:
     checksum = crc32(_encode((transaction.payment_id, payer, payee, amount, terms)))
     if transaction.reference is None:
         return checksum
-    # Extend the checksum only if there is a mandate, so that all other transactions keep the same checksum as in
-    # release 1.0.
     mandate = transaction.mandate or transaction.mandate_terms
     return crc32(_encode(mandate), checksum) if mandate else checksum
 

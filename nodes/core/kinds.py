@@ -166,8 +166,7 @@ TRAITS = {
         refers_to="request", amount="zero", blocked_by="freeze or closure",
         shown_as=Kind.MANDATE, api_key_scope=None, is_spending=False, is_refundable=False,
     ),
-    # Moves the amount from the payer to the merchant under a mandate. Customers see it as a payment, so that
-    # clients of release 1.0 can understand it.
+    # Moves the amount from the payer to the merchant under a mandate. Customers see it as a payment.
     Kind.CHARGE: Traits(
         ordered_by="payee", effect="transfer", accounts="customer to customer",
         refers_to="allowance", amount="positive", blocked_by="freeze or closure",

@@ -108,7 +108,7 @@ class Reason(IntEnum):
     MANAGED_BY_BANK = 34
     API_KEY_LIMIT_EXCEEDED = 40
     PERIOD_NOT_SUPPORTED = 41
-    """Occurs only in decisions that release 1.2 recorded."""
+    """No longer given, but part of the wire contract and of recorded decisions."""
 
 
 class VoteKind(IntEnum):

@@ -121,7 +121,7 @@ class Participant:
 
         For a charge or a termination, also include the entry that granted the mandate and the follow-ups of the
         mandate's `end_key`. For an OPEN, also include the account's opening balance if it was recorded without a
-        payment ID, as release 1.0 did.
+        payment ID, as a roll-forward may do.
         """
         self._recorded, self._followups = dict(recorded), dict(followups)
         self._now_us = now_us
@@ -228,8 +228,8 @@ class Participant:
         if ledger.currency not in ("", hold.currency):
             return Reason.CURRENCY_MISMATCH
         if existing is not None:
-            # The reason tells the gateway whether the existing account, which release 1.0 may have opened, has the
-            # opening balance that the gateway wants.
+            # The reason tells the gateway whether the existing account, which a roll-forward may have opened, has
+            # the opening balance that the gateway wants.
             entry = self._recorded.get((b"", existing.name))
             is_same = hold.amount_minor == (entry.amount_minor if entry else 0)
             return Reason.ACCOUNT_EXISTS if is_same else Reason.OPENING_BALANCE_DIFFERS

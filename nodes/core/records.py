@@ -197,10 +197,7 @@ class RegisteredFile(Record, frozen=True):
     name: str
     sha256: bytes
     payments_sha256: bytes = b""
-    """The hash of the file's payments as defined in file.proto, or ``sha256`` if the client did not send one.
-
-    Release 1.0.0 did not record this field or the following fields.
-    """
+    """The hash of the file's payments as defined in file.proto, or ``sha256`` if the client did not send one."""
     dates_sha256: bytes = b""
     registered_at_us: int = 0
 

@@ -151,10 +151,7 @@ class User(Record, frozen=True):
     When it changes, the user's sessions, API keys and webhook grants become invalid. A `lock` does not change it.
     """
     credential_version: int = 0
-    """The counter that release 1.0.1 used instead of ``credential_digest``.
-
-    A webhook endpoint's grant is invalid if it has a lower count.
-    """
+    """Unused. The field remains because the hash chain covers the records that contain it."""
     is_disabled: bool = False
     limits: UserLimits | None = None
     accounts: tuple[UserAccount, ...] = ()
@@ -272,14 +269,11 @@ class UserRow(Record, frozen=True):
 
 
 class StoredPassword(Record, frozen=True):
-    """The hash of a user's password.
-
-    Release 1.0 stored only the passwords that users had chosen themselves. With each of them, it stored the hash
-    from users.json that the new password replaced, as ``replaced_hash``.
-    """
+    """The hash of a user's password."""
 
     password_hash: str
     replaced_hash: str = ""
+    """Unused. The field remains because the rows of release 2.0 have it."""
 
 
 _decode_user = json.Decoder(User).decode
@@ -373,7 +367,6 @@ def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
 
     Raises `RegistryError` if the declared fields are incompatible.
     """
-    # Calculate the digest as release 1.0 did, so that sessions and webhook endpoints survive the upgrade.
     credentials = f"{declared.role:d} {password_hash}{declared.disabled_at}"
     user = User(
         declared.name,
@@ -390,24 +383,9 @@ def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
     return check_user(replace(user, accounts=tuple(accounts)))
 
 
-def import_user(
-    declared: DeclaredUser, stored: StoredPassword, counted: tuple[str, int] | None, actor: str
-) -> User:
-    """Return the first record of a user from users.json, including any state that release 1.0 stored for them.
-
-    ``stored`` may contain a password that the user chose. ``counted`` is the credential digest and version that
-    were stored with the user's webhook endpoints, if any.
-    """
-    is_chosen = stored.replaced_hash == declared.password_hash
-    user = new_user(declared, stored.password_hash if is_chosen else declared.password_hash, actor)
-    digest, version = counted or (user.credential_digest, 0)
-    is_current = digest == user.credential_digest and not (counted and declared.is_disabled)
-    return replace(
-        user,
-        credential_version=version + (not is_current),
-        declared=declaration_of(declared),
-        set_at_us={"password_digest": 1} if is_chosen else {},
-    )
+def import_user(declared: DeclaredUser, actor: str) -> User:
+    """Return the first record of a user from users.json."""
+    return replace(new_user(declared, declared.password_hash, actor), declared=declaration_of(declared))
 
 
 def declaration_of(declared: DeclaredUser) -> Declaration:

@@ -36,7 +36,6 @@ from nodes.http_server.gateway import Gateway
 from nodes.http_server.problems import EXPECTED_ERRORS, to_problem
 from nodes.http_server.server import WebOptions, WebServer, web_options
 from nodes.storage import database_at
-from nodes.storage.errors import DatabaseError
 from nodes.storage.webhooks import WebhookStore
 
 _HTTP_NAMES = {
@@ -138,10 +137,6 @@ async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:
     server = WebServer("api", options, PeerKind.API, "mutual")
     proxy = Proxy.load(options.outgoing_proxy, options.outgoing_proxy_credentials)
     database, client = database_at(options.location), WebhookClient(options.webhook_allow, proxy=proxy)
-    try:
-        database.upgrade()
-    except DatabaseError as error:  # Payments do not depend on this database.
-        server.log.warning("database_unavailable", details=str(error))
     async with (
         aclosing(Gateway(options.gateway, lambda: server.tls)) as gateway,
         aclosing(PaymentForwarder(gateway, server.log)) as forwarder,

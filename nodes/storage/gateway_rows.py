@@ -43,7 +43,7 @@ class DueRow(Struct):
 
     The decision is an open authorization, an open payment request, or a revocation that the banks have not been
     told about. A payment request involves no bank, so its bank fields are empty. The rows are stored in the table
-    ``open_authorization``, which keeps its name from release 1.0.
+    ``open_authorization``.
     """
 
     payment_id: bytes
@@ -86,8 +86,7 @@ def totals_to_row(totals: Totals) -> tuple[str, int]:
 def totals_from_rows(rows: Iterable[tuple[str, int, int]]) -> Totals:
     """Return the totals that the query `READ_TOTALS` found.
 
-    Returns empty totals if the stored totals are damaged, cover more decisions than exist, or come from release
-    1.2, which did not keep all of them.
+    Returns empty totals if the stored totals are damaged or incomplete, or cover more decisions than exist.
     """
     for text, checksum, last_sequence in rows:
         try:

@@ -3,7 +3,7 @@
 Prepare requests, votes and decisions are encoded in columns, with one repeated field for each attribute. This
 costs a fifth as much as encoding each item as a separate message.
 
-The wire format keeps the names of release 1.0. A ``TransactionKey`` on the wire corresponds to an `AttemptKey`,
+The wire format has its own names for some terms. A ``TransactionKey`` on the wire corresponds to an `AttemptKey`,
 and its ``payer`` field contains the initiator.
 """
 

@@ -42,11 +42,11 @@ def save(*, target: Path, output: str, folder: ClusterFolder) -> None:
     """
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.lock import cluster_lock
-    from orchestrator.pki.hmac_keys import ensure_hmac_keys
+    from orchestrator.config.paths import require_certificates
     from orchestrator.pki.key_file import save_keys
 
     config = load_config(folder.config)
-    ensure_hmac_keys(folder)
+    require_certificates(folder)
     with cluster_lock(folder.state):
         omitted = save_keys(config, target)
     lines = [

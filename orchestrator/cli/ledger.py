@@ -209,8 +209,8 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
     rows = [
         (
             format_local(datetime.fromisoformat(each["decided_at"])),
-            each["transaction_id"],
-            each.get("kind", "payment"),  # An upgrade keeps the older lines, which have no kind.
+            each.get("transaction_id", each["payment_id"]),
+            each.get("kind", "payment"),
             "-" if each.get("kind") in WITHOUT_PAYER else each.get("debtor", each["payer"]),
             each.get("creditor", each["payee"]),
             format_money(each["amount_minor"], each["currency"]),

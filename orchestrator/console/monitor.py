@@ -107,9 +107,9 @@ class History:
         self._track_faults(now)
         leader = next(node for node in leaders(nodes) if node.node == GATEWAY)
         self.gateway = counters = leader.counters if leader.is_responding else {}
-        if summary := counters.get("balance_check"):
+        if counters.get("balance_check"):
             checked_at = leader.checked_at - counters["balance_check_age_ms"] / 1000
-            details = counters.get("balance_check_details") or summary  # release 1.2 sends only the summary
+            details = counters.get("balance_check_details", "")
             unchecked = tuple(counters.get("unchecked_banks", ()))
             self.balance_check = BalanceCheck(checked_at, details, counters["balance_check_failed"], unchecked)
         if self.samples and 0 <= now - self.samples[-1].at < _SAMPLE_INTERVAL_S:

@@ -53,7 +53,7 @@ def check_commit_log(location: LogLocation, key: bytes, *, is_running: bool) -> 
     positions, is_authenticated = recorded_positions(location, key)
     if not (is_authenticated or is_running):
         return [], [
-            f"{folder} was not verified, because it was written by release 1.2 or with another key: start the"
+            f"{folder} was not verified, because it was written with another key: start the"
             " gateway, which writes a new log"
         ]
     findings = [

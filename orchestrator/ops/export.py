@@ -18,7 +18,7 @@ from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_cal
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import load_authority, load_trusted, require_signing_key
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
-from orchestrator.pki.hmac_keys import ensure_hmac_keys, require_backup_key, require_hmac_key
+from orchestrator.pki.hmac_keys import require_backup_key, require_hmac_key
 from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.x509 import certificate_pem, load_pair
 from orchestrator.proxy.addresses import GATEWAY
@@ -45,7 +45,6 @@ def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:
         if (retired := retired_keys_path(source.token_key)).exists():
             copies[retired] = retired_keys_path(export.token_key)
         copies[source.token_key] = export.token_key
-        ensure_hmac_keys(source)
         require_hmac_key(source, source.commit_log_key)
         copies[source.commit_log_key] = export.commit_log_key
     for path in copies:

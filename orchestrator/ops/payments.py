@@ -4,9 +4,7 @@ import json
 from collections import deque
 from itertools import islice
 from typing import Any
-from uuid import UUID
 
-from interbank.names import format_transaction_id
 from interbank.v1.operator_pb2 import FoundPayment
 from nodes.core.kinds import MERCHANT_ONLY, names_of
 from nodes.core.models import Kind, Outcome, Reason
@@ -31,13 +29,7 @@ def read_latest(folder: ClusterFolder, count: int, user: str = "") -> list[dict[
         lines += reversed(deque(complete, maxlen=count - len(lines)))
         if len(lines) == count:
             break
-    return [_with_transaction_id(json.loads(line)) for line in lines]
-
-
-def _with_transaction_id(line: dict[str, Any]) -> dict[str, Any]:
-    """Add the id that the lines of releases 1.0 and 1.1 lack."""
-    initiator = line.get("initiator") or line["payer"].partition("@")[0]
-    return {"transaction_id": format_transaction_id(UUID(line["payment_id"]).bytes, initiator)} | line
+    return [json.loads(line) for line in lines]
 
 
 def fetch_latest(config: ClusterConfig, count: int, user: str = "") -> list[dict[str, Any]]:

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from nodes.security.hmac_keys import KEY_BYTES, decode_hmac_key, encode_hmac_key, fingerprint
 from orchestrator.config.files import atomic_write
-from orchestrator.config.lock import cluster_lock
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.errors import CommandError
 
@@ -65,17 +64,9 @@ def require_hmac_key(folder: ClusterFolder, path: Path) -> bytes:
     raise CommandError(f"{path} {explain_lost_key(folder, path)}")
 
 
-def ensure_hmac_keys(folder: ClusterFolder) -> None:
-    """Add the keys to a cluster of release 1.2. The caller must not hold the cluster's lock."""
-    require_certificates(folder)
-    if not (_is_operator_copy(folder) or all(folder.fingerprint(path).exists() for path in folder.hmac_keys)):
-        with cluster_lock(folder.state):
-            create_hmac_keys(folder)
-
-
 def require_backup_key(folder: ClusterFolder) -> bytes:
-    """Call `ensure_hmac_keys`, and return the key for a new backup. Raises `CommandError` if the key was lost."""
-    ensure_hmac_keys(folder)
+    """Return the key for a new backup. Raises `CommandError` if the key was lost."""
+    require_certificates(folder)
     return require_hmac_key(folder, folder.backup_key)
 
 

@@ -77,7 +77,7 @@ def revoke_before(folder: ClusterFolder, identity: Identity, before: int) -> Non
     revoked = dict(load_revocations(folder.revoked))
     revoked[identity] = max(before, revoked.get(identity, 0))
     write_revocations(folder, revoked)
-    learn_keys(folder)  # A certificate of an earlier release is not on record yet, and its file may be deleted.
+    learn_keys(folder)  # A certificate may not be on record yet, and its file may be deleted.
 
 
 def learn_revocations(folder: ClusterFolder, received: Sequence[SignedList] = ()) -> None:

@@ -4,9 +4,9 @@ The manifest lists the SHA-256 of every file, and is authenticated with an HMAC 
 Anyone may have written to a backup's directory, so its files are read only through `Backup`, which verifies the
 same bytes that it returns, and never uses an unlisted file or a symbolic link.
 
-A backup is *unauthenticated* if its HMAC cannot be checked: release 1.2 wrote it, its key is lost, or it is a
-plain copy of a stopped cluster's directory. A forger can imitate each of these cases, so such a backup is opened
-only at the operator's explicit request.
+A backup is *unauthenticated* if its HMAC cannot be checked: its key is lost, or it is a plain copy of a stopped
+cluster's directory. A forger can imitate both cases, so such a backup is opened only at the operator's explicit
+request.
 """
 
 import hmac
@@ -37,7 +37,7 @@ from orchestrator.output.errors import CommandError, errors_with_path
 OUTBOX = "outbox"
 """The name under which `Backup.copy_database` finds the shell's outbox."""
 
-_FORMAT, _FORMAT_1_2 = 2, 1
+_FORMAT = 2
 _KIND = "backup manifest"
 _CHECKPOINT = "backup-checkpoint.json"
 _PARTIAL_CHECKPOINT = "backup-partial-checkpoint.json"
@@ -58,7 +58,7 @@ class Problem(StrEnum):
     WRONG_KEY = auto()
     OTHER_CLUSTER = auto()
     DAMAGED = auto()
-    INCREMENTAL = auto()
+    OLDER_RELEASE = auto()
     NEWER_RELEASE = auto()
 
 
@@ -81,7 +81,7 @@ class Manifest(Struct, frozen=True):
     """The SHA-256 of each file, by its path relative to the backup. An empty string means that it is unknown."""
     cluster_id: str = ""
     key_fingerprint: str = ""
-    """Identifies the HMAC's key, so that a wrong key is not reported as an edit. Empty before release 2.0."""
+    """Identifies the HMAC's key, so that a wrong key is not reported as an edit."""
     timeline: int = 0
     """The gateway's timeline, or 0 if it is unknown. Release 2.0.0 recorded it only for a stopped cluster."""
     number: int = 0
@@ -90,13 +90,6 @@ class Manifest(Struct, frozen=True):
     def predates(self, timeline: int) -> bool:
         """Return whether ``timeline`` began after this backup. A timeline's number is at least its start time."""
         return timeline > (self.timeline or self.created_at_us)
-
-
-class _ManifestOf12(Manifest, frozen=True):
-    """Release 1.2 listed only state/ and certs/, each with paths relative to that directory."""
-
-    keys: Mapping[str, str] = {}
-    previous: object = None
 
 
 class _Envelope(Struct):
@@ -282,23 +275,19 @@ def open_backup(path: Path, key: bytes | None, cluster_id: str = "", *, unauthen
         cause, advice = f"it has no {MANIFEST}", f"if it is a copy of a stopped cluster's directory, {_IF_TRUSTED}"
     else:
         envelope, manifest = _read_manifest(path / MANIFEST)
-        if envelope.format == _FORMAT_1_2:
-            problem, cause = Problem.UNAUTHENTICATED, "its manifest has no HMAC"
-            advice = f"if you took this backup with release 1.2, {_IF_TRUSTED}"
-        elif key and hmac.compare_digest(envelope.hmac.encode(), _sign(key, bytes(envelope.content)).encode()):
+        if key and hmac.compare_digest(envelope.hmac.encode(), _sign(key, bytes(envelope.content)).encode()):
             return _verify_small_files(Backup(path, manifest, is_authenticated=True))
-        elif key and manifest.key_fingerprint == fingerprint(key):
+        if key and manifest.key_fingerprint == fingerprint(key):
             raise BackupError(Problem.DAMAGED, f"{path / MANIFEST} was changed after the backup was taken")
-        elif cluster_id and manifest.cluster_id and manifest.cluster_id != cluster_id:
+        if cluster_id and manifest.cluster_id and manifest.cluster_id != cluster_id:
             advice = "choose a backup of this cluster, or use an empty directory and the other cluster's --keys"
             raise BackupError(Problem.OTHER_CLUSTER, f"{path} is a backup of another cluster", advice)
-        else:
-            problem = Problem.WRONG_KEY if key else Problem.UNAUTHENTICATED
-            cause = "it was taken with a different key" if key else "its key is not in this directory"
-            advice = (
-                "pass --keys with the file that `cluster keys save` wrote when this backup's key was in use; if"
-                f" that file is lost, but the backup is yours {_IF_TRUSTED}"
-            )
+        problem = Problem.WRONG_KEY if key else Problem.UNAUTHENTICATED
+        cause = "it was taken with a different key" if key else "its key is not in this directory"
+        advice = (
+            "pass --keys with the file that `cluster keys save` wrote when this backup's key was in use; if"
+            f" that file is lost, but the backup is yours {_IF_TRUSTED}"
+        )
     if not unauthenticated:
         raise BackupError(problem, f"{path} cannot be authenticated, because {cause}", advice)
     return Backup(path, manifest, is_authenticated=False)
@@ -320,15 +309,15 @@ def _read_manifest(path: Path) -> tuple[_Envelope, Manifest]:
     try:
         with _open_regular(path) as file:
             envelope = json.decode(file.read(_MANIFEST_BYTES_MAX), type=_Envelope)
-        if envelope.format not in (_FORMAT, _FORMAT_1_2):
+        if envelope.format < _FORMAT:
+            cause = f"{path.parent} was taken by a release before 2.0 and was left unchanged"
+            raise BackupError(Problem.OLDER_RELEASE, cause, "restore it with that release, or use a later backup")
+        if envelope.format > _FORMAT:
             cause = f"{path} is damaged, or was written by a newer release"
             raise BackupError(Problem.NEWER_RELEASE, cause, "use that release, or another backup")
         if (envelope.kind, envelope.sha256) != (_KIND, sha256(envelope.content).hexdigest()):
             raise BackupError(Problem.DAMAGED, f"{path} was changed after the backup was taken")
-        if envelope.format == _FORMAT_1_2:
-            manifest = _upgrade(json.decode(envelope.content, type=_ManifestOf12), path.parent)
-        else:
-            manifest = json.decode(envelope.content, type=Manifest)
+        manifest = json.decode(envelope.content, type=Manifest)
     except (DecodeError, UnicodeDecodeError, RecursionError, OSError) as error:
         raise BackupError(Problem.DAMAGED, f"{path} is damaged ({error})") from error
     if any(name.startswith("/") or ".." in name.split("/") or "\0" in name for name in manifest.files):
@@ -336,21 +325,9 @@ def _read_manifest(path: Path) -> tuple[_Envelope, Manifest]:
     return envelope, manifest
 
 
-def _upgrade(old: _ManifestOf12, path: Path) -> Manifest:
-    if old.previous:
-        raise BackupError(
-            Problem.INCREMENTAL,
-            f"{path} is an incremental backup of release 1.2, which this release cannot read",
-            "use the full backup at the start of its chain, or restore it with release 1.2 and then upgrade",
-        )
-    files = {f"state/{name}": digest for name, digest in old.files.items()}
-    files |= {f"certs/{name}": digest for name, digest in old.keys.items()}
-    files |= {name: "" for name in _list_files(path, "**/*") if not name.startswith(("state/", "certs/"))}
-    return Manifest(old.created_at_us, old.contents, old.heads, files)
-
-
 def _list_directory(path: Path) -> Manifest:
-    files = _list_files(path, "*", "state/*.db", "state/*.db-wal", "certs/**/*")
+    patterns = "*", "state/*.db", "state/*.db-wal", "certs/**/*"
+    files = {str(file.relative_to(path)): "" for glob in patterns for file in path.glob(glob) if file.is_file()}
     if f"state/{GATEWAY}.db" not in files:
         raise BackupError(
             Problem.NOT_A_BACKUP,
@@ -358,10 +335,6 @@ def _list_directory(path: Path) -> Manifest:
             "if this directory contains several backups, specify one of them",
         )
     return Manifest(0, Contents({}, 0, 0, ()), {}, files)
-
-
-def _list_files(root: Path, *patterns: str) -> dict[str, str]:
-    return {str(path.relative_to(root)): "" for glob in patterns for path in root.glob(glob) if path.is_file()}
 
 
 # -- files ----------------------------------------------------------------------

@@ -121,17 +121,11 @@ class Health:
 
     @classmethod
     def from_json(cls, message: Mapping[str, Any]) -> Self:
-        """Reverse `to_json`.
-
-        This also reads the report of a supervisor of release 1.2, whose warnings are plain text, because such a
-        supervisor keeps running after an upgrade until `cluster down` stops it.
-        """
+        """Reverse `to_json`."""
         values = {name: message[name] for name in cls.__dataclass_fields__.keys() & message.keys()}
         values["reason_code"] = ReasonCode(message.get("reason_code", ""))
         values["warnings"] = [
-            NodeWarning(WarningCode.UNKNOWN, warning)
-            if isinstance(warning, str)
-            else NodeWarning(WarningCode(warning["code"]), warning["text"], warning["subject"])
+            NodeWarning(WarningCode(warning["code"]), warning["text"], warning["subject"])
             for warning in message.get("warnings", ())
         ]
         return cls(**values)

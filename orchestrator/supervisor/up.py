@@ -61,7 +61,6 @@ from orchestrator.supervisor.preflight import (
     record_stores,
     require_usable_databases,
     restrict_access,
-    upgrade_databases,
 )
 from orchestrator.supervisor.process import child_environment, module_command, open_output
 from orchestrator.waiting import backoff_s
@@ -201,7 +200,6 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
             f" {config.users.name}. To open it:\n"
             f"  PGSERVICEFILE={shlex.quote(str(ledger.service_file))} psql service=ledger"
         )
-    upgrade_databases(config, notify)
     record_stores(config)
     return make_plan(config)
 

@@ -54,7 +54,7 @@ def test_a_ratio_needs_both_durations_at_one_size_and_is_published_apart_from_th
     durations = [
         (operating.RECOVER, 1000, 1),
         (operating.RECOVER, 5000, 8),
-        (operating.BASELINE_RECOVERY, 5000, 40),
+        (operating.BASELINE_RECOVERY, 5000, 4),
         (operating.NEXT_BACKUP, 5000, 2),
     ]
     figures = [Figure(operating.duration_title(name), size, value) for name, size, value in durations]
@@ -62,5 +62,5 @@ def test_a_ratio_needs_both_durations_at_one_size_and_is_published_apart_from_th
     page = sizing.publish(sizing.PAGE.read_text(encoding="utf-8"), "sqlite", FIGURES, "Measured earlier.")
     page = sizing.publish_table(page, "compared", "sqlite", [ratio], "Compared today.")
     page = sizing.publish_table(page, "recover-bank", "sqlite", FIGURES, "Recovered today.")
-    assert f"| {ratio.title} | 0.2 | ≤ 0.15: **missed** |" in page
+    assert f"| {ratio.title} | 2 | ≤ 1: **missed** |" in page
     assert "Measured earlier." in page

@@ -19,9 +19,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-OLD, NEW = "1.2", "new"
+OLD, NEW = "2.0", "new"
 """The previous release, and the working tree with its uncommitted changes."""
-OLD_COMMIT = "5ead0680"
+OLD_COMMIT = "c767c733"
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]

@@ -232,21 +232,18 @@ def test_bad_input_is_named_in_the_log_and_the_cluster_is_not_healthy(host, mist
         host.run(f"chmod 1777 {VOLUME}; chown -R 65532 {VOLUME}; cluster export compose", cwd=CLUSTER)
 
 
-def test_an_upgrade_keeps_every_answer_and_moves_the_commit_log(rig, host):
+def test_an_upgrade_keeps_every_answer(rig, host):
     create_cluster(host, OLD)
-    GUIDE.run(host, "Install", 0)
-    host.run("docker compose up --detach", cwd=PROJECT)
-    host.until("cluster apply", cwd=CLUSTER)
+    install(host)
     payer = Payer(rig.host(9, init="plain"), name="upgrade")
     start_paying(host, payer)
-    GUIDE.run(host, "Upgrade from 1.2", 0)
+    GUIDE.run(host, "Upgrade", 0)
     host.install(NEW)
-    install(host)
+    assert "all records agree" in GUIDE.run(host, "Upgrade", 1)
     payer.wait_for_commit()
-    assert "all records agree" in GUIDE.run(host, "Upgrade from 1.2", 1)
     backups = list_backups(host)
 
-    # Without a backup, the recovery succeeds only if the new log contains the whole history.
+    # Without a backup, the recovery succeeds only if the log contains the whole history.
     lose_volume(host, "gateway")
     host.run(f"rm -r {' '.join(backups)}")
     assert "all records agree" in GUIDE.run(host, "Recover the gateway")

@@ -308,29 +308,20 @@ def test_the_previous_release_is_installed(kube, upgrader):
     kube.control.install(OLD, "/opt/previous")
     kube.control.build_image(OLD, OLD_IMAGE)
     kube.load_image(OLD_IMAGE)
-    upgrader.create_directory("/opt/previous", CLUSTER_YAML)
-    upgrader.run(f"""
-        ./cluster export kubernetes --image {OLD_IMAGE} --namespace upgraded
-        kubectl config set-context --current --namespace upgraded
-        kubectl apply --server-side --filename=kubernetes/{{namespace,secrets,nodes,renewal}}.yaml
-        kubectl rollout status statefulset gateway --timeout 4m
-    """)
-    upgrader.until("kubectl port-forward service/gateway 50052 & trap 'kill $!' EXIT; ./cluster apply")
+    upgrader.create_directory("/opt/previous", CLUSTER_YAML + SAFEGUARDS)
+    upgrader.follow("Install", 1, **{IMAGE: OLD_IMAGE})
+    upgrader.follow("Install", 2)
     upgrader.start_paying()
 
 
 def test_the_upgrade_keeps_paying(upgrader):
-    upgrader.run(f"ln -sf /opt/interbank/cluster; echo '{SAFEGUARDS}' >> cluster.yaml")
-    upgrader.follow("Install", 1)
-    upgrader.follow("Upgrade from 1.2", 0)
-    upgrader.follow("Upgrade from 1.2", 1)
-    upgrader.run("./cluster apply")
-    upgrader.follow("Upgrade from 1.2", 2)
+    upgrader.run("ln -sf /opt/interbank/cluster")
+    upgrader.follow("Upgrade")
     upgrader.wait_until_healthy()
     upgrader.call_api("/v1/webhook_endpoints")
 
 
-def test_the_new_commit_log_alone_recovers_the_payments_of_both_releases(upgrader):
+def test_the_commit_log_alone_recovers_the_payments_of_both_releases(upgrader):
     upgrader.lose_volume("gateway")
     upgrader.follow("Recover the gateway")
     upgrader.wait_until_healthy()

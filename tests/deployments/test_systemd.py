@@ -150,20 +150,17 @@ def test_every_answer_that_the_client_received_is_still_true(site):
     assert "all records agree" in site.run("./cluster audit")
 
 
-def test_an_upgrade_from_1_2_keeps_every_payment_and_writes_a_complete_commit_log(site):
-    site.create_cluster(OLD)
+def test_an_upgrade_keeps_every_payment_and_a_complete_commit_log(site):
+    site.create_cluster(OLD, SAFEGUARDS)
     site.follow("Deliver the files")
     site.operator.until("./cluster apply", cwd=DIRECTORY)
     site.start_paying(payer := Payer(site.outsider, name="upgrade"))
-    site.follow("Upgrade from 1.2", 0)
-    site.run(f"echo '{SAFEGUARDS}' >> cluster.yaml")
+    site.follow("Upgrade")
     for host in site.hosts:
         host.install(NEW)
     for heading in ("Install", "Deliver the files", "Start the timers"):
         site.follow(heading)
-    site.follow("Upgrade from 1.2", 1)
     site.follow("Check the result")
-    site.follow("Upgrade from 1.2", 2)
     payer.wait_for_commit()
     lose_databases(site.gateway)
     site.follow("Recover the gateway and the HTTP API", 1)  # The gateway's host has no backup.

@@ -33,15 +33,14 @@ def test_the_reference_lists_exactly_the_codes_that_exist():
     assert set(row.findall(reasons)) == set(re.findall(r'reason="([A-Z_]+)"', source))
 
 
-def test_a_client_of_release_1_2_still_receives_the_text_of_a_warning():
+def test_a_client_that_ignores_the_codes_receives_the_text_of_a_warning():
     add_warning(status := GetStatusResponse(), WarningCode.ACCOUNTS_PENDING, "any text", "SBI")
     assert status.warnings == ["any text"]
     assert read_warnings(status) == [NodeWarning(WarningCode.ACCOUNTS_PENDING, "any text", "SBI")]
 
 
-@pytest.mark.parametrize("coded", [[], [{"code": "of_a_later_release", "text": "any text"}]])
-def test_a_warning_without_a_known_code_is_kept(coded):
-    status = GetStatusResponse(warnings=["any text"], coded_warnings=coded)
+def test_a_warning_without_a_known_code_is_kept():
+    status = GetStatusResponse(coded_warnings=[{"code": "of_a_later_release", "text": "any text"}])
     assert read_warnings(status) == [NodeWarning(WarningCode.UNKNOWN, "any text")]
 
 

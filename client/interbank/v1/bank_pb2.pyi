@@ -509,9 +509,7 @@ class TransactResponse(google.protobuf.message.Message):
 
     @property
     def known_periods(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[interbank.v1.checkout_pb2.Period.ValueType]:
-        """The mandate periods that the bank can enforce. It is set only in the first message of a stream, and only a
-        gateway of release 1.2 reads it.
-        """
+        """Deprecated and always empty. Every bank enforces all mandate periods."""
 
     def __init__(
         self,

@@ -305,8 +305,7 @@ class PaymentRequest(google.protobuf.message.Message):
     """Whether the request is open, paid, cancelled or expired."""
     url: builtins.str
     """The link to give to the payer. Anyone who has the link can view the request, and can pay it unless `payer` is
-    set. If the cluster has no web console, the link is only a path. It is empty if a gateway of release 1.1
-    recovered the request without its link.
+    set. If the cluster has no web console, the link is only a path.
     """
     payee_account: builtins.str
     """The merchant's account that receives the money, written `user@BANK`."""

@@ -190,9 +190,7 @@ class RegisterFileResponse(google.protobuf.message.Message):
     replayed: builtins.bool
     """True if the same file had already been registered under this name."""
     legacy: builtins.bool
-    """True if the earlier registration of this file had no `payments_sha256`, as in release 1.0.0. The file's
-    payments were then sent without structured remittance information, so a retry must omit that information too.
-    """
+    """Deprecated and always false."""
     has_outcomes: builtins.bool
     """True if any of the first 1,000 payments under this file name already has an outcome, even if the registration
     itself was lost in a recovery of the gateway's database. It is always false if the request does not set

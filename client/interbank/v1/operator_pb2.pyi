@@ -244,7 +244,7 @@ class GetStatusResponse(google.protobuf.message.Message):
 
     @property
     def coded_warnings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___CodedWarning]:
-        """The problems in `warnings`, each with a stable code. Nodes of release 1.2 do not set it."""
+        """The problems in `warnings`, each with a stable code."""
 
     def __init__(
         self,

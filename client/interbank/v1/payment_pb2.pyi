@@ -207,7 +207,7 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     """The transaction would exceed the daily limit of the API key that ordered it."""
     DECLINE_REASON_PERIOD_NOT_SUPPORTED: _DeclineReason.ValueType  # 41
     """The approval would grant a mandate with a period that one of the two banks cannot enforce until that bank is
-    upgraded. Only a gateway of release 1.2 declines an approval for this reason.
+    upgraded. The gateway no longer declines an approval for this reason.
     """
 
 class DeclineReason(_DeclineReason, metaclass=_DeclineReasonEnumTypeWrapper):
@@ -303,7 +303,7 @@ DECLINE_REASON_API_KEY_LIMIT_EXCEEDED: DeclineReason.ValueType  # 40
 """The transaction would exceed the daily limit of the API key that ordered it."""
 DECLINE_REASON_PERIOD_NOT_SUPPORTED: DeclineReason.ValueType  # 41
 """The approval would grant a mandate with a period that one of the two banks cannot enforce until that bank is
-upgraded. Only a gateway of release 1.2 declines an approval for this reason.
+upgraded. The gateway no longer declines an approval for this reason.
 """
 Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason
 
@@ -1772,7 +1772,7 @@ class Payment(google.protobuf.message.Message):
     """
     original_mandate_id: builtins.str
     """For a refund, capture, void or expiry, the `mandate_id` of the original payment or authorization. This is a
-    separate field because clients of release 1.1 treat any transaction with a `mandate_id` as a charge.
+    separate field because clients may treat any transaction with a `mandate_id` as a charge.
     """
     description: builtins.str
     """For the approval of a payment request, the description of that request. For a refund, capture, void or expiry,

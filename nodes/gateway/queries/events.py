@@ -165,7 +165,7 @@ def _event_of(
         cursor=_cursor_of(position, user),
     )
     if position.type in (_GRANTED, _PAID):
-        # The payment's own event has the amount. A program written for 1.0 adds up the events of every type.
+        # The payment's own event has the amount. A program may add up the events of every type.
         event.payment.ClearField("amount_minor")
     if transaction.kind is Kind.REQUEST:
         event.payment.ClearField("metadata")  # The request has it, and a page must fit in a message.
@@ -186,7 +186,7 @@ def _cursor_of(position: _Position, user: str) -> str:
 
 
 def _digest(position: _Position, user: str, number: int) -> bytes:
-    """Hash a position. A decision's first event hashes as in release 1.0, so old cursors and IDs stay valid."""
+    """Hash a position. The encoding must not change, because clients store cursors and event IDs."""
     payment_id, initiator = position.decision.transaction.key
     suffix = f" {position.number}" if position.number else ""
     return hashlib.sha256(f"{user} {payment_id.hex()} {initiator} {number}{suffix}".encode()).digest()

@@ -2,7 +2,6 @@
 
 database, schema   open a file for durable commits, and migrate it
 checksums          detects damaged pages
-files              verifies whole files, and adds checksums to those of release 1.2
 tables             inserts and selects records
 gateway, bank      implement the stores; `store` contains the code that they share
 executor           runs the SQL of the API's store
@@ -19,12 +18,13 @@ from typing import Self
 from nodes.core.hash_chain import ChainHead
 from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage.interface import Database
-from nodes.storage.sqlite import files, reader
+from nodes.storage.sqlite import reader
 from nodes.storage.sqlite.bank import SqliteBankStore, has_payments
-from nodes.storage.sqlite.checksums import damage_marker, lacks_checksums
+from nodes.storage.sqlite.checksums import damage_marker
 from nodes.storage.sqlite.database import wal_path
 from nodes.storage.sqlite.executor import SqliteExecutor
 from nodes.storage.sqlite.gateway import SqliteGatewayStore, unknown_banks
+from nodes.storage.sqlite.integrity import verify_file
 from nodes.storage.sqlite.schema import migrate
 from nodes.storage.sqlite.swap import staging_path, swap_in
 
@@ -47,11 +47,7 @@ class SqliteDatabase(Database):
         reader.peek(self.path, None, lambda _: None)
 
     def check_pages(self) -> None:
-        reader.peek(self.path, None, partial(files.check_file, path=self.path))
-
-    def upgrade(self) -> None:
-        if lacks_checksums(self.path):
-            reader.peek(self.path, None, partial(files.add_checksums, path=self.path))
+        reader.peek(self.path, None, verify_file)
 
     def has_payments(self) -> bool:
         return reader.peek(self.path, "bank", has_payments)
@@ -60,11 +56,9 @@ class SqliteDatabase(Database):
         return reader.peek(self.path, "gateway", lambda connection: unknown_banks(connection, known, paid=True))
 
     async def open_gateway(self) -> SqliteGatewayStore:
-        self.upgrade()
         return await SqliteGatewayStore.open(self.path)
 
     async def open_bank(self, bank: str) -> SqliteBankStore:
-        self.upgrade()
         return await SqliteBankStore.open(self.path, bank)
 
     def open_api(self) -> SqliteExecutor:

@@ -10,7 +10,6 @@ as well. The checks raise `apsw.Error`, which `as_damage` translates.
 Sources: sqlite.org/cksumvfs.html, sqlite.org/fileformat.html#the_write_ahead_log.
 """
 
-import os
 import struct
 import threading
 from collections.abc import Container, Iterator
@@ -25,7 +24,6 @@ from nodes.storage.errors import DamagedPage
 CHECKSUM_VFS = "cksmvfs"
 CHECKSUM_BYTES = 8
 
-_RESERVED_BYTES_OFFSET = 20
 _WAL_HEADER_BYTES = 32
 _FRAME_HEADER = struct.Struct(">II8s8s")
 """(page number, non-zero in the last frame of a commit, salt, cumulative checksum)."""
@@ -46,17 +44,8 @@ _calculator, _calculating = apsw.Connection(":memory:"), threading.Lock()
 
 
 def has_checksums(connection: apsw.Connection) -> bool:
-    """Return whether pages are verified when they are read. The files of release 1.2 have no checksums."""
+    """Return whether pages are verified when they are read."""
     return bool(connection.pragma("checksum_verification") == "1")
-
-
-def lacks_checksums(path: Path) -> bool:
-    """Return whether the header of a readable file reserves no space for checksums. This takes no lock."""
-    with suppress(apsw.Error):  # Opening the database explains the error.
-        if os.access(path, os.R_OK):
-            with _open(os.path.realpath(path), apsw.SQLITE_OPEN_MAIN_DB) as file:
-                return file.xRead(1, _RESERVED_BYTES_OFFSET) == b"\0"
-    return False
 
 
 def as_damage(path: Path, error: BaseException) -> DamagedPage | None:
@@ -90,21 +79,6 @@ def verify_pages(connection: apsw.Connection, numbers: range, in_wal: Container[
                     raise apsw.CorruptError(f"the file ends before the end of page {number:,}")
                 has_blank |= page == blank
     return has_blank
-
-
-def write_checksums(path: Path, page_bytes: int) -> None:
-    """Give a checksum to every page of a file that `VACUUM INTO` has just written, and that nobody has open.
-
-    The extension computes checksums only after it has seen the file's header. SQLite writes the header at the
-    commit, so the pages that it evicted from its cache before then have none.
-    """
-    with (
-        path.open("rb") as source,
-        _open(os.path.realpath(path), apsw.SQLITE_OPEN_MAIN_DB, apsw.SQLITE_OPEN_READWRITE) as file,
-    ):
-        file.xRead(100, 0)
-        for offset in range(0, file.xFileSize(), page_bytes):
-            file.xWrite(bytearray(source.read(page_bytes)), offset)
 
 
 def verify_wal(connection: apsw.Connection, frames: int) -> set[int]:

@@ -31,7 +31,8 @@ BACKUP, NEXT_BACKUP = "First backup of the running cluster", "Backup after 1% mo
 RESTORE, REHEARSAL = "Restore of a backup", "Rehearsal of a recovery"
 RECOVER = "Recovery of all databases from a backup that lacks 1%"
 RECOVER_FROM_LOG = "Recovery of all databases from the commit log alone"
-BASELINE_BACKUP, BASELINE_RECOVERY = "Release 1.2's full backup", "Release 1.2's recovery of the gateway"
+BASELINE_BACKUP, BASELINE_NEXT_BACKUP = "Release 2.0's first backup", "Release 2.0's next backup"
+BASELINE_RECOVERY = "Release 2.0's recovery"
 MIGRATE = "Migration of the gateway to PostgreSQL"
 """The operations. The figure of each one's duration has the title that `duration_title` returns."""
 
@@ -42,7 +43,7 @@ TRANSACTION_LOG_DISK = "Transaction log (transactions.json)"
 BACKUP_DISK = "Backup"
 """What takes disk space. The figure of each has the title that `disk_title` returns."""
 
-_MEMORY_TARGET_MB, _INCREMENT_TARGET, _BASELINE_TARGET = 400, 0.1, 0.15
+_MEMORY_TARGET_MB, _INCREMENT_TARGET, _BASELINE_TARGET = 400, 0.1, 1
 _RECOVER = "recover", "--reason", "benchmark"
 _AUDITED_PAYMENTS = 2000
 
@@ -137,7 +138,7 @@ def measure_disk(history: History, _: Settings) -> Iterator[Figure]:
 
 def _add_one_percent(shop: Shop, history: History) -> None:
     shop.down()
-    shop.add_payments(max(1, history.payments // 100))
+    shop.add_payments(max(1, history.payments // 100), history.checkout)
     shop.serve()
 
 
@@ -212,28 +213,29 @@ def measure_migration(history: History, _: Settings) -> Iterator[Figure]:
             _require_history(shop, history.balance_minor)
 
 
-# -- the comparison with release 1.2 --------------------------------------------------
+# -- the comparison with release 2.0 --------------------------------------------------
 
 
-def measure_baseline_backup(_: Sequence[History], settings: Settings) -> Iterator[Figure]:
-    """Take a full backup of the running cluster with the other checkout."""
+def measure_baseline(_: Sequence[History], settings: Settings) -> Iterator[Figure]:
+    """Back up twice and recover with the other checkout, as `measure_backup` does with this one."""
     for history in settings.baselines:
         with history.serving() as shop:
-            yield from cost_figures(BASELINE_BACKUP, history, run_command(shop, "backup"))
-
-
-def measure_baseline_recovery(_: Sequence[History], settings: Settings) -> Iterator[Figure]:
-    """Rebuild the gateway's database with the other checkout, whose `recover` takes the name of one node."""
-    for history in settings.baselines:
-        with history.copy() as shop:
-            lose_database(shop, GATEWAY)
-            yield from cost_figures(BASELINE_RECOVERY, history, run_command(shop, *_RECOVER, GATEWAY))
+            first, second = (str(shop.folder.root.with_name(name)) for name in ("first", "second"))
+            yield from cost_figures(BASELINE_BACKUP, history, run_command(shop, "backup", first, "--from-scratch"))
+            _add_one_percent(shop, history)
+            cost = run_command(shop, "backup", second, "--previous", first)
+            yield from cost_figures(BASELINE_NEXT_BACKUP, history, cost)
+            shutil.rmtree(second)
+            _lose_all_databases(shop)
+            cost = run_command(shop, "recover", "--reason", "benchmark", "--backup", first)
+            yield from cost_figures(BASELINE_RECOVERY, history, cost)
 
 
 def compare_with_baseline(figures: Sequence[Figure]) -> Iterator[Figure]:
     """Yield the ratio of our duration to the other checkout's, at each size at which both were measured."""
     measured = by_title(figures)
-    for operation, baseline in ((RECOVER, BASELINE_RECOVERY), (NEXT_BACKUP, BASELINE_BACKUP)):
+    pairs = (RECOVER, BASELINE_RECOVERY), (BACKUP, BASELINE_BACKUP), (NEXT_BACKUP, BASELINE_NEXT_BACKUP)
+    for operation, baseline in pairs:
         ours, theirs = (measured.get(duration_title(name), {}) for name in (operation, baseline))
         title = f"{operation}: duration relative to {baseline.lower()}"
         for size in ours.keys() & theirs.keys():

@@ -54,7 +54,7 @@ def test_of_concurrent_files_with_the_same_payments_one_is_registered_and_the_ot
             response = call_files(nodes, token, request)
         except grpc.RpcError as error:
             return error.details()
-        return "legacy" if response.legacy else "replayed" if response.replayed else "new"
+        return "replayed" if response.replayed else "new"
 
     token, names = token_of(nodes, "alice"), "abcdefgh"
     with ThreadPoolExecutor(8) as threads:
@@ -62,9 +62,9 @@ def test_of_concurrent_files_with_the_same_payments_one_is_registered_and_the_ot
     winner = names[answers.index("new")]
     assert sum(f"submitted as {winner!r}" in each for each in answers) == 7
     assert [register("z", force=True), register("z"), register(winner)] == ["new", "replayed", "replayed"]
-    assert "submitted as 'z'" in register("copy", b""), "the same bytes, from a client of release 1.0"
+    assert "submitted as 'z'" in register("copy", b""), "the same bytes, from a client that sends one hash"
     other = b"o" * 32
-    assert [register("old", b"", other), register("old", content=other)] == ["new", "legacy"]
+    assert [register("old", b"", other), register("old", content=other)] == ["new", "replayed"]
     assert "submitted as 'old'" in register("renamed", b"", other)
 
 

@@ -2,9 +2,11 @@
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from pathlib import Path
 from uuid import UUID
 
+import apsw
 import pytest
 
 from nodes.bank.batch import load_state
@@ -15,7 +17,9 @@ from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected, begin_epoch
 from nodes.recovery.bank_history import BankHistory
 from nodes.storage.sqlite.bank import SqliteBankStore
+from nodes.storage.sqlite.database import open_database
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
+from nodes.storage.sqlite.schema import Schema
 from orchestrator.recovery.access import AccessChoice
 from tests.simulation.simulator import checkout_rules, rules
 from tests.simulation.simulator.bank import PROOFS, compare
@@ -45,12 +49,24 @@ _LONG_PROFILE = Profile(steps=200, nodes=1, shells=0.5, users=3)
 _MIXED_PROFILE = Profile(steps=60, nodes=0.5, shells=0, users=0)
 
 
-def _run_and_crash(
-    seed: int, folder: Path, *, is_mixed: bool = False, has_checkout: bool = False
-) -> tuple[Observer, dict[str, bytes]]:
-    """Run a safety phase, kill all processes, and write their disks to files.
+def _write_file(path: Path, image: bytes) -> None:
+    """Copy a simulated disk to a new file row by row, because its pages have no room for checksums."""
+    schema: Schema = "gateway" if path.stem == GATEWAY else "bank"
+    with closing(apsw.Connection(":memory:")) as disk, closing(open_database(path, schema)) as file, file:
+        disk.deserialize("main", image)
+        for (table,) in disk.execute("SELECT name FROM sqlite_schema WHERE type = 'table'"):
+            columns = [name for (name,) in disk.execute("SELECT name FROM pragma_table_info(?)", (table,))]
+            rows = disk.execute(f"SELECT {', '.join(columns)} FROM {table}")
+            file.execute(f"DELETE FROM {table}")
+            file.executemany(f"INSERT INTO {table} VALUES ({', '.join('?' * len(columns))})", rows)
 
-    Returns the evidence, and a copy of each disk from the middle of the phase.
+
+def _run_and_crash(
+    seed: int, folder: Path | None, *, is_mixed: bool = False, has_checkout: bool = False
+) -> tuple[Observer, dict[str, bytes], dict[str, bytes]]:
+    """Run a safety phase, kill all processes, and write their disks to files in ``folder``, if it is given.
+
+    Returns the evidence, and a copy of each disk from the middle of the phase and from its end.
     """
     world = World(
         RandomStreams(seed), is_mixed=is_mixed, has_opens=is_mixed and seed % 2 == 1, has_checkout=has_checkout
@@ -60,10 +76,13 @@ def _run_and_crash(
         SafetyPhase(world, _MIXED_PROFILE if is_mixed else _LONG_PROFILE).run()
         for node in NODES:
             world.kill(node)
-            (folder / f"{node}.db").write_bytes(world.disks[node].connection.serialize("main"))
+        images = {node: world.disks[node].connection.serialize("main") for node in NODES}
     finally:
         world.end()
-    return world.observer, world.copies
+    if folder:
+        for node, image in images.items():
+            _write_file(folder / f"{node}.db", image)
+    return world.observer, world.copies, images
 
 
 def _lose_and_recover(node: str, folder: Path, copy: bytes | None, *, has_log: bool = False) -> bool:
@@ -75,7 +94,7 @@ def _lose_and_recover(node: str, folder: Path, copy: bytes | None, *, has_log: b
             pass  # The log catches up with the database.
     files[node].unlink()
     if copy:
-        files[node].write_bytes(copy)
+        _write_file(files[node], copy)
     if node == GATEWAY:
         return rebuild_gateway(files, *logs, choice=AccessChoice.KEEP) is not None
     return rebuild_bank(files, node, dict.fromkeys(USERS, OPENING_MINOR)) is not None
@@ -143,7 +162,7 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
     for seed in range(_SCHEDULES):
         folder = tmp_path / str(seed)
         folder.mkdir()
-        observer, copies = _run_and_crash(seed, folder, is_mixed=seed % 3 > 0)
+        observer, copies, _ = _run_and_crash(seed, folder, is_mixed=seed % 3 > 0)
         if not _lose_and_recover(node, folder, copies[node] if comes_back == "an old copy" else None):
             continue
         recovered += 1
@@ -164,7 +183,7 @@ def test_a_recovery_keeps_every_request_charge_and_revocation(tmp_path, node, co
     for seed in range(_CHECKOUT_SCHEDULES):
         folder = tmp_path / str(seed)
         folder.mkdir()
-        observer, copies = _run_and_crash(seed, folder, is_mixed=True, has_checkout=True)
+        observer, copies, _ = _run_and_crash(seed, folder, is_mixed=True, has_checkout=True)
         if _lose_and_recover(node, folder, copies[node] if comes_back == "an old copy" else None, has_log=True):
             recovered.update(each.kind for each in observer.list_committed())
             _check_recovered(seed, folder, observer)
@@ -176,14 +195,16 @@ def test_an_empty_an_old_and_the_newest_ledger_all_roll_forward_to_the_same_acco
     shortened, bank = 0, "ICICI"  # The other banks have accounts in a currency that the registry cannot declare.
     for seed in range(2 * _SCHEDULES):
         (folder := tmp_path / str(seed)).mkdir()
-        _, copies = _run_and_crash(seed, folder, is_mixed=seed % 4 > 0, has_checkout=seed % 4 == 2)
+        _, copies, images = _run_and_crash(seed, folder, is_mixed=seed % 4 > 0, has_checkout=seed % 4 == 2)
         declare_in_file(folder / "gateway.db", dict.fromkeys(USERS, OPENING_MINOR))
         with open_store(folder / "gateway.db") as gateway:
             history, path, results = BankHistory(gateway, bank), folder / f"{bank}.db", []
             with open_store(path) as newest:
                 assert (seed, complete(explain_staleness(newest, history))) == (seed, "")
-            for copy in (path.read_bytes(), copies[bank], None):
-                path.write_bytes(copy) if copy else path.unlink()
+            for copy in (images[bank], copies[bank], None):
+                path.unlink()
+                if copy:
+                    _write_file(path, copy)
                 with open_store(path) as store:
                     start = complete(complete_until(store, history))
                     rolled = complete(roll_forward(store, history, has_own_ledger=False))
@@ -194,16 +215,16 @@ def test_an_empty_an_old_and_the_newest_ledger_all_roll_forward_to_the_same_acco
     assert shortened > 3
 
 
-def test_a_gateway_with_a_stale_database_aborts_nothing_that_a_bank_has_posted(tmp_path):
+def test_a_gateway_with_a_stale_database_aborts_nothing_that_a_bank_has_posted():
     """The bank that still holds such a payment need not know that the gateway's file is old."""
     spared = 0
     # Few schedules leave such a payment, so continue until some have.
     for seed in range(10 * _SCHEDULES):
         if seed >= _SCHEDULES and spared > 3:
             break
-        _, copies = _run_and_crash(seed, tmp_path)
+        _, copies, images = _run_and_crash(seed, None)
         gateway = complete(begin_epoch(SqliteGatewayStore(Disk(copies[GATEWAY]).connection), timeout_ms=1))
-        disks = {name: Disk((tmp_path / f"{name}.db").read_bytes()) for name in BANKS}
+        disks = {name: Disk(images[name]) for name in BANKS}
         divergence, held = DivergenceCheck(proofs=PROOFS), {}
         for name, disk in disks.items():
             bank = complete(load_state(name, SqliteBankStore(disk.connection)))

@@ -90,7 +90,7 @@ async def test_holds_are_paged():
 
 @pytest.mark.parametrize("is_requested", [False, True])
 async def test_password_hashes_are_returned_only_on_request_which_is_logged(caller, is_requested):
-    passwords = {f"user{number}": StoredPassword("new", "old") for number in range(RECORDS_PAGE + 1)}
+    passwords = {f"user{number}": StoredPassword("new") for number in range(RECORDS_PAGE + 1)}
     found, log = [Contradiction(bytes(16), "alice", 1, "a", "b")], Mock()
     store = make_gateway_store()
     await store.commit(GatewayChanges(registry=RegistryWrites(passwords=passwords)))

@@ -17,7 +17,7 @@ from tests.support.every_kind import new_id, opening, order
 from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import rebuild_bank, rebuild_gateway
 
-LEGACY = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
+PRELOADED = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def balances(cluster) -> dict[str, int]:
     return {each.name: each.posted for each in accounts if each.is_customer}
 
 
-def restart(cluster, *lost, accounts=LEGACY) -> InProcessCluster:
+def restart(cluster, *lost, accounts=PRELOADED) -> InProcessCluster:
     """Stop the cluster, recover the nodes that are ``lost``, require a clean audit, and start it."""
     cluster.stop()
     for node in lost:
@@ -71,7 +71,7 @@ def test_a_held_open_shows_no_account_even_after_a_restart_and_an_abort_leaves_n
         cluster.send("SBI", [Prepare(held, 1)], [])
     for _ in range(2):
         assert not complete(batch.open_accounts(cluster.banks["SBI"], {"carol": 1}, "INR", 1))
-        assert balances(cluster) == LEGACY
+        assert balances(cluster) == PRELOADED
         assert reason_of(cluster, pay("alice@HDFC", "carol@SBI")) is Reason.PAYEE_ACCOUNT_NOT_FOUND
         assert reason_of(cluster, order(Kind.FREEZE, "carol")) is Reason.PAYER_ACCOUNT_NOT_FOUND
         assert reason_of(cluster, opening("carol", amount_minor)) is Reason.ABORTED_BY_BANK
@@ -140,8 +140,8 @@ def test_the_audit_finds_an_account_that_is_opened_twice_or_too_early(cluster):
     cluster.submit(opening("dave", 0), missed_by="SBI")
     cluster.stop()
     with database_at(cluster.paths["SBI"]).read_bank("SBI") as ledger:
-        *legacy, opened = [entry for page in ledger.entries() for entry in page]
-        twice = replace(ledger, entries=lambda: iter([[*legacy, replace(opened, credit_account="bob")]]))
+        *preloaded, opened = [entry for page in ledger.entries() for entry in page]
+        twice = replace(ledger, entries=lambda: iter([[*preloaded, replace(opened, credit_account="bob")]]))
         assert "journal entry 3 opens the account of bob a second time" in [
             each.message for each in check_journal(twice)
         ]
@@ -159,14 +159,14 @@ def test_the_audit_passes_without_a_bank_that_has_only_opened_accounts(cluster, 
         assert audit(records, [one, other]).findings == []
 
 
-@pytest.mark.parametrize("accounts", [LEGACY, LEGACY | {"carol": 70, "dave": 0}], ids=["unlisted", "listed"])
+@pytest.mark.parametrize("accounts", [PRELOADED, PRELOADED | {"carol": 70, "dave": 0}], ids=["unlisted", "listed"])
 @pytest.mark.parametrize("lost", [("SBI",), ("gateway",), ("gateway", "SBI")], ids=" ".join)
 def test_a_recovery_opens_each_account_once(cluster, lost, accounts):
     opens = [opening("carol", 70), opening("dave", 0), opening("alice", OPENING_MINOR)]
     for transaction in (*opens, pay("carol@SBI", "dave@SBI", 20)):
         cluster.submit(transaction)
     cluster = restart(cluster, *lost, accounts=accounts)
-    assert balances(cluster) == LEGACY | {"carol": 50, "dave": 20}
+    assert balances(cluster) == PRELOADED | {"carol": 50, "dave": 20}
     answers = [cluster.submit(each) for each in opens]
     assert [each.decision.reason for each in answers] == [Reason.NONE, Reason.NONE, Reason.ACCOUNT_EXISTS]
     assert all(each.replayed for each in answers)

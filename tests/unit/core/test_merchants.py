@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.merchants import parse_merchant
-from nodes.core.registry import DeclaredUser, Merchant, StoredPassword, import_user, reconcile, stamp, user_rows
+from nodes.core.registry import DeclaredUser, Merchant, import_user, reconcile, stamp, user_rows
 from nodes.core.roles import Role
 
 SHOP = Merchant("Shop", ("https://shop.example", "https://old.example"))
@@ -111,7 +111,7 @@ def test_a_joiner_that_would_only_disguise_a_name_is_refused(name):
 
 def imported(merchant, at_us):
     declared = DeclaredUser("shop", Role.CUSTOMER, "hash", merchant=merchant)
-    return stamp(None, import_user(declared, StoredPassword(""), None, "priya"), "priya", at_us)
+    return stamp(None, import_user(declared, "priya"), "priya", at_us)
 
 
 def changed(user, at_us, **fields):

@@ -204,7 +204,7 @@ def test_a_bank_rejects_a_grant_whose_start_does_not_fit_its_period(terms):
         validate_prepares("ICICI", [Prepare(replace(approval(request(0, TERMS)), mandate_terms=terms), 1)])
 
 
-# -- release 1.1 ----------------------------------------------------------------
+# -- older clients --------------------------------------------------------------
 
 
 def test_a_calendar_mandate_keeps_its_encoding_its_digests_and_its_allowance():

@@ -36,7 +36,7 @@ def renew(bank, **options):
     bank.reload_tls()
 
 
-def test_a_signed_list_is_enforced_together_with_the_unsigned_file_of_1_0(bank):
+def test_a_signed_list_is_enforced_together_with_the_unsigned_file(bank):
     bank.files.revoked.write_text(json.dumps({"revoked": [{"identity": SHOP.uri, "before": 5}]}))
     offer(bank, 1, {TILL: 7})
     assert bank.tls.revoked == {SHOP: 5, TILL: 7}
@@ -138,7 +138,7 @@ def test_a_revoked_process_makes_no_request(bank):
         renew(bank)
 
 
-def test_a_process_with_the_command_line_of_1_0_runs_and_says_why_it_keeps_nothing(bank):
+def test_a_process_without_a_certificate_store_runs_and_says_why_it_keeps_nothing(bank):
     bank.store = CertificateStore(bank.files, None, PeerKind.BANK, "HDFC")
     bank.reload_tls()
     with pytest.raises(StoreConflict, match="without --certificate-store: export the deployment again"):

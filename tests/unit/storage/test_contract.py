@@ -954,7 +954,7 @@ def chain_of(records):
 
 
 async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, new_database, start):
-    store, override = gateway.store, StoredPassword("new", "old")
+    store, override = gateway.store, StoredPassword("new")
     await commit_gateway(store, [filled(Decision, sequence=1, epoch=1)], checkpoints={"HDFC": PEER})
     recovery = await recover(store, 7)
     await commit_gateway(store, [decision(2)], contradictions=[CONTRADICTION], resolutions=[RESOLVED])
@@ -1074,7 +1074,7 @@ async def test_an_opened_account_keeps_its_iban_and_is_not_pending_again_when_it
 
 async def test_passwords_and_notes_are_overwritten(gateway):
     for value in ("old", "new"):
-        passwords = {name: StoredPassword(value, "" if value == "new" else "file") for name in ("bob", "alice")}
+        passwords = {name: StoredPassword(value) for name in ("bob", "alice")}
         await gateway.store.commit(
             GatewayChanges(registry=RegistryWrites(passwords=passwords, notes={"a": value}))
         )

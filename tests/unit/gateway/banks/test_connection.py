@@ -112,7 +112,7 @@ async def test_a_bank_that_does_not_report_its_time_gets_no_stream(peer):
     peer.handshake = pb.CompareHeadsResponse()
     await until(lambda: len(peer.channels) > 3)
     assert not any(channel.is_streaming for channel in peer.channels[1:])
-    assert "1.2" in peer.connection.last_error
+    assert "time" in peer.connection.last_error
 
 
 async def test_a_registration_cuts_the_backoff_short_but_not_the_minimum_interval(peer, monkeypatch):

@@ -213,7 +213,7 @@ def test_a_bank_is_challenged_with_its_newest_commit_however_old_that_is(cluster
     assert complete(DivergenceCheck().challenge(cluster.gateway, "HDFC")).committed == cluster.newest
 
 
-def test_the_totals_of_release_1_2_are_recomputed(cluster):
+def test_incomplete_totals_are_recomputed(cluster):
     store, totals = cluster.gateway.store, cluster.gateway.coordinator.totals
     added = "paid_in", "settled", "newest"
     old = json.encode({name: value for name, value in to_builtins(totals).items() if name not in added})

@@ -128,7 +128,7 @@ async def test_a_uuid_without_its_payer_starts_no_follow_up_of_a_received_paymen
 
 
 async def test_a_recorded_refund_finds_its_original_even_if_its_retry_omits_the_payer(service, gateway):
-    """Release 1.2 accepted such a request. After an error, its client might refund again under a new key."""
+    """After an error, the client might refund again under a new key."""
     original = payment(4, "dave", "alice")
     await gateway.record(refund := refund_of(original, UUID(int=6).bytes, 1))
     selector = parse_id("original_id", str(UUID(int=4)))

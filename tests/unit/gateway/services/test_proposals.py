@@ -290,7 +290,7 @@ async def test_after_an_interruption_and_a_restart_the_same_request_gets_its_out
 
 async def test_only_an_apply_that_says_so_turns_the_setting_off_which_cancels_the_proposals(desk):
     await desk.propose("ChangeAccount", **DEPOSIT)
-    assert not (await desk.require()).changes  # as release 1.1 applies
+    assert not (await desk.require()).changes
     await desk.require(second_approver=False, dry_run=True)
     assert await desk.states() == [pb.PROPOSAL_STATE_WAITING]
     [change] = (await desk.require(second_approver=False)).changes

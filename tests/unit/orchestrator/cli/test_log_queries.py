@@ -26,12 +26,13 @@ def test_the_latest_payments_of_a_user_are_listed_first(run, tmp_path):
         for number, payer in enumerate(["alice", "malice", "alice", "alice"]):
             line = {
                 "payment_id": payment_id_from_key(f"id-{number}"),
+                "transaction_id": transaction_id_from_key(f"id-{number}", payer),
                 "payer": f"{payer}@HDFC",
                 "payee": "bob@HDFC",
             }
             line |= {"amount_minor": 100, "currency": "INR", "decided_at": "2026-03-01T12:00:00Z"}
             line |= {"outcome": "declined", "reason": "insufficient_funds"}
-            line |= {"kind": "refund"} if number == 3 else {}  # Lines from before an upgrade have none.
+            line |= {"kind": "refund" if number == 3 else "payment"}
             file.write(json.dumps(line) + "\n")
         file.write('{"payment_id": "id-4", "payer": "alice@HD')
     _, *rows = run("payment", "ls", "--of", "Alice", "-n", "2").stdout.splitlines()

@@ -105,7 +105,7 @@ def test_the_ledger_is_resumed_after_a_failure():
     assert (result.outcome, ledger.running.is_set()) == ("failed", True)
 
 
-def test_settings_of_release_1_1_are_told_what_to_add_and_a_skipped_case_is_shown(folder):
+def test_incomplete_settings_are_told_what_to_add_and_a_skipped_case_is_shown(folder):
     with serving(Correct(), folder) as (_, url):
         only = "--only=paused-ledger", "--only=closing-account", "--only=held-funds"
         done = command(folder, url, *only, restart="true")

@@ -17,6 +17,7 @@ from click.testing import CliRunner
 from interbank.v1.admin_pb2 import User
 from nodes.audit.unlisted import UnlistedAccount
 from nodes.security.passwords import hash_password
+from nodes.storage.sqlite.database import configure
 from orchestrator.cli.monitoring import doctor
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import file_lock
@@ -99,7 +100,8 @@ def test_every_configuration_error_is_found(folder):
 
 def write_newer_database(folder):
     with closing(apsw.Connection(str(folder.database("gateway")))) as file:
-        file.pragma("application_id", int.from_bytes(b"IBgw"))
+        configure(file)
+        file.pragma("application_id", int.from_bytes(b"iBgw"))
         file.pragma("user_version", 99)
 
 

@@ -33,7 +33,7 @@ GATEWAY = GetStatusResponse(
         "authority_not_after": {"seconds": 90_000},
         "caller_expiries": {"client/till": 80_000},
     },
-    warnings=["users.json is invalid"],
+    coded_warnings=[{"text": "users.json is invalid"}],
     commit_log_lag_ms=1_500,
     disk_free_bytes=300,
     disk_size_bytes=1_000,

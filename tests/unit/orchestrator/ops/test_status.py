@@ -25,7 +25,7 @@ from orchestrator.ops.status import (
     summarize,
 )
 from orchestrator.supervisor.health_check import _status_from_proto
-from orchestrator.supervisor.node_status import Health, NodeStatus
+from orchestrator.supervisor.node_status import Health
 from orchestrator.supervisor.plan import NodeSpec
 from tests.support.described import node, stopped
 
@@ -416,14 +416,6 @@ def test_a_slow_start_does_not_fail_for_lack_of_a_balance_check(connected_for_s,
     gateway = node("gateway", counters={"balance_check_error": "no bank is available"})
     bank = node("HDFC", connected_at=1000.0, checked_at=1000.0 + connected_for_s)
     assert exit_code_of_start([gateway, bank], []) == code
-
-
-def test_a_warning_from_a_supervisor_of_release_1_2_is_shown_and_fails_a_start():
-    text = "its commit log has been catching up for 14 s"
-    report = node("gateway").to_json() | {"warnings": [text], "apply_error": ""}
-    del report["reason_code"]
-    nodes = [NodeStatus.from_json(report)]
-    assert (list_warnings(nodes), exit_code_of_start(nodes, [])) == ([f"gateway: {text}"], 16)
 
 
 @pytest.mark.parametrize(

@@ -105,9 +105,7 @@ def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
 
 @pytest.mark.parametrize("is_backup", [True, False], ids=["backup", "copied folder"])
 @pytest.mark.parametrize("is_here", [True, False])
-def test_a_restore_revives_no_session_and_no_password_that_was_replaced_under_release_1_0(
-    folder, is_here, is_backup
-):
+def test_a_restore_revives_no_session_and_no_password_that_was_replaced(folder, is_here, is_backup):
     """If the present gateway.db is lost, the passwords are those of the backup, but still nobody is logged in."""
 
     def choose(**passwords):
@@ -116,7 +114,7 @@ def test_a_restore_revives_no_session_and_no_password_that_was_replaced_under_re
         )
 
     session = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
-    then, now = StoredPassword("of then", "first"), StoredPassword("of now", "first")
+    then, now = StoredPassword("of then"), StoredPassword("of now")
     at_gateway(folder, lambda store: store.commit(GatewayChanges(sessions=SessionChanges([], [session]))))
     choose(alice=then, bob=then)
     backup = save(folder)[0] if is_backup else Path(shutil.copytree(folder.root, folder.root.with_name("copied")))

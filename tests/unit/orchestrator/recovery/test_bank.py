@@ -630,7 +630,7 @@ def test_an_opening_balance_that_the_lost_ledger_had_refused_is_not_recovered(tm
 
 @pytest.mark.parametrize(("kind", "amount_minor"), [(Kind.WITHDRAWAL, 5), (Kind.FREEZE, 0)])
 def test_a_committed_change_of_an_account_shows_that_a_lost_ledger_was_built_in(tmp_path, kind, amount_minor):
-    """A bank of release 1.0 whose accounts began empty declines their OPENs, like a bank with its own ledger."""
+    """A bank whose empty accounts have no decision declines their OPENs, like a bank with its own ledger."""
     cluster = InProcessCluster(tmp_path)
     complete(cluster.banks["SBI"].store.close())
     cluster.paths["SBI"].unlink()

@@ -388,7 +388,7 @@ def test_the_sessions_in_an_old_copy_end_while_its_passwords_and_addresses_are_k
     """They may have been ended since the copy was made."""
     put_back_old_copy(cluster)
     with open_store(cluster.paths["gateway"]) as store:
-        own = StoredPassword("another", "first")
+        own = StoredPassword("another")
         stolen = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
         complete(store.commit(GatewayChanges(sessions=SessionChanges(created=[stolen]))))
         complete(store.commit(GatewayChanges(registry=RegistryWrites(passwords={"alice": own}))))

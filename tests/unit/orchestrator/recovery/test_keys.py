@@ -122,10 +122,7 @@ def test_saving_replaces_no_file_except_an_earlier_copy_of_the_same_keys(machine
             machines.run("keys", "save", target)
 
 
-def test_a_cluster_of_1_2_gets_keys_and_an_operator_receives_only_the_backup_key(machines):
-    for path in machines.old.hmac_keys:
-        path.unlink()
-        machines.old.fingerprint(path).unlink()
+def test_an_operator_receives_only_the_backup_key(machines):
     export_operator(machines.config, machines.new.root)
     assert require_backup_key(machines.new) == require_backup_key(machines.old)
     assert (machines.old.commit_log_key.exists(), machines.new.commit_log_key.exists()) == (True, False)

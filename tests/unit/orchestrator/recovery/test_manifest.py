@@ -57,11 +57,11 @@ def test_a_file_that_changes_after_the_backup_was_opened_is_not_copied(folder, b
         (lambda backup: forge(backup, {"created_at_us": 1}), Problem.DAMAGED),
         (lambda backup: forge(backup, hmac=""), Problem.DAMAGED),
         (lambda backup: forge(backup, {"key_fingerprint": "0"}), Problem.WRONG_KEY),
-        (lambda backup: forge(backup, format=1), Problem.UNAUTHENTICATED),
-        (lambda backup: forge(backup, {"files": {"../../x": ""}}, format=1), Problem.DAMAGED),
+        (lambda backup: forge(backup, format=1), Problem.OLDER_RELEASE),
+        (lambda backup: forge(backup, {"files": {"../../x": ""}, "key_fingerprint": "0"}), Problem.DAMAGED),
         (lambda backup: (backup / MANIFEST).unlink(), Problem.UNAUTHENTICATED),
     ],
-    ids=["edited", "no HMAC", "another fingerprint", "as of 1.2", "a path outside", "deleted"],
+    ids=["edited", "no HMAC", "another fingerprint", "an older format", "a path outside", "deleted"],
 )
 def test_no_edit_of_the_manifest_bypasses_its_hmac(folder, backup, edit, problem):
     edit(backup)

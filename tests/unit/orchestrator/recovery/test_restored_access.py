@@ -7,6 +7,7 @@ from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
+from orchestrator.recovery.restore import restore_backup
 
 from interbank.v1.activation_pb2 import ActivateRequest
 from interbank.v1.admin_pb2 import ChangeUserRequest
@@ -21,7 +22,6 @@ from nodes.telemetry.archives import list_archives
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.recovery.access import AccessChoice, ChoiceNeeded, review_uncertain_access
-from orchestrator.recovery.restore import restore_backup
 from tests.support.backups import folder as folder
 from tests.support.backups import pay, save, saved_keys
 from tests.support.checkout import charge, grant, reason_of

@@ -1,4 +1,4 @@
-"""A database from before release 2.0 is refused, and no file of its cluster changes."""
+"""A database that needs the code of an earlier release is refused, and no file of its cluster changes."""
 
 import asyncio
 import shutil
@@ -6,13 +6,13 @@ from contextlib import aclosing, closing
 
 import apsw
 import pytest
+from orchestrator.recovery.restore import restore_backup
 
 from nodes.storage.errors import SchemaVersionError
 from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.recovery.backup import audit_copy, take_backup
-from orchestrator.recovery.restore import restore_backup
 from orchestrator.supervisor.up import prepare
 from tests.compatibility import RECORDINGS
 from tests.compatibility.recording import restore

@@ -167,7 +167,9 @@ async def test_a_bank_with_an_invalid_status_fails_its_check_and_is_checked_agai
 
 async def test_text_from_a_bank_is_escaped_and_shortened(bank, checker):
     text = "\x1b[2J" * 50_000
-    bank.response = pb.GetStatusResponse(not_ready_reason=text, version=text, warnings=["\x1b[2J"] * 50_000)
+    bank.response = pb.GetStatusResponse(
+        not_ready_reason=text, version=text, coded_warnings=[{"text": "\x1b[2J"}] * 50_000
+    )
     checker.watch(bank.port)
     result = await checker.result("responder")
     assert "\x1b" not in "".join(
