@@ -328,7 +328,7 @@ class _StoreConfig(_Section):
 
     The gateway, each bank and the API need separate databases, and you can mix PostgreSQL and SQLite in one
     cluster. `supervised` is not allowed for a node that has a process on another host. Setting this key does not
-    move existing data, so use `cluster migrate` for a node that has already run. By default, the data is stored in
+    move existing data, so run `cluster recover` for a node that has already run. By default, the data is stored in
     a SQLite file in `state/`, such as `state/HDFC.db`.
     """
     password_file: Annotated[Path | None, BeforeValidator(_validate_path)] = None
@@ -1401,7 +1401,7 @@ def _check_nodes(document: YamlDocument, nodes: dict[KeyPath, _NodeConfig | _Web
         if node.replicas and isinstance(node, _StoreConfig) and not node.database:
             message = (
                 "replicas must share one PostgreSQL database: add `database: postgresql://...`,"
-                " and run `cluster migrate` if the node has data in SQLite"
+                " and run `cluster recover` if the node has data in SQLite"
             )
             document.report((*key, "replicas"), message)
     for name, bank in document.section("banks").items():

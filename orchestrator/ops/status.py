@@ -259,6 +259,8 @@ def hint(nodes: Nodes) -> str:
     if lost := {name for node in nodes for name in _find_lost_databases(node)}:
         if nodes[0].state == "DEPLOYED":
             return "see docs/how-to/recovery.md#recover-a-deployment"
+        if lost.isdisjoint(node.node for node in nodes if node.role != "bank" or node.state != "REMOTE"):
+            return f"follow the warning about {min(lost)}, which runs on another host"
         # If the gateway refuses every bank, its own database is the likelier fault.
         is_only_banks = lost < {node.node for node in nodes if node.role == "bank"}
         if is_only_banks and any(node.role == "gateway" and node.is_ready for node in nodes):

@@ -53,7 +53,7 @@ def ensure_databases(config: ClusterConfig) -> bool:
     find_programs()
     if is_new := not folder.postgres_data.exists():
         create_server(folder.postgres_data, folder.postgres_ca)
-    # Every node gets one, so that `migrate` can move it there.
+    # Every node gets one, so that `recover` can move it there.
     missing = [node for node in config.stores if not folder.postgres_password(node).exists()]
     if passwords := {node: secrets.token_hex(24) for node in missing}:
         create_roles(folder.postgres_data, {role_name(node): password for node, password in passwords.items()})

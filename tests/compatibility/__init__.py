@@ -5,7 +5,7 @@
     grpc.binpb.gz            the buf image of proto/, for `buf breaking` in `make check`
     openapi.json.gz          the OpenAPI document
     cluster.yaml users.json  the configuration of the recorded cluster
-    sqlite/ postgresql/      its databases: the files, and the dumps after `cluster migrate`
+    sqlite/ postgresql/      its databases: the files, and the dumps after a move to PostgreSQL
     outbox.db.gz             an outbox with a committed payment, and one whose outcome is unknown
     recovery/                its commit log and its backups, without private keys
     responses.json.gz        what its HTTP API responded, by path, and the ids and API keys that the test needs

@@ -26,6 +26,7 @@ from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.supervisor.postmaster import find_programs
 from tests.support.authenticator import Authenticator
+from tests.support.cluster_files import set_database
 from tests.support.every_kind import authorization, write_history
 from tests.support.http_api import ENDPOINTS, Customer
 from tests.support.in_process_cluster import BANKS, InProcessCluster
@@ -65,7 +66,8 @@ def record(target: Path, buf: str, scratch: Path) -> None:
         assert not [path for path in folder.state.glob("*-wal") if path.stat().st_size]
         for node in NODES:
             url = postgres.create_database().url
-            cluster.run("migrate", node, "--to", url, "--password-file", str(postgres.password_file))
+            set_database(folder.root, node, url, postgres.password_file)
+            cluster.run("recover", "--yes")
             dump = f"{find_programs()}/pg_dump", "--inserts", "--no-owner", "--schema=interbank", url
             sql = subprocess.check_output(dump, env={**os.environ, "PGPASSWORD": PASSWORD})
             files[f"postgresql/{node}.sql.gz"] = re.sub(rb"(?m)^\\.*\n", b"", sql)  # commands for psql

@@ -5,6 +5,7 @@ import os
 import signal
 from functools import reduce
 from operator import getitem
+from pathlib import Path
 
 import pytest
 import yaml
@@ -14,6 +15,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.users import read_users
 from orchestrator.shell.session import connect
 from orchestrator.supervisor.postmaster import find_programs
+from tests.support.cluster_files import set_database
 from tests.support.guides import Reader, code_blocks
 from tests.support.postgres import PASSWORD
 from tests.support.replicated import ReplicatedCluster
@@ -43,9 +45,14 @@ def test_the_guide_works_as_shown(postgres, tmp_path, monkeypatch):
     with RunningCluster(tmp_path / "payments") as cluster:
         reader = Reader(cluster)
         for language, block in code_blocks(ROOT / "docs/how-to/postgresql.md"):
-            if language == "console":
-                here = block.replace("db.example.org:5432", f"localhost:{postgres.port}")
-                reader.console(here.replace("/etc/ssl/db-ca.crt", str(postgres.ca)))
+            here = block.replace("db.example.org:5432", f"localhost:{postgres.port}")
+            here = here.replace("/etc/ssl/db-ca.crt", str(postgres.ca))
+            if language == "yaml" and "password_file" in here:
+                shown = yaml.safe_load(here)["banks"]["HDFC"]
+            elif language == "console":
+                if "cluster recover HDFC" in here:
+                    set_database(cluster.folder, "HDFC", shown["database"], Path(shown["password_file"]))
+                reader.console(here)
 
 
 def test_every_command_works_with_replicas(tmp_path):

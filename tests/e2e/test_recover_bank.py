@@ -1,4 +1,4 @@
-"""`chaos wipe`, `recover BANK` and `migrate BANK` stop only that bank."""
+"""`chaos wipe` and `recover BANK` stop only that bank."""
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +10,7 @@ import pytest
 
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor.control import send_command
+from tests.support.cluster_files import set_database
 from tests.support.failpoints import held_at
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -99,7 +100,18 @@ def test_recovering_a_healthy_bank_records_nothing(cluster):
 def test_a_bank_moves_to_postgresql_and_is_recovered_there(cluster, postgres):
     target = postgres.create_database()
     with nobody_else_notices(cluster):
-        cluster.run("migrate", "HDFC", "--to", target.url, "--password-file", str(target.password_file))
+        pid = cluster.nodes()["HDFC"].pid
+        set_database(cluster.folder, "HDFC", "postgresql://hdfc@localhost:1/typo", target.password_file)
+        cluster.run(*RECOVER, expect=1)
+        assert cluster.nodes()["HDFC"].pid == pid
+        set_database(cluster.folder, "HDFC", target.url, target.password_file)
+        trigger = ClusterFolder(cluster.folder).failpoint_file("HDFC")
+        with held_at(trigger, "bank.recover.after-swap") as has_reached, cluster.begin(*RECOVER) as command:
+            try:
+                wait_until(has_reached, "both databases contain the ledger")
+            finally:
+                command.kill()
+        assert not cluster.report(*RECOVER)["was_readmitted"]
     assert "banks.HDFC" not in cluster.run("up").stderr
     with nobody_else_notices(cluster):
         cluster.run("chaos", "wipe", "HDFC")

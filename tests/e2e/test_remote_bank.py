@@ -1,10 +1,18 @@
 """A remote bank. Its host is a folder that has only what `cluster export` wrote."""
 
+import asyncio
 import json
 import shutil
 
 import pytest
 
+from nodes.audit.remote import download_ledger
+from nodes.gateway.banks.readmission import order_rebuild
+from nodes.storage import database_at
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.ops.admin_client import connect_bank
+from orchestrator.ops.status import hint
+from tests.support.recovery import open_store
 from tests.support.remote_bank import Host, move_sbi_elsewhere
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -106,6 +114,33 @@ def test_the_bank_recovers_on_its_host_and_is_readmitted_from_an_operator_direct
     host.start()
     wait_until(lambda: cluster.nodes()["SBI"].is_responding, "SBI responds")
     assert cluster.report(*readmit)["was_readmitted"]
+
+
+def test_backups_and_audits_work_before_and_after_a_rebuild_that_was_ordered(cluster, host, tmp_path):
+    cluster.run("backup")
+    cluster.run("down")
+    config = load_config(cluster.folder / "cluster.yaml")
+    with connect_bank(config, "SBI") as bank:
+        asyncio.run(download_ledger(bank, "SBI", database_at(tmp_path / "SBI.db")))
+    with open_store(config.folder.database("gateway")) as store:
+        for _ in range(2):
+            asyncio.run(order_rebuild(store, "SBI", "eve", "host lost"))
+    cluster.run("up")
+    wait_until(lambda: "start --recover" in str(cluster.nodes()["gateway"].warnings), "the status says what to do")
+    assert "cluster" not in hint(list(cluster.nodes().values())), "no command is needed on this host"
+    cluster.run("audit", expect=9)
+    cluster.run("backup")
+    host.stop()
+    for path in host.folder.glob("state/SBI.db*"):
+        path.unlink()
+    host.recover()
+    host.start()
+    wait_until(lambda: is_ready(cluster), "SBI is readmitted")
+    assert not cluster.report("recover", "SBI", "--reason", "once more")["was_readmitted"]
+    report = cluster.report("audit")
+    assert report["is_clean"]
+    assert [found["actor"] for found in report["recoveries"] if found["reason"] == "host lost"] == ["eve"] * 3
+    assert "ledger of SBI" not in cluster.run("backup").stderr
 
 
 def test_a_file_audit_can_include_the_database_copied_from_the_other_host(cluster, host):

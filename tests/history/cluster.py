@@ -17,6 +17,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.ops.customers import CustomerClient, load_bank_tls
 from orchestrator.pki.connector import create_test_certificates
+from tests.support.cluster_files import set_database
 from tests.support.http_api import Customer
 from tests.support.memory_ledger import MemoryLedger
 from tests.support.postgres import Postgres
@@ -54,7 +55,8 @@ class HistoryCluster(RunningCluster):
         self._postgres = postgres
         for store in STORES:
             target = postgres.create_database(f"history_{store}")
-            self.run("migrate", store, "--to", target.url, "--password-file", str(target.password_file))
+            set_database(self.folder, store, target.url, target.password_file)
+        self.run("recover", "--yes")
         assert not list(self.folder.glob("state/*.db"))
 
     def lose_database(self, store: str) -> None:

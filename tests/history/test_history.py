@@ -151,7 +151,7 @@ def test_the_history_survives_a_restart_an_audit_and_a_backup(cluster):
     start(cluster)
     assert "money OK 29,626.00 INR" in cluster.run("audit").stdout
     cluster.run("backup")
-    assert "the cluster is up" in cluster.run("migrate", "gateway", "--to", "supervised", expect=1).stderr
+    assert "the cluster is up" in cluster.run("recover", "--yes", expect=1).stderr
     assert_unchanged(cluster)
 
 

@@ -3,6 +3,8 @@
 import subprocess
 from pathlib import Path
 
+import yaml
+
 from orchestrator.chaos.harness.cluster import ClusterHandle
 from orchestrator.config.cluster_yaml import role_name
 from orchestrator.output.errors import CommandError
@@ -14,6 +16,15 @@ def compressed_size(log: Path) -> int:
     """Archive the rest of a stopped node's log, as the node would once it is full. Return the archives' bytes."""
     archive_now(log)
     return sum(path.stat().st_size for path in log.parent.glob(f"{log.name}.*"))
+
+
+def set_database(root: Path, node: str, url: str, password_file: Path | None = None) -> None:
+    """Give a node a PostgreSQL database in cluster.yaml, so that `cluster recover` moves the node there."""
+    path = root / "cluster.yaml"
+    settings = yaml.safe_load(path.read_text())
+    section = settings["banks"].get(node) or settings.setdefault(node, {})
+    section.update({"database": url} | ({"password_file": str(password_file)} if password_file else {}))
+    path.write_text(yaml.safe_dump(settings, sort_keys=False))
 
 
 def lose_database(cluster: ClusterHandle, node: str) -> None:

@@ -7,6 +7,7 @@ import pytest
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
+from tests.support.cluster_files import set_database
 from tests.support.in_process_cluster import InProcessCluster
 
 CONFIG = """\
@@ -38,5 +39,9 @@ def database(postgres, folder):
 
 
 @pytest.fixture
-def migrate(run, database):
-    return lambda node: run("migrate", node, "--to", database.url, "--password-file", str(database.password_file))
+def migrate(run, folder, database):
+    def move(node):
+        set_database(folder.root, node, database.url, database.password_file)
+        return run("recover", "--yes")
+
+    return move

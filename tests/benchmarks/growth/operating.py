@@ -22,7 +22,7 @@ from tests.benchmarks.growth.shop import (
     declare_postgres,
     require,
 )
-from tests.support.cluster_files import compressed_size, lose_database
+from tests.support.cluster_files import compressed_size, lose_database, set_database
 
 START = "Start of the cluster"
 AUDIT, AUDIT_OF_FILES = "Full audit of the running cluster", "Full audit of the database files"
@@ -209,7 +209,8 @@ def measure_migration(history: History, _: Settings) -> Iterator[Figure]:
     if history.store == SQLITE:
         with history.copy() as shop:
             declare_postgres(shop)
-            yield from cost_figures(MIGRATE, history, run_command(shop, "migrate", GATEWAY, "--to", "supervised"))
+            set_database(shop.folder.root, GATEWAY, "supervised")
+            yield from cost_figures(MIGRATE, history, run_command(shop, "recover", "--yes"))
             _require_history(shop, history.balance_minor)
 
 

@@ -1,5 +1,6 @@
 """Two replicas of the gateway and of HDFC on PostgreSQL, as real processes. ICICI and SBI stay on SQLite."""
 
+import asyncio
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -14,6 +15,7 @@ from google.rpc.status_pb2 import Status
 
 from interbank import Client, InvalidArgument
 from interbank.names import PeerKind
+from interbank.tls import load_tls
 from interbank.v1 import (
     admin_pb2,
     bank_pb2,
@@ -29,9 +31,12 @@ from interbank.v1 import (
     webhook_pb2_grpc,
 )
 from interbank.v1 import payment_pb2 as pb
+from nodes.audit.remote import download_ledger
 from nodes.core.limits import UserLimits
 from nodes.core.registry import Bank
+from nodes.storage import database_at
 from orchestrator.config.ports import reserve_port
+from orchestrator.ops.admin_client import AdminClient
 from tests.support.authenticator import Authenticator, read_challenge
 from tests.support.registry import cached_hash
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines
@@ -499,3 +504,18 @@ def test_a_new_leader_starts_with_the_limits_and_with_their_use(nodes):
     nodes.declare("charlie", limits=None)
     nodes.banks["SBI"] = Bank("SBI")
     nodes.apply(follower)
+
+
+def test_a_recovery_reads_a_restarted_bank_through_either_replica_while_no_gateway_runs(nodes, tmp_path):
+    leader, _ = nodes.roles("HDFC")
+    for name in (*REPLICAS["gateway"], leader):
+        nodes.kill(name)
+    nodes.spawn(leader)
+    wait_until(lambda: any(nodes.status(name).HasField("bank") for name in REPLICAS["HDFC"]), "a new leader")
+    tls = load_tls(nodes.leafs["gateway"], kind=PeerKind.GATEWAY)
+    for name in REPLICAS["HDFC"]:
+        nodes.status(name)
+        with AdminClient(nodes.addresses[name], tls, "HDFC") as bank:
+            asyncio.run(download_ledger(bank, "HDFC", copy := database_at(tmp_path / name)))
+        with copy.read_bank("HDFC") as records:
+            assert {account.name for account in records.accounts} > BANKS["HDFC"].keys()

@@ -15,13 +15,19 @@ from nodes.audit.checks import check_journal
 from nodes.bank import service
 from nodes.bank.connector import LedgerClient, LedgerError
 from nodes.bank.reconciliation import NotApproved, reconcile, wait_for_corrections
+from nodes.bank.recover import recover_ledger
 from nodes.core import outbox
-from nodes.core.models import Reason
+from nodes.core.hash_chain import HashChain
+from nodes.core.models import Decision, Outcome, Reason
 from nodes.core.own_ledger import Lookup
+from nodes.gateway.banks.readmission import order_rebuild
+from nodes.recovery.bank_history import BankHistory
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, Unavailable
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
+from nodes.storage.gateway_changes import GatewayChanges
+from tests.support.databases import make_gateway_store
 from tests.support.gateway.engine import OPERATOR
 from tests.support.own_ledger_node import authorization, balances, payment
 from tests.support.own_ledger_node import ledger as ledger
@@ -114,6 +120,26 @@ async def test_a_transfer_that_applies_after_its_correction_stops_the_node_again
     await until(lambda: node.status.stopped)
     await correct(node)
     assert balances(ledger) == {"alice": 100, "bob": 5, CLEARING: -5}
+
+
+async def test_a_rebuild_applies_no_replayed_payment_twice_and_reverses_a_dropped_one(start, ledger, tmp_path):
+    async with start() as node:
+        kept, dropped = await node.pay(payment(10)), await node.pay(payment(7))
+    gateway, decisions = make_gateway_store(), [Decision(1, 1, kept, Outcome.COMMITTED, Reason.NONE, 1, 2)]
+    chain = HashChain(await gateway.chain_head())
+    chain.append(decisions, 2)
+    await gateway.commit(GatewayChanges(decisions, chain=chain.take_changes()))
+    await order_rebuild(gateway, "COOP", "eve", "host lost")
+    await recover_ledger(
+        database_at(tmp_path / "COOP.db"), None, BankHistory(gateway, "COOP"), True, reports=tmp_path
+    )
+    async with start() as node:
+        assert node.status.stopped
+        assert await node.reconcile() == {"alice": 7, CLEARING: -7}
+        await correct(node)
+        assert balances(ledger) == {"alice": 90, CLEARING: 10}
+        await node.pay(dropped)
+        assert balances(ledger) == {"alice": 83, CLEARING: 17}
 
 
 async def test_an_interrupted_correction_leaves_the_node_stopped_and_can_be_repeated(start, ledger):

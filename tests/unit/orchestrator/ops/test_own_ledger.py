@@ -26,6 +26,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.ops import admin_client, reconcile
 from orchestrator.pki.certificates import ensure_certificates
+from tests.support.cluster_files import set_database
 from tests.support.every_kind import opening
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import declare_in_file, open_store, rebuild_gateway
@@ -164,7 +165,8 @@ def test_a_recovery_of_the_gateway_does_not_stop_the_bank(folder, run):
 
 def test_a_migration_carries_the_outbox(folder, run, postgres):
     target = replace(postgres.create_database("own"), cluster_id=folder.read_cluster_id())
-    assert run("migrate", "SBI", "--to", target.url, "--password-file", str(target.password_file)).code == 0
+    set_database(folder.root, "SBI", target.url, target.password_file)
+    assert run("recover", "--yes").code == 0
     assert dict(postgres.sql("SELECT key, record FROM interbank.outbox", target)) == OUTBOX
     assert_intact(run)
 

@@ -51,7 +51,7 @@ def contents(folder):
 def test_a_restore_brings_back_the_webhooks_of_the_backup_or_none(folder, contents, run, request, kind):
     if kind == "postgres":
         assert request.getfixturevalue("migrate")("api").code == 0
-        assert [path.name for path in folder.state.glob("api.db*")] == ["api.db.migrated"]
+        assert not folder.database("api").exists()
     assert run("backup", "saved").code == 0
     [saved] = folder.root.glob("saved/state/api.db*")
     assert saved.stat().st_mode & 0o777 == 0o600
@@ -97,4 +97,4 @@ def test_a_backup_with_a_damaged_store_is_not_restored(folder, contents, run):
 @pytest.mark.usefixtures("contents")
 def test_up_refuses_an_empty_database_in_place_of_the_file(folder, database, run):
     folder.config.write_text(f"{CONFIG}{API}  database: {database.url}\n")
-    assert "`cluster migrate api --to URL`" in run("up").stderr
+    assert "`cluster recover`" in run("up").stderr
