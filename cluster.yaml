@@ -91,7 +91,7 @@ banks:
 api:
   address: localhost:5443
   # Like the gateway, the API accepts the keys `listen`, `replicas`, `database` and `password_file`. Its database
-  # stores the webhook endpoints.
+  # stores the pending webhooks.
   # If the API is behind a reverse proxy, set the URL that shops use, and the networks of the proxies whose
   # X-Forwarded-For header the API should trust, as in this example.
   # public_url: https://api.pay.example.org

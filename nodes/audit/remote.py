@@ -275,6 +275,7 @@ class _RemoteReader:
         users = dict.fromkeys(each for page in state for each in page.users if each.entry <= self._head.number)
         passwords = {user: each for page in state for user, each in page.passwords.items()}
         names = {row.user: row for page in state for row in page.display_names}
+        endpoints = {row.id: row for page in state for row in page.webhook_endpoints}
         return GatewayRecords(
             epoch=epoch,
             decisions=self._spool(spool, self._fetch_records(progress), list[Decision]),
@@ -284,7 +285,7 @@ class _RemoteReader:
                 recoveries, resolutions, windows, changes
             ),
             recoveries=recoveries,
-            registry=RegistryRecords(changes, list(users), passwords, list(names.values())),
+            registry=RegistryRecords(changes, list(users), passwords, [*names.values()], [*endpoints.values()]),
             windows=windows,
             files=[each for page in state for each in page.files],
             count=self.count,

@@ -29,6 +29,7 @@ from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFil
 from nodes.core.registry import RegistryChange, StoredPassword, UserRow
 from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
+from nodes.core.webhooks import Endpoint
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, PermissionDenied, Unimplemented, invalid_fields
 from nodes.storage.errors import DamagedPage
@@ -45,6 +46,8 @@ _PAGE_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
 """The maximum size of an encoded page. A full page of decisions with metadata can exceed it."""
 _WINDOWS_PAGE = 100
 """The number of windows in a page. It is small, because a window contains a flow for each pair of banks."""
+_ENDPOINTS_PAGE = 500
+"""The number of webhook endpoints in a page. It is small, because a URL can be long."""
 
 Result = TypeVar("Result")
 Store_co = TypeVar("Store_co", bound=Store, covariant=True)
@@ -69,6 +72,7 @@ class StatePage(Record, frozen=True):
     registry_changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
     display_names: Sequence[DisplayName] = ()
+    webhook_endpoints: Sequence[Endpoint] = ()
 
 
 class SnapshotExpired(Exception):
@@ -155,6 +159,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
             return await self._verify(request.verify_from)
         start, rows = min(request.start, EPOCH_MAX), slice(request.start, request.start + RECORDS_PAGE)
         first_window = request.start // RECORDS_PAGE * _WINDOWS_PAGE
+        first_endpoint = start // RECORDS_PAGE * _ENDPOINTS_PAGE
 
         async def read(state: _NodeState[GatewayStore]) -> StatePage:
             store, registry = state.store, state.store.registry
@@ -171,12 +176,16 @@ class GatewayAuditService(_AuditService[GatewayStore]):
                 display_names=await registry.read_display_rows(start, RECORDS_PAGE)
                 if request.include_passwords
                 else [],
+                webhook_endpoints=await store.tables.endpoints.read_rows(first_endpoint, _ENDPOINTS_PAGE)
+                if request.include_passwords
+                else [],
             )
 
         if request.include_passwords:
             self._audit_log.record(current_caller(), "read-password-hashes")
         page = await self._query(read)
         has_more = RECORDS_PAGE in map(len, astuple(page)) or len(page.windows) == _WINDOWS_PAGE
+        has_more |= len(page.webhook_endpoints) == _ENDPOINTS_PAGE
         return pb.ReadSnapshotResponse(page=encode(page), next_start=rows.stop if has_more else 0)
 
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:

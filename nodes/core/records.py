@@ -22,6 +22,7 @@ from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, Record
 from nodes.core.registry import RegistryChange, StoredPassword, UserRow, retired_banks
 from nodes.core.settlement import Window
+from nodes.core.webhooks import Endpoint
 
 GATEWAY = "gateway"
 """The node name of the gateway. It is not a valid bank name."""
@@ -182,12 +183,13 @@ class Chain(Struct, frozen=True):
 
 
 class RegistryRecords(Struct, frozen=True):
-    """The contents of the registry. An audit of a running node reads no ``passwords`` or ``display_names``."""
+    """The contents of the registry. An audit of a running node reads only ``changes`` and ``users``."""
 
     changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
     passwords: Mapping[str, StoredPassword] = {}
     display_names: Sequence[DisplayName] = ()
+    webhook_endpoints: Sequence[Endpoint] = ()
 
 
 class RegisteredFile(Record, frozen=True):

@@ -26,7 +26,7 @@ from nodes.common.process import (
     run_node,
 )
 from nodes.common.tasks import first_to_end
-from nodes.http_api import accounts, api_keys, backup, checkout, payment_files, payments, webhooks
+from nodes.http_api import accounts, api_keys, checkout, payment_files, payments, webhooks
 from nodes.http_api.election import Election
 from nodes.http_api.forwarding import PaymentForwarder
 from nodes.http_api.openapi import add_documentation
@@ -67,7 +67,7 @@ class ApiOptions(WebOptions, DatabaseOptions):
 @click.command()
 @web_options
 @database_options(
-    "The database in which webhook endpoints and deliveries are stored, as the path of a SQLite file or a"
+    "The database in which webhook deliveries are stored, as the path of a SQLite file or a"
     " PostgreSQL URL. All replicas of the API share one PostgreSQL database."
 )
 @click.option(
@@ -106,7 +106,6 @@ def create_app(gateway: Gateway) -> FastAPI:
     app.include_router(accounts.router)
     app.include_router(api_keys.router)
     app.include_router(webhooks.router)
-    app.include_router(backup.router)
     add_documentation(app)
     app.state.gateway = gateway
     for kind in (*EXPECTED_ERRORS, Exception):

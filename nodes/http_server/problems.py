@@ -49,7 +49,11 @@ _CLIENT_ERRORS: dict[type[errors.ClientError], tuple[int, str]] = {
     errors.ClientError: (503, "unavailable"),
 }
 """The HTTP status and error code for each class of client error. The first matching class applies."""
-_PRECONDITIONS = {"TOO_MANY_API_KEYS": (409, "too_many_api_keys"), "ENDPOINT_UNTRUSTED": (409, "account_secured")}
+_PRECONDITIONS = {
+    "TOO_MANY_API_KEYS": (409, "too_many_api_keys"),
+    "TOO_MANY_ENDPOINTS": (409, "too_many_endpoints"),
+    "ENDPOINT_UNTRUSTED": (409, "account_secured"),
+}
 """The status and code of a failed precondition, by reason. Any other reason is its own code, in lower case."""
 
 

@@ -1,4 +1,4 @@
-"""The program of the exported jobs that recover the gateway and the HTTP API."""
+"""The program of the exported job that recovers the gateway."""
 
 import os
 import shlex
@@ -15,11 +15,10 @@ from nodes.common.location import parse_database
 from orchestrator.cli.backup import uncertain_access_option
 from orchestrator.cli.main import main
 from orchestrator.cli.recover import describe_recovery, require_attribution
-from orchestrator.config.paths import API
 from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.proxy.addresses import GATEWAY
 from orchestrator.recovery.access import AccessChoice
-from orchestrator.recovery.in_place import Replicas, read_backups, recover_api, recover_gateway
+from orchestrator.recovery.in_place import Replicas, read_backups, recover_gateway
 from orchestrator.recovery.replay import Heads
 from orchestrator.recovery.roll_forward import RecoveryOrder
 
@@ -30,7 +29,7 @@ _LEDGERS_ADVICE = (
 
 
 @click.command(context_settings={"ignore_unknown_options": True})
-@click.argument("node", type=click.Choice([GATEWAY, API]))
+@click.argument("node", type=click.Choice([GATEWAY]), expose_value=False)
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.option(
     "--backup", type=Path, required=True, help="A backup, or a directory of backups, which may be empty."
@@ -47,7 +46,7 @@ _LEDGERS_ADVICE = (
 @click.option("--unauthenticated", is_flag=True, help="Accept a backup or a log whose HMAC cannot be checked.")
 @click.option("--dry-run", is_flag=True, help="Build and audit the new database, but replace nothing.")
 @uncertain_access_option
-def job(node: str, arguments: tuple[str, ...], **options: Any) -> None:
+def job(arguments: tuple[str, ...], **options: Any) -> None:
     """Recover the database of a stopped process in place. ARGUMENTS are that process's own options.
 
     Further options are read from the environment variable RECOVER_OPTIONS.
@@ -70,11 +69,8 @@ def job(node: str, arguments: tuple[str, ...], **options: Any) -> None:
             raise click.UsageError(f"--bank needs one of the names {options['banks']}, and an existing database")
     order = replace(order, backups=read_backups(options["backup"], options["backup_key"], order))
     with sigterm_as_ctrl_c():
-        if node == API:
-            result = recover_api(arguments, order)
-        else:
-            replicas = Replicas(options["replicas"], options["replica_log"], options["replica_head"])
-            result = recover_gateway(arguments, order, replicas, dict(options["bank"]))
+        replicas = Replicas(options["replicas"], options["replica_log"], options["replica_head"])
+        result = recover_gateway(arguments, order, replicas, dict(options["bank"]))
     for line in describe_recovery(result, dry_run=order.dry_run, unauthenticated=options["unauthenticated"]):
         click.echo("\n".join(map(escape_unprintable, line.splitlines())))
 

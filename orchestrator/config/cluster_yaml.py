@@ -321,7 +321,7 @@ def _expand_replica(value: object) -> object:
 class _StoreConfig(_Section):
     database: Annotated[str, AfterValidator(_parse_database)] = ""
     """The PostgreSQL database in which the gateway, a bank or the HTTP API stores its data. (The data of the HTTP
-    API is its webhook endpoints.) Write a libpq connection URL without a password, such as
+    API is its webhook deliveries.) Write a libpq connection URL without a password, such as
     `postgresql://hdfc@db.example.org:5432/hdfc?sslrootcert=/etc/ssl/db-ca.crt`, or write `supervised` to use the
     server that the top-level `postgres` section configures. The URL may list several hosts, and any paths in it
     must be absolute. TLS uses `sslmode=verify-full` unless the URL sets another mode.

@@ -112,7 +112,7 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]
 
 
 def _reject_taken_names(config: ClusterConfig) -> None:
-    taken = {"backup", "cluster", "recovery", *(f"recover-{node.lower()}" for node in config.stores)}
+    taken = {"backup", "cluster", "recovery", *(f"recover-{node.lower()}" for node in config.nodes)}
     for name, bank in config.banks.items():
         if name.lower() in taken and bank.runs == "here":
             raise CommandError(
@@ -133,15 +133,14 @@ def _describe_recoveries(
     config: ClusterConfig, processes: list[Process]
 ) -> Iterator[tuple[Process, list[str], list[str]]]:
     """Yield the job that recovers each database, as the process that it stands in for, arguments and volumes."""
-    for node in config.stores:
+    for node in config.nodes:
         if not (replicas := [process for process in processes if process.member.node == node]):
             continue
         first, *others = replicas
         arguments = recovery_arguments(config, node, first.arguments, BACKUPS_PATH, _BACKUP_KEY)
         volumes = _list_volumes(first)
-        if node not in config.banks:
-            volumes += [f"backups:{BACKUPS_PATH}:ro", f"./files/recovery:{_BACKUP_KEY.parent}:ro"]
         if node == GATEWAY:
+            volumes += [f"backups:{BACKUPS_PATH}:ro", f"./files/recovery:{_BACKUP_KEY.parent}:ro"]
             for replica in others:
                 volumes.append(f"{replica.name}-commit-log:/mnt/{replica.name}")
                 arguments += ["--replica-log", f"/mnt/{replica.name}"]

@@ -37,7 +37,7 @@ class StatefulSet:
     """The Service to which clients connect. A bank has none."""
     arguments: list[str]
     recovery: list[str]
-    """The arguments of the job that recovers the database. A console has none."""
+    """The arguments of the job that recovers the database. The API and the console have none."""
     callers: list[str]
     """For a bank, the StatefulSets that may connect to it."""
     lacks_password: bool
@@ -114,7 +114,8 @@ def _describe(config: ClusterConfig, name: str, replicas: list[Member]) -> State
     def for_any_pod(arguments: list[str]) -> list[str]:
         return [own_address if word == first.config.address else word.replace("$", "$$") for word in arguments]
 
-    recovery = store and recovery_arguments(config, first.node, process.arguments, BACKUPS_PATH, _BACKUP_KEY)
+    is_node = first.node in config.nodes
+    recovery = is_node and recovery_arguments(config, first.node, process.arguments, BACKUPS_PATH, _BACKUP_KEY)
     callers = list_callers(config, first.node) if first.node in config.banks else []
     return StatefulSet(
         name,

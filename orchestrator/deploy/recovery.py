@@ -9,15 +9,14 @@ from orchestrator.proxy.addresses import GATEWAY
 def recovery_arguments(
     config: ClusterConfig, node: str, arguments: list[str], backups: PurePosixPath, backup_key: PurePosixPath
 ) -> list[str]:
-    """Turn the Python ``arguments`` of a process of the gateway, the API or a bank into those of its recovery job.
+    """Turn the Python ``arguments`` of a process of the gateway or a bank into those of its recovery job.
 
-    The job needs the user, the files and the volumes of that process. The jobs of the gateway and the API also
-    read ``backups`` and ``backup_key``, whereas a bank's job calls the gateway.
+    The job needs the user, the files and the volumes of that process. The gateway's job also
+    reads ``backups`` and ``backup_key``, whereas a bank's job calls the gateway.
     """
     if node in config.banks:
         return [*arguments, "--recover"]
     module = arguments.index("-m") + 1
     job = ["orchestrator.cli.recovery_job", node, "--backup", str(backups), "--backup-key", str(backup_key)]
-    if node == GATEWAY:
-        job += ["--banks", ",".join(config.banks), "--replicas", str(len(config.members_of(GATEWAY)))]
+    job += ["--banks", ",".join(config.banks), "--replicas", str(len(config.members_of(GATEWAY)))]
     return [*arguments[:module], *job, *arguments[module + 1 :]]

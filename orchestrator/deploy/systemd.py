@@ -8,7 +8,6 @@ from pathlib import Path
 
 from nodes.common.process import EXIT_CONFIG, EXIT_RECOVER, EXIT_TEMPFAIL
 from orchestrator.config.cluster_yaml import ClusterConfig, ReplicaConfig
-from orchestrator.config.paths import API
 from orchestrator.deploy.checks import (
     NOT_SUPERVISED,
     reject_databases,
@@ -82,7 +81,7 @@ def _process_directory(config: ClusterConfig, process: Process, python: str, tar
         "user": f"interbank-{process.name}"[:_USER_NAME_MAX],
         "state_directories": [path.relative_to("/var/lib") for path in writable],
         "firewall": FIREWALL_SCRIPT in process.files and process.files_path / FIREWALL_SCRIPT,
-        "backup_key": node in (GATEWAY, API) and backup_key,
+        "backup_key": node == GATEWAY and backup_key,
     }
     files = {f"files/{name}": content for name, content in process.files.items()}
     files["install"] = render("install", python=shlex.quote(python), **context)
@@ -94,7 +93,7 @@ def _process_directory(config: ClusterConfig, process: Process, python: str, tar
         EXIT_TEMPFAIL=EXIT_TEMPFAIL,
         **context,
     )
-    if node in config.stores:
+    if node in config.nodes:
         arguments = recovery_arguments(config, node, process.arguments, BACKUPS_PATH, backup_key)
         files[f"interbank-recover@{process.name}.service"] = render(
             "recover.service",

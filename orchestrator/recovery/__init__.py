@@ -20,7 +20,8 @@ point_in_time   goes back to an earlier time, without bringing back withdrawn ac
 report          words the plan and the result
 moving          finds and retires the SQLite file of a node that moves to PostgreSQL
 rules           derives the gateway's records from the banks' records, without any I/O
-clients         takes the HTTP API's database and the shell's outbox from a backup
+clients         takes the shell's outbox from a backup
+old_endpoints   takes the webhook endpoints of release 2.0 from a backup
 
 `nodes.bank.roll_forward` applies the gateway's decisions to a copy of a ledger.
 

@@ -1,64 +1,23 @@
-"""Recovers the HTTP API's database and the shell's outbox, which the commit log does not cover.
+"""Recovers the shell's outbox, which the commit log does not cover.
 
-Both come from a backup. A webhook endpoint may have been deleted since then, or its secret rotated, so every
-endpoint comes back disabled until its owner enables it. A payment that was waiting in the outbox may have been
-cancelled since, so only the finished payments come back.
+It comes from a backup. A payment that was waiting in the outbox may have been cancelled since, so only the
+finished payments come back.
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, aclosing, contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from interbank import Outbox, OutboxError
 from nodes.core.validation import format_payment_id
 from nodes.storage import SqliteDatabase
 from nodes.storage.copy import pages
-from nodes.storage.errors import CorruptDatabase
-from nodes.storage.interface import API, Database
-from nodes.storage.webhooks import WebhookStore, copy_webhooks
+from nodes.storage.interface import Database
 from orchestrator.ops.audit import read_receipts
 from orchestrator.recovery.copies import extracted, name_copy
 from orchestrator.recovery.manifest import OUTBOX, Backup, BackupError
 from orchestrator.recovery.roll_forward import RecoveryOrder
 from orchestrator.recovery.survey import State, Step
-
-
-async def recover_webhooks(
-    database: Database, backups: Sequence[Backup], order: RecoveryOrder
-) -> tuple[Step, int]:
-    """Replace the API's database if needed. Also return the number of endpoints that were disabled."""
-    step, enabled = Step(State.MISSING), []
-    try:
-        if database.exists():
-            database.check_pages()
-            step = Step(State.CURRENT)
-            if not await _is_unused(database):
-                order.announce(step.describe(API))
-                return step, 0
-    except CorruptDatabase as error:
-        step = Step(State.DAMAGED, str(error))
-    with _newest_copy(API, backups, order) as (backup, saved):
-        # An API that starts without its database creates an empty one.
-        if step.state is State.CURRENT and saved and not await _is_unused(saved):
-            step = Step(State.STALE, "it has never contained the backup's webhook endpoints")
-        if step.state is State.DAMAGED or (saved and step.state is not State.CURRENT):
-            step.source = name_copy(backup)
-        order.announce(step.describe(API))
-        if step.source:
-            with database.staging() as staged:
-                if saved:
-                    await copy_webhooks(saved, staged)
-                async with aclosing(WebhookStore(staged)) as store:
-                    enabled = [endpoint for endpoint in await store.endpoints() if not endpoint.disabled_reason]
-                    for endpoint in enabled:
-                        await store.update_endpoint(endpoint.id, disabled_reason="recovered")
-                step.previous = None if order.dry_run else database.replace_with(staged)
-    return step, len(enabled)
-
-
-async def _is_unused(database: Database) -> bool:
-    async with aclosing(WebhookStore(database)) as store:
-        return await store.is_unused()
 
 
 def recover_outbox(path: Path, backups: Sequence[Backup], order: RecoveryOrder) -> Step:

@@ -1,11 +1,10 @@
-"""Recovers the database of a deployed gateway or HTTP API on that process's own volumes.
+"""Recovers the database of a deployed gateway on that process's own volumes.
 
 There is no cluster directory, so the process's command line locates the database, the commit log and the keys. The
 banks are out of reach, and recover from the running gateway afterwards (`nodes.bank.recover`).
 """
 
 import asyncio
-import fcntl
 import hmac
 import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -35,11 +34,10 @@ from nodes.security.trust_record import TrustRecord
 from nodes.storage import SqliteDatabase, database_at
 from nodes.storage.commit_log import Head, read_heads
 from nodes.storage.errors import CorruptDatabase
-from nodes.storage.interface import API, Database
+from nodes.storage.interface import Database
 from orchestrator.config.lock import file_lock, is_held
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.revocation import encode_revocations
-from orchestrator.recovery.clients import recover_webhooks
 from orchestrator.recovery.keys import Keys, read_trust_records
 from orchestrator.recovery.manifest import Backup, find_backups
 from orchestrator.recovery.replay import Heads
@@ -68,23 +66,6 @@ def read_backups(path: Path, key_file: Path, order: RecoveryOrder) -> list[Backu
     for error in errors:
         order.announce(f"skipping a backup: {error.cause}")
     return [backup for backup in backups if GATEWAY in backup.manifest.heads]
-
-
-def recover_api(arguments: Sequence[str], order: RecoveryOrder) -> RecoveryResult:
-    """Recover the database of the stopped API that has these command-line ``arguments``."""
-    from nodes.http_api.main import ApiOptions, main  # slow to import
-
-    database = database_at(ApiOptions(**main.make_context(API, list(arguments)).params).location)
-    _reject_links(database)
-    database.require_free_lease()
-    if isinstance(database, SqliteDatabase) and database.exists():
-        with database.path.open("r+b") as file:
-            try:  # In WAL mode, every connection holds a shared lock for as long as it is open.
-                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except (BlockingIOError, PermissionError):
-                raise CommandError("the HTTP API is running: stop it, and repeat this job") from None
-    step, disabled = asyncio.run(recover_webhooks(database, order.backups, order))
-    return RecoveryResult(databases={API: step}, disabled_webhooks=disabled)
 
 
 def recover_gateway(

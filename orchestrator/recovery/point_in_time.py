@@ -239,7 +239,7 @@ def _withdraw(then: User, now: User, now_us: int) -> User:
 async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: int) -> None:
     async for change in latest.tables.snapshot([t for t in _USER_TABLES if t in UNCHAINED]):
         users = await store.registry.load_users({row.user for row in change.rows})
-        rows = [row for row in change.rows if row.user in users]
+        rows = [row for row in change.rows if row.user in users or not row.user]  # such as the end of an import
         if change.table == "password":
             rows = [
                 row

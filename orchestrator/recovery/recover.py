@@ -27,7 +27,7 @@ from orchestrator.config.paths import API, MANIFEST, ClusterFolder
 from orchestrator.config.users import read_users
 from orchestrator.ops.admin_client import connect_bank
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
-from orchestrator.recovery.clients import forget_dropped, recover_outbox, recover_webhooks
+from orchestrator.recovery.clients import forget_dropped, recover_outbox
 from orchestrator.recovery.configuration import Filled, fill_directory
 from orchestrator.recovery.keys import Keys, find_keys, find_lost_revocations
 from orchestrator.recovery.manifest import OUTBOX, Backup, find_backups
@@ -225,13 +225,11 @@ def _require_current_settings(config: ClusterConfig, applied: RegistryChange, *,
 
 def _recover(locations: Mapping[str, Location], outbox: Path, order: RecoveryOrder) -> RecoveryResult:
     started_s, databases = time.monotonic(), {node: database_at(place) for node, place in locations.items()}
-    api = databases.pop(API, None)
+    databases.pop(API, None)
     try:
         result = asyncio.run(recover_databases(databases, order))
         # The backups before the chosen one are damaged, or belong to another history.
         backups = list(dropwhile(lambda backup: str(backup.path) != result.backup, order.backups))
-        if api:
-            result.databases[API], _ = asyncio.run(recover_webhooks(api, backups, order))
         result.databases[OUTBOX] = recover_outbox(outbox, backups, order)
         if not order.dry_run and GATEWAY in result.recovered:
             asyncio.run(forget_dropped(outbox, order.moves.get(GATEWAY) or databases[GATEWAY]))

@@ -54,6 +54,7 @@ from orchestrator.recovery.gateway import (
     replay_history,
 )
 from orchestrator.recovery.manifest import Backup, BackupError
+from orchestrator.recovery.old_endpoints import recover_old_endpoints
 from orchestrator.recovery.point_in_time import END_OF_BACKUP, StepBack
 from orchestrator.recovery.rescue import Rescue
 from orchestrator.recovery.survey import (
@@ -295,6 +296,7 @@ class _Attempt:
                 ledgers, rescue = await self._choose_witnesses(store, start.position), Rescue(store, self._staging)
                 witnesses = Witnesses(ledgers, self._banks, self._audited(), self._build_trial, self._undone)
                 result = self._result.gateway = await complete_history(store, start, witnesses, rescue, order)
+                await recover_old_endpoints(store, backup)
         self._dropped.append(rescue.dropped_postings)
         self._give_up({bank: Step(State.AHEAD, "it has posted dropped transactions") for bank in result.dropped})
         self._result.losses += result.losses

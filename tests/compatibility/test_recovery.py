@@ -7,7 +7,7 @@ import pytest
 from tests.compatibility import RECORDINGS
 from tests.compatibility.assertions import assert_has_display_names, assert_passes_audit, only_fields_of
 from tests.compatibility.recording import pay, read, restore, unpack_recovery_files
-from tests.support.http_api import Customer
+from tests.support.http_api import ENDPOINTS, Customer
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -24,7 +24,7 @@ def assert_has_recorded_history(cluster, recording, *, is_whole=True):
         if not is_whole:
             count = len(bob.call("GET", payments)["data"])
             responses[payments]["data"] = responses[payments]["data"][-count:]
-        for path in (payments, "/v1/balances") if is_whole else (payments,):
+        for path in (payments, "/v1/balances", ENDPOINTS) if is_whole else (payments,):
             assert only_fields_of(responses[path], bob.call("GET", path)) == responses[path], path
         assert pay(alice, "rent").headers["Idempotent-Replayed"] == "true"
     users = json.loads(cluster.run("user", "ls", "-o", "json").stdout)["users"]
@@ -51,7 +51,7 @@ def test_a_backup_restores_the_history_after_all_databases_were_lost(recording, 
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
-@pytest.mark.parametrize("lost", ["gateway", "[gHIS]*"], ids=["the gateway", "all nodes"])
+@pytest.mark.parametrize("lost", ["gateway", "[agHIS]*"], ids=["the gateway", "all nodes"])
 def test_a_commit_log_recovers_the_whole_history(recording, lost, tmp_path):
     with RunningCluster(tmp_path, is_web=True) as cluster:
         restore(recording, cluster, None)

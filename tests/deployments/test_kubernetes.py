@@ -223,9 +223,8 @@ def test_all_databases_are_lost(operator):
     operator.assert_unhealthy()
 
 
-def test_the_gateway_and_the_api_are_recovered(operator):
+def test_the_gateway_is_recovered(operator):
     operator.follow("Recover the gateway")
-    operator.follow("Recover the HTTP API")
     assert "https://1.1.1.1/kept" in operator.call_api("/v1/webhook_endpoints")
     assert re.search(r"charlie .*disabled", operator.run("kubectl exec deploy/operator -- cluster user ls"))
 
@@ -295,7 +294,6 @@ def test_a_copied_backup_survives_the_loss_of_every_volume(operator):
     operator.follow("Recover after losing every volume", 0)
     operator.follow("Recover after losing every volume", 1)
     operator.follow("Recover the gateway", asha="asha --without-ledgers --uncertain-access keep")
-    operator.follow("Recover the HTTP API")
     operator.follow("Recover a bank")
     operator.follow("Recover a bank", hdfc="icici", HDFC="ICICI")
     operator.start_paying()

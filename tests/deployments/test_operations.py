@@ -117,7 +117,6 @@ def test_a_restore_undoes_the_later_payments_but_no_withdrawal(site):
     """)
     for node, host in {
         "gateway": site.gateway,
-        "api": site.gateway,
         "HDFC": site.banks,
         "ICICI": site.banks,
     }.items():
@@ -173,12 +172,6 @@ def test_a_recovery_keeps_the_new_bank_and_every_withdrawal(site):
 
 def test_every_answer_is_still_true_and_every_payment_had_a_webhook(site, rig):
     site.payer.verify()
-    # A recovery disables the endpoints that it takes from a backup, until their owners have checked them.
-    token = log_in(site, "bob", "bob123")["token"]
-    [endpoint] = call_api(site, "webhook_endpoints", token=token)["data"]
-    assert endpoint["disabled_reason"] == "recovered"
-    path = f"webhook_endpoints/{endpoint['id']}"
-    assert call_api(site, path, {"enabled": True}, token=token, method="PATCH")["enabled"]
     committed = {
         payment_id_from_key(answer.key) for answer in site.payer.answers() if answer.outcome == "committed"
     }

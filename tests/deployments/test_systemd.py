@@ -110,12 +110,12 @@ def test_all_databases_are_recovered_after_the_loss_of_their_disks(site):
 
 
 def test_a_recovery_unit_reads_no_secret_of_the_host_or_of_another_process(site):
-    own, authority = "/etc/interbank/api/backup.key", f"{DIRECTORY}/certs/ca/ca.key"
-    others = f"{authority} /etc/shadow /etc/interbank/gateway/gateway.key /var/lib/interbank/gateway/gateway.db"
+    own, authority = "/etc/interbank/gateway/backup.key", f"{DIRECTORY}/certs/ca/ca.key"
+    others = f"{authority} /etc/shadow /etc/interbank/api/api.key /var/lib/interbank/api/api.db"
     readable = site.gateway.run(f"""
         install -D -m 600 /dev/null {authority} && ls {others} > /dev/null
         sed 's|^ExecStart=.*|ExecStart=-grep -sL ^absent {own} {others}\\nStandardOutput=file:/run/read|' \\
-            /etc/systemd/system/interbank-recover@api.service > /run/systemd/system/probe.service
+            /etc/systemd/system/interbank-recover@gateway.service > /run/systemd/system/probe.service
         systemctl daemon-reload && systemctl start probe && cat /run/read
     """)
     assert readable.split() == [own]

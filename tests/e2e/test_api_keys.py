@@ -107,7 +107,6 @@ def test_without_a_certificate_only_a_key_is_accepted(http):
     for client in (http(token), http("")):
         assert pay(client).status_code == client.get("/v1/webhook_endpoints").status_code == 401
         assert client.post("/v1/sessions", json={"user": "alice", "password": "alice123"}).status_code == 401
-        assert client.get("/operator/webhooks").status_code == 403
 
 
 @pytest.mark.parametrize("scope", ["read", "refunds", "webhooks", "pay"])

@@ -280,8 +280,8 @@ def test_a_receiver_can_discard_the_secret_from_a_stolen_backup_at_once(cluster,
         assert bob.log_in()
         endpoint = bob.register(receiver.url)
         cluster.run("backup", str(tmp_path / "backup"))
-        with closing(connect(next(tmp_path.rglob("api.db")))) as database:
-            [(stolen,)] = database.execute("SELECT secret FROM endpoint WHERE id = ?", [endpoint["id"]])
+        with closing(connect(next(tmp_path.rglob("gateway.db")))) as database:
+            [(stolen,)] = database.execute("SELECT secret FROM webhook_endpoint WHERE id = ?", [endpoint["id"]])
         now = datetime.now(UTC)
         forged = {
             "webhook-id": "evt_1",

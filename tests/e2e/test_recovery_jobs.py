@@ -121,8 +121,7 @@ def test_the_jobs_lose_no_payment_and_no_revocation_with_all_data_volumes(cluste
     cluster.run("certs", "revoke", "till")
     revoked = dict(cluster.status("gateway").certificate.revoked)
     cluster.pay()
-    for name in ("gateway", "api"):
-        assert "is running" in cluster.job(name, expect=1)
+    assert "is running" in cluster.job("gateway", expect=1)
 
     cluster.stop(*cluster.children)
     shutil.rmtree(cluster.root / "var/lib/interbank")
@@ -130,8 +129,6 @@ def test_the_jobs_lose_no_payment_and_no_revocation_with_all_data_volumes(cluste
     assert "bank/HDFC" in cluster.job("gateway", expect=1)
     cluster.export()
     cluster.job("gateway", "--reason 'disk lost'")
-    cluster.job("api")
-    assert (cluster.root / "var/lib/interbank/api/api.db").exists()
     cluster.start("gateway", "api")
     for bank in BANKS:
         cluster.job(bank)

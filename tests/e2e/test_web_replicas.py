@@ -1,21 +1,18 @@
 """Two replicas each of the API and the console. Consecutive requests go to different ones."""
 
-import asyncio
 import itertools
-import json
 import os
 import re
 import signal
 import ssl
 import threading
-from contextlib import aclosing
 
 import httpx
 import pytest
 import yaml
 
 import interbank
-from nodes.storage.webhooks import WebhookStore
+from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from orchestrator.ops.status import NEEDS_ATTENTION
@@ -148,13 +145,8 @@ def test_a_backup_from_another_host_has_the_webhooks_although_a_replica_is_froze
     finally:
         cluster.run("chaos", "resume", "api")
 
-    async def dump(location):
-        async with aclosing(WebhookStore(location)) as store:
-            return [page async for page in store.dump()]
-
-    saved = asyncio.run(dump(elsewhere / "saved/state/api.db"))
-    assert saved == asyncio.run(dump(cluster.config.database("api")))
-    assert (saved[0].endpoints[0].secret, len(saved)) == (endpoint["secret"], 3)
+    with database_at(elsewhere / "saved/state/gateway.db").read_gateway() as saved:
+        assert endpoint["secret"] in {each.secret for each in saved.registry.webhook_endpoints}
 
 
 class Browser(httpx.Client):
@@ -218,7 +210,7 @@ def test_commands_know_the_replicas(cluster):
     assert len(logged.splitlines()) == 2
 
 
-def test_only_a_valid_certificate_of_the_operator_reads_the_store(cluster):
+def test_only_a_valid_certificate_of_the_operator_reads_the_status(cluster):
     def connect(name):
         context = ssl.create_default_context(cafile=cluster.config.folder.ca_certificate)
         context.load_cert_chain(cluster.config.folder.certificate(name), cluster.config.folder.key(name))
@@ -226,8 +218,8 @@ def test_only_a_valid_certificate_of_the_operator_reads_the_store(cluster):
 
     for name in "shell", "console", "api":
         with connect(name) as client:
-            assert client.get("/operator/webhooks").status_code == 403
+            assert "instance" not in client.get("/readyz").json()
     with connect("operator") as operator:
-        assert json.loads(operator.get("/operator/webhooks").text) is None
+        assert "instance" in operator.get("/readyz").json()
         cluster.run("certs", "rotate", "operator", "--revoke")
-        assert operator.get("/operator/webhooks").status_code == 403
+        assert "instance" not in operator.get("/readyz").json()

@@ -2,13 +2,14 @@
 
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from datetime import datetime
 
 import pytest
@@ -16,7 +17,6 @@ import pytest
 import interbank
 from orchestrator.config.paths import ClusterFolder
 from tests.support import webhooks
-from tests.support.databases import connect
 from tests.support.http_api import ENDPOINTS, Customer, await_payments, verified
 from tests.support.http_api import receiver as receiver
 from tests.support.running_cluster import RunningCluster
@@ -182,15 +182,6 @@ def test_a_replay_sends_the_wanted_types_of_events_after_a_cursor_again(bob, pay
     assert bob.attempts(filtered, 0) == []
 
 
-def test_a_cursor_that_the_gateway_has_lost_restarts_from_the_beginning(cluster, bob, pay, receiver):
-    earlier = pay()
-    endpoint = bob.register(receiver.url)
-    with closing(connect(cluster.folder / "state/api.db")) as store:
-        store.execute("UPDATE endpoint SET cursor = ?", ["A" * 32])  # as after a restore of the gateway alone
-    bob.call("PATCH", endpoint["path"], enabled=True)
-    await_payments(endpoint, receiver.file, [earlier, pay()])
-
-
 def audited(cluster, endpoint, action):
     lines = map(json.loads, ClusterFolder(cluster.folder).audit_log("gateway").read_text().split("\n")[:-1])
     return [
@@ -235,17 +226,14 @@ def test_a_revocation_suspends_what_that_client_registered_or_changed(cluster, b
     assert {each["path"] for each in receiver.requests()} == {"/"}
 
 
-@pytest.mark.parametrize(("by", "is_of_1_0_0"), [("user", False), ("operator", True)])
-def test_a_new_password_stops_a_queued_retry_until_the_user_confirms(cluster, receiver, by, is_of_1_0_0):
+@pytest.mark.parametrize("by", ["user", "operator"])
+def test_a_new_password_stops_a_queued_retry_until_the_user_confirms(cluster, receiver, by):
     user, old, new, changed = f"changed-by-{by}", "correct horse 1", "battery staple 2", threading.Event()
     cluster.run("user", "add", user, stdin=old)
     receiver.respond = lambda _: (changed.wait(60), (503, {"Retry-After": "1"}))[1]
     with Customer(cluster, user) as customer:
         customer.log_in(password=old)
         endpoint = customer.register(receiver.url)
-        if is_of_1_0_0:
-            with closing(connect(cluster.folder / "state/api.db")) as store:
-                store.execute('UPDATE endpoint SET "grant" = NULL WHERE id = ?', [endpoint["id"]])
         customer.call("POST", f"{endpoint['path']}/test")
         wait_until(receiver.requests, "the first attempt")
         if by == "user":
@@ -313,3 +301,23 @@ def test_no_event_is_lost_when_the_receiver_the_sender_and_the_gateway_are_kille
             ids += [pay() for _ in range(3)]
             await_payments(endpoint, file, ids)
     wait_until(bob.log_in, "the API has reconnected")
+
+
+def test_endpoints_keep_their_secrets_and_states_when_all_databases_are_lost(cluster, bob, pay, receiver):
+    deleted, disabled = (bob.register(f"{receiver.url}/never") for _ in range(2))
+    cluster.run("backup")
+    bob.delete(deleted["path"])
+    bob.call("PATCH", disabled["path"], enabled=False)
+    newer, before = bob.register(receiver.url), bob.call("GET", ENDPOINTS)
+    receiver.respond = lambda _: (503, {"Retry-After": "1000"})
+    pending = pay()
+    bob.attempts(newer, 1)
+    cluster.run("down")
+    shutil.rmtree(cluster.folder / "state")
+    receiver.respond = lambda _: (204, {})
+    cluster.run("recover", "--yes")
+    cluster.run("up")
+    wait_until(lambda: len(receiver.requests()) > 1, "the pending event")
+    assert [each["data"]["id"] for each in verified(newer, receiver.file)] == [pending] * 2
+    wait_until(bob.log_in, "the API is back")
+    assert bob.call("GET", ENDPOINTS) == before

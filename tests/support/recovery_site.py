@@ -1,9 +1,8 @@
 """A cluster's directory with a backup, a commit log and earlier copies of its databases."""
 
-import asyncio
 import csv
 import shutil
-from contextlib import aclosing, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
@@ -12,7 +11,6 @@ import pytest
 
 from nodes.core.registry import Bank
 from nodes.storage import SqliteDatabase
-from nodes.storage.webhooks import Endpoint, WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.users import read_users
@@ -109,13 +107,6 @@ class Site:
             self.recover(**options)
         assert self.files() == before
 
-    def webhooks(self, call):
-        async def run():
-            async with aclosing(WebhookStore(self.folder.database("api"))) as store:
-                return await call(store)
-
-        return asyncio.run(run())
-
 
 def read_dropped(result):
     """Return the account and the amount of each row in a recovery's list of dropped postings."""
@@ -141,9 +132,6 @@ def original(tmp_path_factory):
     users = [replace(user, accounts=accounts) for user in read_users(config) if user.name in ("alice", "bob")]
     with site.running() as nodes:
         complete(seed_registry(nodes.gateway.store, users, map(Bank, BANKS), nodes.gateway.chain))
-    site.webhooks(
-        lambda store: store.add_endpoint(Endpoint("we_1", "bob", "https://shop.example", "old", "", 1.0))
-    )
     site.pay("early"), site.pay(), site.back_up("first"), site.pay("late")
     return site
 

@@ -1,8 +1,9 @@
 """Endpoints, deliveries and attempts for the tests of the webhook store."""
 
-from nodes.storage.webhooks import Attempt, Delivery, Endpoint
+from nodes.core.webhooks import Endpoint
+from nodes.storage.webhooks import Attempt, Delivery
 
-SHOP = Endpoint("we_1", "alice", "https://shop.example/", "whsec_a", "start", 1.25, "café", ("a.b", "c.d"))
+SHOP = Endpoint("we_1", "alice", "https://shop.example/", "whsec_a", "start", 1.25, "café", "a.b c.d", grant=b"\0")
 OTHER = Endpoint("we_2", "alice", "https://other.example/", "whsec_b", "start", 2.0)
 
 

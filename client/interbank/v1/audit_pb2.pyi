@@ -45,8 +45,8 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     start: builtins.int
     """The `next_start` of the previous page, or 0 for the first page."""
     include_passwords: builtins.bool
-    """If true, the gateway also returns the users' password hashes and display names, which a backup needs, and
-    records the request in its audit log. Banks ignore this field.
+    """If true, the gateway also returns the users' password hashes, display names and webhook endpoints, which a
+    backup needs, and records the request in its audit log. Banks ignore this field.
     """
     verify_from: builtins.int
     """If this is not 0, the node returns no state. Instead, it verifies the checksums of a few megabytes of its SQLite

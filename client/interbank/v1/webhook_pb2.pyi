@@ -3,9 +3,8 @@
 isort:skip_file
 The internal API with which the HTTP API and the web console ask the gateway about webhook endpoints.
 
-The HTTP API stores the endpoints, but only the gateway knows the users' credentials. The HTTP API therefore
-stores a `Grant` with each endpoint, which records the credentials that were used to set the endpoint up. If any
-of those credentials stops being valid, the endpoint is suspended.
+The gateway stores the endpoints, and the HTTP API sends their events. Each endpoint has a `Grant`, which records
+the credentials that were used to set it up. If any of them stops being valid, the endpoint is suspended.
 """
 
 import builtins
@@ -22,6 +21,88 @@ else:
     import typing_extensions
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+
+@typing.final
+class Endpoint(google.protobuf.message.Message):
+    """A URL to which a user's events are sent."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    URL_FIELD_NUMBER: builtins.int
+    DESCRIPTION_FIELD_NUMBER: builtins.int
+    EVENT_TYPES_FIELD_NUMBER: builtins.int
+    CREATED_AT_FIELD_NUMBER: builtins.int
+    DISABLED_REASON_FIELD_NUMBER: builtins.int
+    SECRET_FIELD_NUMBER: builtins.int
+    PREVIOUS_SECRET_FIELD_NUMBER: builtins.int
+    PREVIOUS_SECRET_EXPIRES_AT_FIELD_NUMBER: builtins.int
+    REPLAY_ID_FIELD_NUMBER: builtins.int
+    id: builtins.str
+    """The ID of the endpoint."""
+    user: builtins.str
+    """The name of the user who owns the endpoint."""
+    url: builtins.str
+    """The URL to which events are sent."""
+    description: builtins.str
+    """The user's note about the endpoint."""
+    created_at: builtins.float
+    """The time of the endpoint's creation, as Unix time in seconds."""
+    disabled_reason: builtins.str
+    """The reason why the endpoint is disabled, or an empty string while it is enabled."""
+    secret: builtins.str
+    """The signing secret."""
+    previous_secret: builtins.str
+    """The signing secret that the last rotation replaced."""
+    previous_secret_expires_at: builtins.float
+    """The time until which `previous_secret` also signs, as Unix time in seconds."""
+    replay_id: builtins.str
+    """A value that changes with each replay."""
+    @property
+    def event_types(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The types of event to send. If the list is empty, all types are sent."""
+
+    def __init__(
+        self,
+        *,
+        id: builtins.str = ...,
+        user: builtins.str = ...,
+        url: builtins.str = ...,
+        description: builtins.str = ...,
+        event_types: collections.abc.Iterable[builtins.str] | None = ...,
+        created_at: builtins.float = ...,
+        disabled_reason: builtins.str = ...,
+        secret: builtins.str = ...,
+        previous_secret: builtins.str = ...,
+        previous_secret_expires_at: builtins.float = ...,
+        replay_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["created_at", b"created_at", "description", b"description", "disabled_reason", b"disabled_reason", "event_types", b"event_types", "id", b"id", "previous_secret", b"previous_secret", "previous_secret_expires_at", b"previous_secret_expires_at", "replay_id", b"replay_id", "secret", b"secret", "url", b"url", "user", b"user"]) -> None: ...
+
+Global___Endpoint: typing_extensions.TypeAlias = Endpoint
+
+@typing.final
+class EndpointPosition(google.protobuf.message.Message):
+    """A position that the HTTP API has reached in the events of an endpoint."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CURSOR_FIELD_NUMBER: builtins.int
+    REPLAY_ID_FIELD_NUMBER: builtins.int
+    cursor: builtins.str
+    """An event cursor."""
+    replay_id: builtins.str
+    """The endpoint's `replay_id` at that time. The position is ignored after another replay."""
+    def __init__(
+        self,
+        *,
+        cursor: builtins.str = ...,
+        replay_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "replay_id", b"replay_id"]) -> None: ...
+
+Global___EndpointPosition: typing_extensions.TypeAlias = EndpointPosition
 
 @typing.final
 class Grant(google.protobuf.message.Message):
@@ -58,13 +139,9 @@ class Grant(google.protobuf.message.Message):
     returns to an earlier value.
     """
     credential_version: builtins.int
-    """The number of changes to the user's credentials that a gateway of release 1.0.1 had seen. That release needed
-    this counter because its digests could return to an earlier value.
-    """
+    """No longer used."""
     revocations_digest: builtins.str
-    """For an endpoint that was created in release 1.0.0, a digest of all client revocations. The client that created
-    such an endpoint is unknown, so any further revocation of a client invalidates the grant.
-    """
+    """No longer used."""
     secured_at_us: builtins.int
     """The last time before the endpoint's creation at which an operator secured the user with
     `AdminService.SecureUser`, as Unix time in microseconds. It is 0 if that had never happened. If the user is
@@ -105,23 +182,29 @@ class AuthorizeEndpointChangeRequest(google.protobuf.message.Message):
     ORIGIN_FIELD_NUMBER: builtins.int
     GRANT_FIELD_NUMBER: builtins.int
     CONFIRM_FIELD_NUMBER: builtins.int
+    VALUES_FIELD_NUMBER: builtins.int
+    CURSOR_FIELD_NUMBER: builtins.int
     endpoint_id: builtins.str
     """The ID of the webhook endpoint that is being changed."""
     change: builtins.str
-    """A description of the change for the audit log: `create`, `delete`, `rotate_secret`, `replay`, or the names of
-    the fields that are changing.
+    """The change: `create`, `delete`, `rotate_secret`, `replay`, or any of `url`, `description`, `event_types`,
+    `enable` and `disable`, separated by spaces.
     """
     origin: builtins.str
-    """The origin of the endpoint's URL after the change, for the audit log. The path and the query are omitted,
-    because they may contain secrets.
-    """
+    """No longer used."""
     confirm: builtins.bool
-    """True if the user is creating or enabling the endpoint, which renews the grant. If it is false, an invalid
-    grant remains invalid.
-    """
+    """No longer used."""
+    cursor: builtins.str
+    """For `create` and `replay`, the event cursor after which events are sent."""
     @property
     def grant(self) -> Global___Grant:
-        """The grant that is currently stored with the endpoint. Omit it for a new endpoint."""
+        """No longer used."""
+
+    @property
+    def values(self) -> Global___Endpoint:
+        """The new URL, description, event types or secret, as far as `change` needs them. If this field is not set, the
+        caller is an HTTP API of release 2.0, and the call fails with `FAILED_PRECONDITION`.
+        """
 
     def __init__(
         self,
@@ -131,9 +214,11 @@ class AuthorizeEndpointChangeRequest(google.protobuf.message.Message):
         origin: builtins.str = ...,
         grant: Global___Grant | None = ...,
         confirm: builtins.bool = ...,
+        values: Global___Endpoint | None = ...,
+        cursor: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["grant", b"grant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change", b"change", "confirm", b"confirm", "endpoint_id", b"endpoint_id", "grant", b"grant", "origin", b"origin"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["grant", b"grant", "values", b"values"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["change", b"change", "confirm", b"confirm", "cursor", b"cursor", "endpoint_id", b"endpoint_id", "grant", b"grant", "origin", b"origin", "values", b"values"]) -> None: ...
 
 Global___AuthorizeEndpointChangeRequest: typing_extensions.TypeAlias = AuthorizeEndpointChangeRequest
 
@@ -144,17 +229,23 @@ class AuthorizeEndpointChangeResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     GRANT_FIELD_NUMBER: builtins.int
+    ENDPOINT_FIELD_NUMBER: builtins.int
     @property
     def grant(self) -> Global___Grant:
-        """The grant to store with the endpoint from now on."""
+        """No longer used."""
+
+    @property
+    def endpoint(self) -> Global___Endpoint:
+        """The endpoint after the change, without its signing secrets."""
 
     def __init__(
         self,
         *,
         grant: Global___Grant | None = ...,
+        endpoint: Global___Endpoint | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["grant", b"grant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["grant", b"grant"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant"]) -> None: ...
 
 Global___AuthorizeEndpointChangeResponse: typing_extensions.TypeAlias = AuthorizeEndpointChangeResponse
 
@@ -203,15 +294,23 @@ class CheckEndpointRequest(google.protobuf.message.Message):
     ENDPOINT_ID_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
     GRANT_FIELD_NUMBER: builtins.int
+    CURSORS_FIELD_NUMBER: builtins.int
+    POSITION_FIELD_NUMBER: builtins.int
     endpoint_id: builtins.str
-    """The ID of the webhook endpoint. It is recorded in the audit log if the endpoint must be suspended."""
+    """The ID of the webhook endpoint."""
     user: builtins.str
-    """The name of the user who owns the endpoint."""
+    """Only an HTTP API of release 2.0 sets this field, and the call then fails with `FAILED_PRECONDITION`."""
     @property
     def grant(self) -> Global___Grant:
-        """The grant that is stored with the endpoint. Omit it for an endpoint from release 1.0.0 that has no grant yet,
-        and the response will contain a new one.
-        """
+        """No longer used."""
+
+    @property
+    def cursors(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The cursors of the events that are about to be sent, up to 100."""
+
+    @property
+    def position(self) -> Global___EndpointPosition:
+        """The position up to which events have been enqueued. Set it to obtain `resume_after`."""
 
     def __init__(
         self,
@@ -219,9 +318,11 @@ class CheckEndpointRequest(google.protobuf.message.Message):
         endpoint_id: builtins.str = ...,
         user: builtins.str = ...,
         grant: Global___Grant | None = ...,
+        cursors: collections.abc.Iterable[builtins.str] | None = ...,
+        position: Global___EndpointPosition | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["grant", b"grant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["endpoint_id", b"endpoint_id", "grant", b"grant", "user", b"user"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["grant", b"grant", "position", b"position"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cursors", b"cursors", "endpoint_id", b"endpoint_id", "grant", b"grant", "position", b"position", "user", b"user"]) -> None: ...
 
 Global___CheckEndpointRequest: typing_extensions.TypeAlias = CheckEndpointRequest
 
@@ -232,16 +333,170 @@ class CheckEndpointResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     GRANT_FIELD_NUMBER: builtins.int
+    ENDPOINT_FIELD_NUMBER: builtins.int
+    LOST_CURSORS_FIELD_NUMBER: builtins.int
+    RESUME_AFTER_FIELD_NUMBER: builtins.int
+    resume_after: builtins.str
+    """The cursor after which to read the feed. It is that of `position`, unless that position is invalid or lies
+    before the endpoint's checkpoint.
+    """
     @property
     def grant(self) -> Global___Grant:
-        """The endpoint's grant, if it is still valid. If this field is not set, the endpoint must be suspended."""
+        """No longer used."""
+
+    @property
+    def endpoint(self) -> Global___Endpoint:
+        """The endpoint. This field is not set if the endpoint does not exist."""
+
+    @property
+    def lost_cursors(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Those of `cursors` whose events a recovery has dropped. These events must not be sent."""
 
     def __init__(
         self,
         *,
         grant: Global___Grant | None = ...,
+        endpoint: Global___Endpoint | None = ...,
+        lost_cursors: collections.abc.Iterable[builtins.str] | None = ...,
+        resume_after: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["grant", b"grant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["grant", b"grant"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant", "lost_cursors", b"lost_cursors", "resume_after", b"resume_after"]) -> None: ...
 
 Global___CheckEndpointResponse: typing_extensions.TypeAlias = CheckEndpointResponse
+
+@typing.final
+class ListEndpointsRequest(google.protobuf.message.Message):
+    """The request message of `ListEndpoints`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    USER_FIELD_NUMBER: builtins.int
+    AFTER_FIELD_NUMBER: builtins.int
+    KNOWN_VERSION_FIELD_NUMBER: builtins.int
+    user: builtins.str
+    """If set, the response contains all endpoints of this user, which are first checked as in `CheckEndpoint`."""
+    after: builtins.str
+    """Without `user`, the ID of the last endpoint on the previous page. The list ends with an empty page."""
+    known_version: builtins.str
+    """The `version` of an earlier response. If it is still current, the response contains no endpoints."""
+    def __init__(
+        self,
+        *,
+        user: builtins.str = ...,
+        after: builtins.str = ...,
+        known_version: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "known_version", b"known_version", "user", b"user"]) -> None: ...
+
+Global___ListEndpointsRequest: typing_extensions.TypeAlias = ListEndpointsRequest
+
+@typing.final
+class ListEndpointsResponse(google.protobuf.message.Message):
+    """The response message of `ListEndpoints`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ENDPOINTS_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    version: builtins.str
+    """A value that changes whenever an endpoint changes or the gateway restarts."""
+    @property
+    def endpoints(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Endpoint]:
+        """The endpoints, in the order of their IDs."""
+
+    def __init__(
+        self,
+        *,
+        endpoints: collections.abc.Iterable[Global___Endpoint] | None = ...,
+        version: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["endpoints", b"endpoints", "version", b"version"]) -> None: ...
+
+Global___ListEndpointsResponse: typing_extensions.TypeAlias = ListEndpointsResponse
+
+@typing.final
+class RecordProgressRequest(google.protobuf.message.Message):
+    """The request message of `RecordProgress`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class FinishedEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        @property
+        def value(self) -> Global___EndpointPosition: ...
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: Global___EndpointPosition | None = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    FINISHED_FIELD_NUMBER: builtins.int
+    GONE_FIELD_NUMBER: builtins.int
+    gone: builtins.str
+    """The ID of an endpoint that has responded with status 410, if any."""
+    @property
+    def finished(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___EndpointPosition]:
+        """Maps the IDs of up to 100 endpoints to the position up to which no event remains to be sent."""
+
+    def __init__(
+        self,
+        *,
+        finished: collections.abc.Mapping[builtins.str, Global___EndpointPosition] | None = ...,
+        gone: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["finished", b"finished", "gone", b"gone"]) -> None: ...
+
+Global___RecordProgressRequest: typing_extensions.TypeAlias = RecordProgressRequest
+
+@typing.final
+class RecordProgressResponse(google.protobuf.message.Message):
+    """The response message of `RecordProgress`. It has no fields."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___RecordProgressResponse: typing_extensions.TypeAlias = RecordProgressResponse
+
+@typing.final
+class ImportEndpointsRequest(google.protobuf.message.Message):
+    """The request message of `ImportEndpoints`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ENDPOINTS_FIELD_NUMBER: builtins.int
+    @property
+    def endpoints(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+        """Up to 100 endpoints, each a `nodes.core.webhooks.Endpoint` encoded in JSON. An empty list ends the import."""
+
+    def __init__(
+        self,
+        *,
+        endpoints: collections.abc.Iterable[builtins.bytes] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["endpoints", b"endpoints"]) -> None: ...
+
+Global___ImportEndpointsRequest: typing_extensions.TypeAlias = ImportEndpointsRequest
+
+@typing.final
+class ImportEndpointsResponse(google.protobuf.message.Message):
+    """The response message of `ImportEndpoints`. It has no fields."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___ImportEndpointsResponse: typing_extensions.TypeAlias = ImportEndpointsResponse

@@ -26,8 +26,7 @@ if _version_not_supported:
 
 
 class WebhookServiceStub(object):
-    """Authorizes changes to webhook endpoints, and checks whether an endpoint may still receive events. The gateway
-    serves it.
+    """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it.
     """
 
     def __init__(self, channel):
@@ -51,19 +50,36 @@ class WebhookServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_webhook__pb2.CheckEndpointRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_webhook__pb2.CheckEndpointResponse.FromString,
                 _registered_method=True)
+        self.ListEndpoints = channel.unary_unary(
+                '/interbank.v1.WebhookService/ListEndpoints',
+                request_serializer=interbank_dot_v1_dot_webhook__pb2.ListEndpointsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_webhook__pb2.ListEndpointsResponse.FromString,
+                _registered_method=True)
+        self.RecordProgress = channel.unary_unary(
+                '/interbank.v1.WebhookService/RecordProgress',
+                request_serializer=interbank_dot_v1_dot_webhook__pb2.RecordProgressRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_webhook__pb2.RecordProgressResponse.FromString,
+                _registered_method=True)
+        self.ImportEndpoints = channel.unary_unary(
+                '/interbank.v1.WebhookService/ImportEndpoints',
+                request_serializer=interbank_dot_v1_dot_webhook__pb2.ImportEndpointsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_webhook__pb2.ImportEndpointsResponse.FromString,
+                _registered_method=True)
 
 
 class WebhookServiceServicer(object):
-    """Authorizes changes to webhook endpoints, and checks whether an endpoint may still receive events. The gateway
-    serves it.
+    """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it.
     """
 
     def AuthorizeEndpointChange(self, request, context):
-        """Records a requested change to a webhook endpoint in the audit log, and returns the grant to store with the
-        endpoint. The HTTP API calls it with its own caller's session or API key, before it makes the change.
+        """Creates, changes or deletes one of the caller's webhook endpoints, and records this in the audit log. The HTTP
+        API calls it with its own caller's session or API key.
 
-        The call fails with `FAILED_PRECONDITION` if `confirm` is set and an operator has secured the user (see
-        `AdminService.SecureUser`) since the endpoint was created.
+        Errors:
+
+        - `NOT_FOUND`: the caller has no such endpoint.
+        - `FAILED_PRECONDITION`: the caller has too many endpoints, or is enabling an endpoint that was created before
+        an operator secured the user (see `AdminService.SecureUser`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -84,8 +100,31 @@ class WebhookServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CheckEndpoint(self, request, context):
-        """Reports whether a webhook endpoint may still receive events. The HTTP API calls it before each delivery
-        attempt.
+        """Returns a webhook endpoint, after suspending it if its grant is no longer valid. The HTTP API calls it before
+        each delivery attempt. The response includes the signing secrets only if the endpoint is enabled.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListEndpoints(self, request, context):
+        """Lists webhook endpoints, without their signing secrets.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecordProgress(self, request, context):
+        """Advances the checkpoints from which events are sent again if the HTTP API loses its database, and disables the
+        endpoints that have responded with status 410.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportEndpoints(self, request, context):
+        """Takes over the endpoints that release 2.0 stored in the HTTP API's database. The call does nothing once an
+        import has ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -109,6 +148,21 @@ def add_WebhookServiceServicer_to_server(servicer, server):
                     request_deserializer=interbank_dot_v1_dot_webhook__pb2.CheckEndpointRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_webhook__pb2.CheckEndpointResponse.SerializeToString,
             ),
+            'ListEndpoints': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListEndpoints,
+                    request_deserializer=interbank_dot_v1_dot_webhook__pb2.ListEndpointsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_webhook__pb2.ListEndpointsResponse.SerializeToString,
+            ),
+            'RecordProgress': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordProgress,
+                    request_deserializer=interbank_dot_v1_dot_webhook__pb2.RecordProgressRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_webhook__pb2.RecordProgressResponse.SerializeToString,
+            ),
+            'ImportEndpoints': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportEndpoints,
+                    request_deserializer=interbank_dot_v1_dot_webhook__pb2.ImportEndpointsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_webhook__pb2.ImportEndpointsResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'interbank.v1.WebhookService', rpc_method_handlers)
@@ -118,8 +172,7 @@ def add_WebhookServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class WebhookService(object):
-    """Authorizes changes to webhook endpoints, and checks whether an endpoint may still receive events. The gateway
-    serves it.
+    """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it.
     """
 
     @staticmethod
@@ -193,6 +246,87 @@ class WebhookService(object):
             '/interbank.v1.WebhookService/CheckEndpoint',
             interbank_dot_v1_dot_webhook__pb2.CheckEndpointRequest.SerializeToString,
             interbank_dot_v1_dot_webhook__pb2.CheckEndpointResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListEndpoints(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.WebhookService/ListEndpoints',
+            interbank_dot_v1_dot_webhook__pb2.ListEndpointsRequest.SerializeToString,
+            interbank_dot_v1_dot_webhook__pb2.ListEndpointsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordProgress(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.WebhookService/RecordProgress',
+            interbank_dot_v1_dot_webhook__pb2.RecordProgressRequest.SerializeToString,
+            interbank_dot_v1_dot_webhook__pb2.RecordProgressResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportEndpoints(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.WebhookService/ImportEndpoints',
+            interbank_dot_v1_dot_webhook__pb2.ImportEndpointsRequest.SerializeToString,
+            interbank_dot_v1_dot_webhook__pb2.ImportEndpointsResponse.FromString,
             options,
             channel_credentials,
             insecure,

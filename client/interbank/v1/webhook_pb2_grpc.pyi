@@ -3,9 +3,8 @@
 isort:skip_file
 The internal API with which the HTTP API and the web console ask the gateway about webhook endpoints.
 
-The HTTP API stores the endpoints, but only the gateway knows the users' credentials. The HTTP API therefore
-stores a `Grant` with each endpoint, which records the credentials that were used to set the endpoint up. If any
-of those credentials stops being valid, the endpoint is suspended.
+The gateway stores the endpoints, and the HTTP API sends their events. Each endpoint has a `Grant`, which records
+the credentials that were used to set it up. If any of them stops being valid, the endpoint is suspended.
 """
 
 import abc
@@ -78,10 +77,56 @@ _WebhookServiceCheckEndpointType = typing_extensions.TypeVar(
     ],
 )
 
-class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeType, _WebhookServiceConfirmEndpointChangeType, _WebhookServiceCheckEndpointType]):
-    """Authorizes changes to webhook endpoints, and checks whether an endpoint may still receive events. The gateway
-    serves it.
-    """
+_WebhookServiceListEndpointsType = typing_extensions.TypeVar(
+    '_WebhookServiceListEndpointsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.ListEndpointsRequest,
+        interbank.v1.webhook_pb2.ListEndpointsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.ListEndpointsRequest,
+        interbank.v1.webhook_pb2.ListEndpointsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.ListEndpointsRequest,
+        interbank.v1.webhook_pb2.ListEndpointsResponse,
+    ],
+)
+
+_WebhookServiceRecordProgressType = typing_extensions.TypeVar(
+    '_WebhookServiceRecordProgressType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.RecordProgressRequest,
+        interbank.v1.webhook_pb2.RecordProgressResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.RecordProgressRequest,
+        interbank.v1.webhook_pb2.RecordProgressResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.RecordProgressRequest,
+        interbank.v1.webhook_pb2.RecordProgressResponse,
+    ],
+)
+
+_WebhookServiceImportEndpointsType = typing_extensions.TypeVar(
+    '_WebhookServiceImportEndpointsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.ImportEndpointsRequest,
+        interbank.v1.webhook_pb2.ImportEndpointsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.ImportEndpointsRequest,
+        interbank.v1.webhook_pb2.ImportEndpointsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.ImportEndpointsRequest,
+        interbank.v1.webhook_pb2.ImportEndpointsResponse,
+    ],
+)
+
+class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeType, _WebhookServiceConfirmEndpointChangeType, _WebhookServiceCheckEndpointType, _WebhookServiceListEndpointsType, _WebhookServiceRecordProgressType, _WebhookServiceImportEndpointsType]):
+    """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it."""
 
     @typing.overload
     def __init__(self: WebhookServiceStub[
@@ -96,6 +141,18 @@ class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeTy
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.webhook_pb2.CheckEndpointRequest,
             interbank.v1.webhook_pb2.CheckEndpointResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.webhook_pb2.ListEndpointsRequest,
+            interbank.v1.webhook_pb2.ListEndpointsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.webhook_pb2.RecordProgressRequest,
+            interbank.v1.webhook_pb2.RecordProgressResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.webhook_pb2.ImportEndpointsRequest,
+            interbank.v1.webhook_pb2.ImportEndpointsResponse,
         ],
     ], channel: grpc.Channel) -> None: ...
 
@@ -113,14 +170,29 @@ class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeTy
             interbank.v1.webhook_pb2.CheckEndpointRequest,
             interbank.v1.webhook_pb2.CheckEndpointResponse,
         ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.webhook_pb2.ListEndpointsRequest,
+            interbank.v1.webhook_pb2.ListEndpointsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.webhook_pb2.RecordProgressRequest,
+            interbank.v1.webhook_pb2.RecordProgressResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.webhook_pb2.ImportEndpointsRequest,
+            interbank.v1.webhook_pb2.ImportEndpointsResponse,
+        ],
     ], channel: grpc.aio.Channel) -> None: ...
 
     AuthorizeEndpointChange: _WebhookServiceAuthorizeEndpointChangeType
-    """Records a requested change to a webhook endpoint in the audit log, and returns the grant to store with the
-    endpoint. The HTTP API calls it with its own caller's session or API key, before it makes the change.
+    """Creates, changes or deletes one of the caller's webhook endpoints, and records this in the audit log. The HTTP
+    API calls it with its own caller's session or API key.
 
-    The call fails with `FAILED_PRECONDITION` if `confirm` is set and an operator has secured the user (see
-    `AdminService.SecureUser`) since the endpoint was created.
+    Errors:
+
+    - `NOT_FOUND`: the caller has no such endpoint.
+    - `FAILED_PRECONDITION`: the caller has too many endpoints, or is enabling an endpoint that was created before
+      an operator secured the user (see `AdminService.SecureUser`).
     """
 
     ConfirmEndpointChange: _WebhookServiceConfirmEndpointChangeType
@@ -135,8 +207,21 @@ class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeTy
     """
 
     CheckEndpoint: _WebhookServiceCheckEndpointType
-    """Reports whether a webhook endpoint may still receive events. The HTTP API calls it before each delivery
-    attempt.
+    """Returns a webhook endpoint, after suspending it if its grant is no longer valid. The HTTP API calls it before
+    each delivery attempt. The response includes the signing secrets only if the endpoint is enabled.
+    """
+
+    ListEndpoints: _WebhookServiceListEndpointsType
+    """Lists webhook endpoints, without their signing secrets."""
+
+    RecordProgress: _WebhookServiceRecordProgressType
+    """Advances the checkpoints from which events are sent again if the HTTP API loses its database, and disables the
+    endpoints that have responded with status 410.
+    """
+
+    ImportEndpoints: _WebhookServiceImportEndpointsType
+    """Takes over the endpoints that release 2.0 stored in the HTTP API's database. The call does nothing once an
+    import has ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
     """
 
 WebhookServiceAsyncStub: typing_extensions.TypeAlias = WebhookServiceStub[
@@ -152,12 +237,22 @@ WebhookServiceAsyncStub: typing_extensions.TypeAlias = WebhookServiceStub[
         interbank.v1.webhook_pb2.CheckEndpointRequest,
         interbank.v1.webhook_pb2.CheckEndpointResponse,
     ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.ListEndpointsRequest,
+        interbank.v1.webhook_pb2.ListEndpointsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.RecordProgressRequest,
+        interbank.v1.webhook_pb2.RecordProgressResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.webhook_pb2.ImportEndpointsRequest,
+        interbank.v1.webhook_pb2.ImportEndpointsResponse,
+    ],
 ]
 
 class WebhookServiceServicer(metaclass=abc.ABCMeta):
-    """Authorizes changes to webhook endpoints, and checks whether an endpoint may still receive events. The gateway
-    serves it.
-    """
+    """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it."""
 
     @abc.abstractmethod
     def AuthorizeEndpointChange(
@@ -165,11 +260,14 @@ class WebhookServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.webhook_pb2.AuthorizeEndpointChangeRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse]]:
-        """Records a requested change to a webhook endpoint in the audit log, and returns the grant to store with the
-        endpoint. The HTTP API calls it with its own caller's session or API key, before it makes the change.
+        """Creates, changes or deletes one of the caller's webhook endpoints, and records this in the audit log. The HTTP
+        API calls it with its own caller's session or API key.
 
-        The call fails with `FAILED_PRECONDITION` if `confirm` is set and an operator has secured the user (see
-        `AdminService.SecureUser`) since the endpoint was created.
+        Errors:
+
+        - `NOT_FOUND`: the caller has no such endpoint.
+        - `FAILED_PRECONDITION`: the caller has too many endpoints, or is enabling an endpoint that was created before
+          an operator secured the user (see `AdminService.SecureUser`).
         """
 
     @abc.abstractmethod
@@ -194,8 +292,36 @@ class WebhookServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.webhook_pb2.CheckEndpointRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.webhook_pb2.CheckEndpointResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.CheckEndpointResponse]]:
-        """Reports whether a webhook endpoint may still receive events. The HTTP API calls it before each delivery
-        attempt.
+        """Returns a webhook endpoint, after suspending it if its grant is no longer valid. The HTTP API calls it before
+        each delivery attempt. The response includes the signing secrets only if the endpoint is enabled.
+        """
+
+    @abc.abstractmethod
+    def ListEndpoints(
+        self,
+        request: interbank.v1.webhook_pb2.ListEndpointsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.webhook_pb2.ListEndpointsResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.ListEndpointsResponse]]:
+        """Lists webhook endpoints, without their signing secrets."""
+
+    @abc.abstractmethod
+    def RecordProgress(
+        self,
+        request: interbank.v1.webhook_pb2.RecordProgressRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.webhook_pb2.RecordProgressResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.RecordProgressResponse]]:
+        """Advances the checkpoints from which events are sent again if the HTTP API loses its database, and disables the
+        endpoints that have responded with status 410.
+        """
+
+    @abc.abstractmethod
+    def ImportEndpoints(
+        self,
+        request: interbank.v1.webhook_pb2.ImportEndpointsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.webhook_pb2.ImportEndpointsResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.ImportEndpointsResponse]]:
+        """Takes over the endpoints that release 2.0 stored in the HTTP API's database. The call does nothing once an
+        import has ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
         """
 
 def add_WebhookServiceServicer_to_server(servicer: WebhookServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

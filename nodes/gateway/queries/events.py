@@ -10,8 +10,10 @@ silently point to a different event after a restore.
 import hashlib
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Collection, Mapping, Sequence, Set
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import payment_pb2
@@ -91,6 +93,33 @@ async def read_events(
     )
 
 
+class Place(NamedTuple):
+    """The event that a cursor points to. Places compare in the order of the feed."""
+
+    sequence: int
+    number: int
+    decided_at_us: int
+
+
+async def locate_cursors(store: GatewayStore, user: str, *cursors: str) -> dict[str, Place]:
+    """Return a mapping that contains the place of each cursor, unless the user's feed lacks that cursor."""
+    return dict.fromkeys(("", _BEGINNING), Place(0, 0, 0)) | {
+        cursor: Place(each.decision.sequence, each.number, each.decision.decided_at_us)
+        for cursor, each in (await _find_positions(store, user, cursors)).items()
+    }
+
+
+async def cursor_at(state: ReadState, user: str, at_us: int) -> str:
+    """Return the last cursor that precedes all of the user's events from the time ``at_us`` on."""
+    query = replace(terms.user_query(user, terms.by_user(user), lambda _: True), decided_from_us=at_us)
+    rest = range(1, state.last_sequence + 1)
+    while rest:
+        found, rest = await search(state.store, query, rest, 1)
+        if found:
+            return await _cursor_before(state.store, user, found[0].sequence)
+    return await _cursor_before(state.store, user, state.last_sequence + 1)
+
+
 async def _cursor_before(store: GatewayStore, user: str, sequence: int) -> str:
     """Return the cursor that follows all events of the decisions below ``sequence``."""
     newest = await store.history(user, sequence, 1)
@@ -122,16 +151,22 @@ def _positions(decision: Decision, user: str) -> list[_Position]:
     return [_Position(decision, number, event_type) for number, event_type in enumerate(types)]
 
 
+async def _find_positions(store: GatewayStore, user: str, cursors: Collection[str]) -> dict[str, _Position]:
+    payment_ids = {urlsafe_b64decode(each)[:PAYMENT_ID_BYTES] for each in cursors if _CURSOR.fullmatch(each)}
+    return {
+        _cursor_of(position, user): position
+        for decision in await store.decisions_of(*payment_ids)
+        if decision.is_visible_to(user)
+        for position in _positions(decision, user)
+    }
+
+
 async def _resolve_cursor(store: GatewayStore, cursor: str, user: str) -> tuple[int, list[_Position]]:
     """Return the sequence number of a cursor's decision, and its remaining events. Raises `InvalidArgument`."""
     if cursor in ("", _BEGINNING):
         return 0, []
-    if _CURSOR.fullmatch(cursor):
-        for decision in await store.decisions_of(urlsafe_b64decode(cursor)[:PAYMENT_ID_BYTES]):
-            positions = _positions(decision, user) if decision.is_visible_to(user) else []
-            for position in positions:
-                if _cursor_of(position, user) == cursor:
-                    return decision.sequence, positions[position.number + 1 :]
+    if found := (await _find_positions(store, user, [cursor])).get(cursor):
+        return found.decision.sequence, _positions(found.decision, user)[found.number + 1 :]
     problem = (
         f"is not a cursor of {user}'s feed; if it used to be valid, the gateway has since been restored or"
         " recovered: read the feed from the beginning, and skip the event IDs that you have already processed"

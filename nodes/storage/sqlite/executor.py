@@ -1,7 +1,4 @@
-"""Runs the statements of `nodes.storage.webhooks` on a SQLite file, in a dedicated thread.
-
-Unlike the files of the gateway and the banks, this file is not locked exclusively, so a backup can read it.
-"""
+"""Runs the statements of `nodes.storage.webhooks` on a SQLite file, in a dedicated thread."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor

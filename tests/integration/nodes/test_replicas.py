@@ -307,7 +307,9 @@ def test_only_the_api_itself_watches_any_user_at_either_replica(nodes):
 def test_only_the_api_changes_an_endpoint_at_either_replica_and_the_log_has_its_callers_address(nodes):
     def change(name, files, kind, metadata):
         with nodes.channel(name, files, kind) as channel:
-            request = webhook_pb2.AuthorizeEndpointChangeRequest(endpoint_id=name)
+            request = webhook_pb2.AuthorizeEndpointChangeRequest(
+                endpoint_id=name, change="create", values={"url": "https://shop.example"}
+            )
             stub = webhook_pb2_grpc.WebhookServiceStub(channel)
             stub.AuthorizeEndpointChange(request, metadata=metadata, timeout=DEADLINE_S)
 

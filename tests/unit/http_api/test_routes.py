@@ -13,12 +13,16 @@ from msgspec.structs import replace
 
 from interbank import FailedPrecondition, PermissionDenied, Unavailable
 from interbank.names import transaction_id_from_key
-from interbank.v1 import access_pb2, api_key_pb2, feed_pb2, file_pb2, payment_pb2, webhook_pb2
+from interbank.v1 import access_pb2, api_key_pb2, feed_pb2, file_pb2, payment_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api.main import create_app
 from nodes.http_api.webhook_sender import Webhooks
 from nodes.storage.errors import DatabaseError
-from nodes.storage.webhooks import Endpoint, WebhookStore
+from nodes.storage.webhooks import Position, WebhookStore
+from tests.support.gateway.fixtures import administered as administered
+from tests.support.gateway.fixtures import open_store as open_store
+from tests.support.gateway.fixtures import store as store
+from tests.support.gateway.webhooks import WebhookGateway
 from tests.support.webhook_records import OTHER, attempt
 
 ENDPOINT, HEADERS = "/v1/webhook_endpoints/we_1", {"authorization": "Bearer ibk_key", "idempotency-key": "a"}
@@ -35,8 +39,6 @@ def stubs():
     stubs = AsyncMock()
     stubs.api_keys.CheckScope.return_value = api_key_pb2.CheckScopeResponse(user="alice")
     stubs.feed.ListEvents.return_value = feed_pb2.ListEventsResponse()
-    stubs.webhooks.CheckEndpoint.return_value = webhook_pb2.CheckEndpointResponse(grant={})
-    stubs.webhooks.AuthorizeEndpointChange.return_value = webhook_pb2.AuthorizeEndpointChangeResponse()
     stubs.files.RegisterFile.return_value = file_pb2.RegisterFileResponse()
     stubs.files.ResolveAccounts.side_effect = lambda request, **_: file_pb2.ResolveAccountsResponse(
         currency="INR", local_time="2030-01-01T00:00Z", results=[{"account": text} for text in request.accounts]
@@ -46,7 +48,7 @@ def stubs():
 
 @pytest.fixture
 async def api(app, stubs, tmp_path):
-    """Provide a client with an API key of alice, who has the webhook endpoint we_1."""
+    """Provide a client with an API key of alice."""
     transport = httpx.ASGITransport(lambda scope, *channels: app(scope | {"state": {}}, *channels))
     async with (
         aclosing(WebhookStore(tmp_path / "api.db")) as store,
@@ -54,8 +56,16 @@ async def api(app, stubs, tmp_path):
     ):
         app.state.gateway, app.state.server = Mock(connect=lambda: nullcontext(stubs)), Mock()
         app.state.webhooks = Webhooks(store, app.state.gateway, AsyncMock())
-        await store.add_endpoint(Endpoint("we_1", "alice", "https://shop.example", "secret", "", 0, grant=b""), 1)
         yield client
+
+
+@pytest.fixture
+async def hooks(administered, stubs):
+    """Return the gateway's webhook service, at which alice has the endpoint we_1."""
+    hooks = await WebhookGateway(administered).start()
+    stubs.webhooks, stubs.feed = hooks.webhooks, hooks.feed
+    await hooks.change("create")
+    return hooks
 
 
 def routes(app, prefix):
@@ -79,41 +89,24 @@ async def test_every_route_that_the_api_serves_itself_has_the_gateway_check_its_
             assert dict(check.call_args.kwargs["metadata"])["x-forwarded-for"] == "127.0.0.1"
 
 
+@pytest.mark.usefixtures("hooks")
 async def test_no_route_finds_the_endpoint_of_another_user(app, api, stubs):
     stubs.api_keys.CheckScope.return_value.user = "bob"
     for route in routes(app, "/v1/webhook_endpoints/"):
         assert (await api.request(*route)).status_code == 404, route
 
 
-async def test_a_suspended_endpoint_sends_nothing_and_only_enabling_it_confirms_it(api, stubs):
-    stubs.webhooks.CheckEndpoint.return_value.ClearField("grant")
+async def test_a_suspended_endpoint_sends_nothing_and_only_enabling_it_confirms_it(api, hooks):
+    hooks.revoked[hooks.caller.identity] = hooks.valid_from = 200
     for action in ("test", "deliveries/evt_1/retry"):
         assert (await api.post(f"{ENDPOINT}/{action}")).json()["code"] == "endpoint_disabled"
     for change in {"url": "https://other.example"}, {"enabled": False}, {"enabled": True}:
         is_enabled = (await api.patch(ENDPOINT, json=change)).json()["enabled"]
-        assert (
-            is_enabled
-            == stubs.webhooks.AuthorizeEndpointChange.call_args.args[0].confirm
-            == (change == {"enabled": True})
-        )
-
-
-async def test_a_change_of_an_endpoint_that_the_gateway_refuses_is_not_stored(app, api, stubs):
-    stubs.webhooks.AuthorizeEndpointChange.side_effect = refusal = FailedPrecondition("secured")
-    refusal.reason = "ENDPOINT_UNTRUSTED"
-    before, moved = await app.state.webhooks.store.endpoints(), {"url": "https://thief.example"}
-    for method, path, body in [
-        ("POST", "/v1/webhook_endpoints", moved),
-        ("PATCH", ENDPOINT, moved),
-        ("POST", f"{ENDPOINT}/rotate_secret", None),
-        ("POST", f"{ENDPOINT}/replay", {"cursor": "a"}),
-        ("DELETE", ENDPOINT, None),
-    ]:
-        assert (await api.request(method, path, json=body)).json()["code"] == "account_secured"
-    assert await app.state.webhooks.store.endpoints() == before
+        assert is_enabled == (change == {"enabled": True})
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("hooks")
 async def test_a_change_of_an_endpoint_replaces_or_clears_only_the_fields_that_it_names(api):
     expected = {"url": "https://a.example", "description": "till", "event_types": ["payment.committed"]}
     path = f"/v1/webhook_endpoints/{(await api.post('/v1/webhook_endpoints', json=expected)).json()['id']}"
@@ -128,30 +121,32 @@ async def test_a_change_of_an_endpoint_replaces_or_clears_only_the_fields_that_i
 
 
 @pytest.mark.slow
-async def test_each_rotation_keeps_the_secret_that_it_replaces_for_a_day(app, api):
+async def test_each_rotation_keeps_the_secret_that_it_replaces_for_a_day(api, hooks):
     first, second = [(await api.post(f"{ENDPOINT}/rotate_secret")).json()["secret"] for _ in range(2)]
-    stored = await app.state.webhooks.store.endpoint("we_1")
+    stored = await hooks.stored()
     assert (stored.previous_secret, stored.secret) == (first, second)
     assert round((stored.previous_secret_expires_at - time.time()) / 3600) == 24
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("cursor", "stored"), [("now", "end"), ("", ""), ("c1~types", "c1")])
-async def test_a_replay_starts_at_a_fixed_position_without_the_cursors_filter(app, api, stubs, cursor, stored):
-    stubs.feed.ListEvents.return_value.cursor = "end"
-    await app.state.webhooks.store.update_endpoint("we_1", cursor="c5")
-    await api.post(f"{ENDPOINT}/replay", json={"cursor": cursor})
-    assert (await app.state.webhooks.store.endpoint("we_1")).cursor == stored
+async def test_a_replay_starts_at_a_fixed_position_without_the_cursors_filter(api, hooks):
+    first = await hooks.pay()
+    filtered = await hooks.feed.ListEvents(feed_pb2.ListEventsRequest(types=["payment.committed"]))
+    for cursor, stored in ("now", await hooks.pay()), ("", ""), (filtered.cursor, first):
+        await api.post(f"{ENDPOINT}/replay", json={"cursor": cursor})
+        assert (await hooks.stored()).cursor == stored
 
 
 @pytest.mark.slow
-async def test_the_cursor_of_the_attempts_remembers_the_endpoint_and_the_transaction(app, api):
+async def test_the_cursor_of_the_attempts_remembers_the_endpoint_and_the_transaction(app, api, hooks):
     async def get(**query):
         return (await api.get("/v1/webhook_attempts", params=query)).json()
 
     key, store = str(uuid4()), app.state.webhooks.store
     wanted, namesake = (transaction_id_from_key(key, payer) for payer in ("bob", "mallory"))
-    await store.add_endpoint(OTHER)
+    await hooks.change("create", OTHER.id)
+    for endpoint_id in "we_1", OTHER.id:
+        await store.move(endpoint_id, Position())
     await store.record(
         replace(attempt(1), id=f"att_{number}", endpoint_id=endpoint, payment_id=key, transaction_id=about)
         for number, (endpoint, about) in enumerate([("we_1", wanted), (OTHER.id, wanted), ("we_1", namesake)] * 3)
@@ -166,12 +161,13 @@ async def test_the_cursor_of_the_attempts_remembers_the_endpoint_and_the_transac
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("hooks")
 async def test_an_event_that_an_endpoint_was_never_sent_cannot_be_retried(api):
     assert (await api.post(f"{ENDPOINT}/deliveries/evt_1/retry")).status_code == 404
 
 
 async def test_the_error_of_the_webhook_database_is_logged_and_not_shown(app, api):
-    app.state.webhooks.store.endpoints = AsyncMock(side_effect=DatabaseError("db.internal"))
+    app.state.webhooks.store.old_endpoints = AsyncMock(side_effect=DatabaseError("db.internal"))
     response = await api.get(ENDPOINT)
     assert (response.status_code, "db.internal" in response.text) == (503, False)
     assert app.state.server.log.warning.call_args.kwargs["cause"] == "db.internal"

@@ -13,7 +13,7 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from interbank import Unavailable
 from interbank.v1 import feed_pb2, payment_pb2
-from interbank.v1.webhook_pb2 import CheckEndpointResponse, Grant
+from interbank.v1.webhook_pb2 import CheckEndpointResponse, Endpoint, ListEndpointsResponse
 from nodes.common.clock import clock as process_clock
 from nodes.common.tasks import cancel_all
 from nodes.http_api import webhook_sender
@@ -26,7 +26,7 @@ from nodes.http_api.webhook_sender import (
     signed_headers,
 )
 from nodes.http_api.webhook_slots import REQUESTS_PER_USER, RequestSlots
-from nodes.storage.webhooks import Endpoint, WebhookStore
+from nodes.storage.webhooks import Position, WebhookStore
 from tests.support.http_api import verified
 from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import run_ready_tasks, until
@@ -69,9 +69,7 @@ def test_a_receiver_cannot_ask_for_endless_attempts():
 
 def test_the_previous_secret_signs_until_it_expires():
     now, old, event = time.time(), new_secret(), {"id": "evt_1", "type": "a.b", "data": {"memo": "₹"}}
-    endpoint = Endpoint(
-        "we_1", "bob", "", new_secret(), "", 0, previous_secret=old, previous_secret_expires_at=now
-    )
+    endpoint = Endpoint(id="we_1", secret=new_secret(), previous_secret=old, previous_secret_expires_at=now)
     delivery = new_delivery(endpoint.id, event)
     assert Webhook(old).verify(delivery.payload, signed_headers(endpoint, delivery, now - 1)) == event
     assert Webhook(endpoint.secret).verify(delivery.payload, signed_headers(endpoint, delivery, now)) == event
@@ -92,21 +90,27 @@ async def backlog(tmp_path, monkeypatch):
 
     fake.post, fake.connect = post, lambda: nullcontext(fake)
     fake.feed.WatchUserEvents.side_effect = Unavailable("no feed")
-    fake.webhooks.CheckEndpoint = AsyncMock(return_value=CheckEndpointResponse(grant=Grant(credential_digest="d")))
+    fake.webhooks = gateway = FeedGateway()
+    gateway.CheckEndpoint = AsyncMock(wraps=gateway.CheckEndpoint)
     async with aclosing(fake.store) as store:
-        for number, (user, count) in enumerate([("bob", 1), *[("mallory", 16)] * 10]):
-            await store.add_endpoint(endpoint := Endpoint(f"we_{number}", user, "", new_secret(), "", number))
+        for number, (user, count) in enumerate([*[("mallory", 16)] * 10, ("bob", 1)]):
+            endpoint = gateway.register(str(number), user)
+            await store.move(endpoint.id, Position())
             events = ({"id": f"evt_{each}", "type": "a.b", "data": {}} for each in range(count))
-            await store.enqueue(endpoint.id, [new_delivery(endpoint.id, each) for each in events])
+            await store.enqueue(endpoint.id, [new_delivery(endpoint.id, each) for each in events], "0")
         async with aclosing(webhook_sender.Sender(store, fake, fake, Mock())):
             await until(lambda: len(fake.sent) > REQUESTS_PER_USER)
             yield fake
 
 
 async def test_nothing_is_pruned_before_the_clock_has_been_compared_with_the_gateways():
-    store = AsyncMock(endpoints=AsyncMock(return_value=[]), notices=AsyncMock(return_value={}))
+    store = AsyncMock(
+        old_endpoints=AsyncMock(return_value=None),
+        endpoint_ids=AsyncMock(return_value=[]),
+        notices=AsyncMock(return_value={}),
+    )
     store.wait_for_notices = asyncio.Event().wait
-    async with aclosing(webhook_sender.Sender(store, Mock(), Mock(), Mock())):
+    async with aclosing(webhook_sender.Sender(store, FeedGateway(), Mock(), Mock())):
         with unconfirmed_clock(error_s=40 * 24 * HOUR_S):
             await run_ready_tasks()
         await until(lambda: store.prune.called)
@@ -147,7 +151,9 @@ async def test_nothing_is_sent_while_the_gateway_cannot_be_asked(backlog):
 
 
 async def test_queued_events_are_not_sent_once_the_gateway_withdraws_the_grant(backlog):
-    backlog.webhooks.CheckEndpoint.return_value = CheckEndpointResponse()
+    backlog.webhooks.CheckEndpoint.return_value = CheckEndpointResponse(
+        endpoint={"id": "we_0", "disabled_reason": "suspended"}
+    )
     backlog.answer.set()
     await until(lambda: not [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "_attempt"])
     assert len(backlog.sent) == REQUESTS_PER_USER + 1
@@ -157,7 +163,10 @@ class FeedGateway:
     """A gateway that confirms every grant, and whose feed has one event for each call of `pay`."""
 
     def __init__(self):
-        self.events = []
+        self.events, self.endpoints = [], {}
+
+    def register(self, url, user="bob"):
+        return self.endpoints.setdefault(url, Endpoint(id=url, user=user, url=url, secret=new_secret()))
 
     def pay(self):
         """Add an event, and return its ID."""
@@ -176,8 +185,17 @@ class FeedGateway:
     def connect(self):
         return nullcontext(SimpleNamespace(feed=self, webhooks=self))
 
-    async def CheckEndpoint(self, _, **__):
-        return CheckEndpointResponse(grant=Grant(credential_digest="d"))
+    async def CheckEndpoint(self, request, **_):
+        return CheckEndpointResponse(
+            endpoint=self.endpoints[request.endpoint_id], resume_after=request.position.cursor
+        )
+
+    async def ListEndpoints(self, request, **_):
+        return ListEndpointsResponse(endpoints=[] if request.after else self.endpoints.values(), version="1")
+
+    async def RecordProgress(self, request, **_):
+        if request.gone:
+            self.endpoints[request.gone].disabled_reason = "gone"
 
     def WatchUserEvents(self, request):
         async def pages(_):
@@ -197,11 +215,6 @@ async def store(tmp_path):
         yield store
 
 
-async def register(store, url):
-    await store.add_endpoint(endpoint := Endpoint(f"we_{url}", "bob", url, new_secret(), "", 0))
-    return endpoint
-
-
 @pytest.mark.slow
 async def test_a_slow_endpoint_gets_64_requests_at_a_time_and_holds_up_no_other(store, tmp_path):
     def received(endpoint, receiver):
@@ -211,7 +224,7 @@ async def test_a_slow_endpoint_gets_64_requests_at_a_time_and_holds_up_no_other(
     gateway, client, released = FeedGateway(), WebhookClient(["127.0.0.0/8"], HOUR_S), threading.Event()
     with receiving(tmp_path / "slow") as slow, receiving(tmp_path / "fast") as fast:
         slow.respond = lambda _: (released.wait(), (200, {}))[1]
-        slow_endpoint, fast_endpoint = await register(store, slow.url), await register(store, fast.url)
+        slow_endpoint, fast_endpoint = gateway.register(slow.url), gateway.register(fast.url)
         async with aclosing(client), aclosing(webhook_sender.Sender(store, gateway, client, Mock())):
             try:
                 ids = [gateway.pay() for _ in range(70)]
@@ -220,7 +233,7 @@ async def test_a_slow_endpoint_gets_64_requests_at_a_time_and_holds_up_no_other(
                 await until(lambda: len(fast.requests()) >= len(ids))
                 assert received(fast_endpoint, fast) == sorted(ids)
                 assert len(slow.requests()) == 64
-                assert not await store.attempts("bob", 1, endpoint_id=slow_endpoint.id)
+                assert not await store.attempts([slow_endpoint.id], 1)
             finally:
                 released.set()
             await until(lambda: len(slow.requests()) >= len(ids))
@@ -231,7 +244,8 @@ async def test_a_slow_endpoint_gets_64_requests_at_a_time_and_holds_up_no_other(
 async def shop(store, clock, monkeypatch):
     """Return an endpoint with one event, and a function that lets a new sender make the attempt that is due."""
     monkeypatch.setattr(process_clock, "now_s", clock)
-    gateway, endpoint = FeedGateway(), await register(store, "https://shop.example")
+    gateway = FeedGateway()
+    endpoint = gateway.register("https://shop.example")
     gateway.pay()
 
     async def attempt(at_s, reply):
@@ -242,15 +256,15 @@ async def shop(store, clock, monkeypatch):
             return reply
 
         clock.now_s, client = at_s, Mock(post=AsyncMock(side_effect=post))
-        earlier = await store.attempts("bob", 1)
+        earlier = await store.attempts([endpoint.id], 1)
         async with aclosing(webhook_sender.Sender(store, gateway, client, Mock())):
             await until(lambda: client.post.called)
-            while (newest := await store.attempts("bob", 1)) == earlier:
+            while (newest := await store.attempts([endpoint.id], 1)) == earlier:
                 await run_ready_tasks()
         _, headers, body, _ = client.post.call_args.args
         return SimpleNamespace(request=(body, headers), logged=newest[0])
 
-    return SimpleNamespace(endpoint=endpoint, attempt=attempt)
+    return SimpleNamespace(endpoint=endpoint, attempt=attempt, gateway=gateway)
 
 
 async def test_a_shop_accepts_the_signature_of_a_retry_an_hour_later(shop):
@@ -272,7 +286,7 @@ async def test_retries_slow_down_with_the_age_of_the_event_and_end_after_three_d
 async def test_only_a_2xx_status_ends_a_delivery_and_only_410_disables_the_endpoint(shop, store, status):
     logged = (await shop.attempt(1000, Reply(status))).logged
     assert bool(logged.error) == bool(await store.pending(shop.endpoint.id, 1)) == (status not in (200, 299))
-    assert bool((await store.endpoint(shop.endpoint.id)).disabled_reason) == (status == 410)
+    assert bool(shop.endpoint.disabled_reason) == (status == 410)
 
 
 @pytest.mark.parametrize(("age_s", "is_kept"), [(7 * 24 * HOUR_S - 60, True), (7 * 24 * HOUR_S + 60, False)])
@@ -284,6 +298,6 @@ async def test_the_log_keeps_an_attempt_for_seven_days(shop, store, clock, monke
     await shop.attempt(1000, Reply(204))
     clock.now_s, prune, pruned = 1000 + age_s, store.prune, asyncio.Event()
     monkeypatch.setattr(store, "prune", prune_and_tell)
-    async with aclosing(webhook_sender.Sender(store, FeedGateway(), Mock(), Mock())):
+    async with aclosing(webhook_sender.Sender(store, shop.gateway, Mock(), Mock())):
         await until(pruned.is_set)
-    assert bool(await store.attempts("bob", 1)) == is_kept
+    assert bool(await store.attempts([shop.endpoint.id], 1)) == is_kept

@@ -134,7 +134,7 @@ def test_each_unit_has_its_own_user_and_directories_and_no_bank_gets_the_backup_
         assert unit["ExecStart"].startswith("/srv/python ")
         assert unit["User"] not in users
         users.add(unit["User"])
-    assert {path.parent.name for path in out.rglob("backup.key")} == {"gateway-1", "gateway-2", "api"}
-    assert f'"-{tmp_path}/certs"' in (out / "api/interbank-recover@api.service").read_text()
+    assert {path.parent.name for path in out.rglob("backup.key")} == {"gateway-1", "gateway-2"}
+    assert f'"-{tmp_path}/certs"' in (out / "gateway-1/interbank-recover@gateway-1.service").read_text()
     assert f"--keep 14 --file {tmp_path}/cluster.yaml" in (out / "interbank-backup.service").read_text()
     assert "one.example:9000" in (out / "prometheus.yaml").read_text()

@@ -18,7 +18,6 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite import SqliteDatabase, reader
-from nodes.storage.webhooks import Endpoint, WebhookStore
 from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import cluster_lock, file_lock
@@ -82,11 +81,10 @@ def test_further_disasters_are_recovered_exactly_from_the_same_backup(site, is_s
     site.back_up("second")
 
 
-@pytest.mark.parametrize("point", ["log", *NODES, "api"])
+@pytest.mark.parametrize("point", ["log", *NODES])
 @pytest.mark.slow
 def test_an_interrupted_recovery_can_be_repeated(site, point):
     site.suffer(gateway="late", HDFC="lost", ICICI="early", SBI="late")
-    site.folder.database("api").unlink()
     swap = SqliteDatabase.replace_with
 
     def swap_or_die(database, staged):
@@ -99,7 +97,7 @@ def test_an_interrupted_recovery_can_be_repeated(site, point):
         dying = patch.object(CommitLog, "lead", side_effect=KeyboardInterrupt)
     with dying, pytest.raises(KeyboardInterrupt):
         site.recover()
-    order, result = [*NODES, "api"], site.recover()
+    order, result = [*NODES], site.recover()
     assert result.recovered == order[1 if point == "log" else order.index(point) :]
     assert site.contents() == site.before
 
@@ -181,17 +179,6 @@ def test_a_bank_that_joined_after_the_backup_starts_from_an_empty_ledger(site):
     assert (result.databases["AXIS"].source, result.is_full_audit) == ("empty", False)
 
 
-@pytest.mark.parametrize("is_started", [True, False], ids=["created anew", "missing"])
-def test_a_deleted_webhook_endpoint_returns_only_with_a_lost_database_and_disabled(site, is_started):
-    site.webhooks(lambda store: store.delete_endpoint("we_1"))
-    assert site.recover().recovered == []
-    site.folder.database("api").unlink()
-    if is_started:
-        site.webhooks(WebhookStore.connect)
-    assert site.recover().disabled_webhooks == 1
-    assert [endpoint.disabled_reason for endpoint in site.webhooks(WebhookStore.endpoints)] == ["recovered"]
-
-
 def test_a_payment_that_was_waiting_in_the_backups_outbox_is_not_sent(site):
     Outbox(site.folder.outbox).save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
     site.back_up("second"), site.folder.outbox.unlink()
@@ -254,7 +241,7 @@ def test_the_command_prints_its_plan_and_its_result_and_a_dry_run_changes_nothin
     with pytest.raises(CommandError, match="--yes"):
         run()
     assert site.files() == before
-    assert json.loads(run("--yes", "-ojson").stdout)["recovered"] == [*NODES, "api"]
+    assert json.loads(run("--yes", "-ojson").stdout)["recovered"] == [*NODES]
 
 
 def test_a_new_directory_does_not_write_to_a_commit_log_until_its_owner_is_released(site, tmp_path):
@@ -356,18 +343,6 @@ def test_the_finished_payments_of_the_outbox_return_but_not_in_a_dry_run(site):
 
 
 @pytest.mark.slow
-def test_the_endpoints_come_from_the_newest_backup_and_one_that_was_disabled_keeps_its_reason(site):
-    for name in ("we_2", "we_3"):
-        endpoint = Endpoint(name, "alice", "https://shop.example", "old", "", 1.0)
-        site.webhooks(lambda store, endpoint=endpoint: store.add_endpoint(endpoint))
-    site.webhooks(lambda store: store.update_endpoint("we_2", disabled_reason="account_secured"))
-    site.back_up("second"), site.lose("state")
-    assert site.recover().disabled_webhooks == 2
-    reasons = {endpoint.id: endpoint.disabled_reason for endpoint in site.webhooks(WebhookStore.endpoints)}
-    assert reasons == {"we_1": "recovered", "we_2": "account_secured", "we_3": "recovered"}
-
-
-@pytest.mark.slow
 def test_an_old_cluster_yaml_does_not_bring_back_a_login_provider(site):
     config = site.folder.config
     config.write_text(config.read_text() + "staff_oidc: {issuer: 'https://old.example', client_id: pay}\n")
@@ -380,7 +355,6 @@ def test_an_old_cluster_yaml_does_not_bring_back_a_login_provider(site):
 def test_a_damaged_database_of_the_api_and_a_damaged_outbox_are_replaced(site):
     Outbox(site.folder.outbox).save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 1, "INR"))
     site.back_up("second")
-    for path in (site.folder.database("api"), site.folder.outbox):
-        path.write_text("garbage" * 1000)
-    assert site.recover().recovered == ["api", "outbox"]
-    assert (len(site.webhooks(WebhookStore.endpoints)), Outbox(site.folder.outbox).all_items()) == (1, [])
+    site.folder.outbox.write_text("garbage" * 1000)
+    assert site.recover().recovered == ["outbox"]
+    assert Outbox(site.folder.outbox).all_items() == []
