@@ -174,7 +174,7 @@ def test_a_bank_that_is_not_configured_is_named():
 
 def test_an_expired_snapshot_is_retaken_a_limited_number_of_times():
     def read_state(request):
-        if request.snapshot_number < 7:
+        if not request.verify_from and request.snapshot_number < 7:
             raise SnapshotExpired("expired")
         return state_of()
 
