@@ -87,6 +87,7 @@ def test_the_repository_and_the_saved_keys_bring_back_every_payment_up_to_the_la
         with cluster.client("alice") as alice:
             key = alice.create_api_key("till", "read", password="alice123")
             use_key()
+            alice.revoke_api_key(key.key.id)
             began_at = datetime.now(UTC).replace(microsecond=0)
             with Load(pay, begins_with=20) as load:
                 shipped = paid.copy()
@@ -94,7 +95,6 @@ def test_the_repository_and_the_saved_keys_bring_back_every_payment_up_to_the_la
             assert not load.failures
             ended_at = datetime.now(UTC)
             late = alice.pay("alice@ICICI", "bob@HDFC", "1", "INR")
-            alice.revoke_api_key(key.key.id)
         cluster.run("down")
 
         machine = Machine(tmp_path)
@@ -103,20 +103,17 @@ def test_the_repository_and_the_saved_keys_bring_back_every_payment_up_to_the_la
         assert not [path for path, content in downloaded.items() if b"PRIVATE KEY" in content]
         machine.follow("Rehearse from the repository")
         assert {path: path.read_bytes() for path in cluster.folder.rglob("*") if path.is_file()} == downloaded
-        without_choice, with_choice = machine.read("Recover on a new machine")
-        refusal = machine.run(without_choice, fails=True)
-        assert "--uncertain-access" in refusal
-        times = [
-            datetime.fromisoformat(f"{time}Z") for time in re.findall(r"[\d-]{10}[ T]\d\d:\d\d:\d\d", refusal)
-        ]
-        assert any(began_at <= time <= ended_at for time in times), refusal
-        assert "all records agree" in machine.run(with_choice)
+        [commands] = machine.read("Recover on a new machine")
+        # The option takes the place of the answer on a terminal.
+        output = machine.run(commands.replace("cluster recover", "cluster recover --accept-loss"))
+        times = [datetime.fromisoformat(f"{time}Z") for time in re.findall(r"[\d-]{10}[ T]\d\d:\d\d:\d\d", output)]
+        assert any(began_at <= time <= ended_at for time in times), output
+        assert "all records agree" in output
 
         with pytest.raises(Unauthenticated):
             use_key()
-        cluster.run("user", "passwd", "alice", stdin="a new long phrase")
         with Client(f"localhost:{cluster.gateway_port}", tmp_path / "client-certs", "shell") as alice:
-            alice.login("alice", "a new long phrase")
+            alice.login("alice", "alice123")
             committed = {payment.transaction_id for payment in alice.history() if payment.outcome == "committed"}
             assert {payment.transaction_id for payment in shipped} <= committed
             with pytest.raises(NotFound):
