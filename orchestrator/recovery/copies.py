@@ -13,8 +13,8 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import replace
 
 from nodes.audit.checkpoint import AuditCheckpoint
-from nodes.core.hash_chain import ChainPage, genesis_head
-from nodes.core.ledger import LedgerChanges
+from nodes.bank.recover import copy_current_ledger
+from nodes.core.hash_chain import genesis_head
 from nodes.core.records import GATEWAY
 from nodes.core.replay import RecoveryError
 from nodes.storage import SqliteDatabase
@@ -62,12 +62,10 @@ async def stage_copy(copy: Copy, node: str, staged: Database, time_zone: tzinfo)
 
 async def stage_move(source: Database, node: str, staged: Database, time_zone: tzinfo) -> None:
     """Copy a current database together with what other copies omit, such as sessions and a bank's outbox."""
-    await stage_copy(source, node, staged, time_zone)
     if node != GATEWAY:
-        async with await source.open_bank(node) as ledger, await staged.open_bank(node) as copy:
-            changes = LedgerChanges(outbox=await ledger.outbox(), proof=await ledger.gateway_proof())
-            await copy.commit(changes, ChainPage())
+        await copy_current_ledger(source, staged, node)
         return
+    await stage_copy(source, node, staged, time_zone)
     async with await source.open_gateway() as old, await staged.open_gateway() as new:
         async for change in old.tables.snapshot([*UNCHAINED, RECENT_COMMIT]):
             await new.commit(GatewayChanges(rows=[change]))

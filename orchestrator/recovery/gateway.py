@@ -243,26 +243,9 @@ async def record_gateway(
     superseded = [PeerCheckpoint(bank, entry.number, entry.hash) for bank, entry in seen.items() if entry.number]
     number = 1 + max(follows, after, *(checkpoint.number for checkpoint in superseded))
     recovery = Recovery(number, follows, order.actor, order.reason, now_us, encode_checkpoints(superseded))
-    await record_recovery(store, recovery, heads)
-
-
-async def record_recovery(store: GatewayStore, recovery: Recovery, heads: Mapping[str, ChainHead]) -> HashChain:
-    """Commit the record of a recovery, together with a checkpoint for each bank's chain head in ``heads``.
-
-    Returns the gateway's hash chain, ready for further entries to be appended.
-    """
     hash_chain = HashChain(await store.chain_head())
     for bank, head in heads.items():
         hash_chain.add_checkpoint(bank, head)
     hash_chain.skip_to(recovery.entry)
     hash_chain.append([], recovery.at_us, [recovery.action])
     await store.commit(GatewayChanges(recoveries=[recovery], chain=hash_chain.take_changes()))
-    return hash_chain
-
-
-async def record_ledger(store: GatewayStore, bank: str, head: ChainHead, actor: str, reason: str) -> None:
-    """Record that a bank's ledger was rolled forward, and that its hash chain now ends in ``head``."""
-    follows, now_us = (await store.chain_head()).number, time.time_ns() // 1000
-    superseded = encode_checkpoints(filter(None, [await store.newest_checkpoint(bank)]))
-    recovery = Recovery(follows + 1, follows, actor, reason, now_us, superseded, bank)
-    await record_recovery(store, recovery, {bank: head})

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 from msgspec import Struct
 from msgspec.structs import replace
 
-from interbank import ClientError
+from interbank import ClientError, FailedPrecondition
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
@@ -24,7 +24,7 @@ from nodes.core.hash_chain import ChainHead
 from nodes.core.records import GATEWAY, RECORDS_LOST, LogPosition
 from nodes.core.registry import DeclaredUser, RegistryChange
 from nodes.core.replay import RecoveryError
-from nodes.gateway.banks.readmission import order_rebuild
+from nodes.gateway.banks.readmission import order_rebuild, record_ledger
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.bank_history import BankHistory
 from nodes.recovery.dropped import DroppedPosting, dropped_path, postings_of_decision, write_dropped
@@ -50,7 +50,6 @@ from orchestrator.recovery.gateway import (
     Witnesses,
     choose_start,
     complete_history,
-    record_ledger,
     replay_history,
 )
 from orchestrator.recovery.manifest import Backup, BackupError
@@ -268,6 +267,8 @@ class _Attempt:
                 continue
             except ClientError as error:
                 self._steps[bank] = Step(State.UNREACHABLE, str(error))
+                if isinstance(error, FailedPrecondition):  # This is only a warning, because any bank can claim it.
+                    self._result.losses.append(f"{bank} reports that a gateway is still serving: stop it first.")
                 return None
             if not await find_loss(bank, database):
                 return database

@@ -84,8 +84,13 @@ async def order_rebuild(store: GatewayStore, bank: str, actor: str, reason: str)
 
     The order lasts until another checkpoint of the bank is stored. Repeating it replaces the actor and the reason.
     """
+    await record_ledger(store, bank, REBUILD_ORDERED, actor, reason)
+
+
+async def record_ledger(store: GatewayStore, bank: str, head: ChainHead, actor: str, reason: str) -> None:
+    """Record at a stopped gateway that a bank's ledger was rebuilt, and that its chain now ends in ``head``."""
     chain, now_us = HashChain(await store.chain_head()), time.time_ns() // 1000
-    await _record(store, chain, bank, REBUILD_ORDERED, actor=actor, reason=reason, now_us=now_us)
+    await _record(store, chain, bank, head, actor=actor, reason=reason, now_us=now_us)
 
 
 async def find_orders(store: GatewayStore) -> dict[str, Recovery]:

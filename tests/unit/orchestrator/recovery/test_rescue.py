@@ -2,11 +2,12 @@
 
 import shutil
 from contextlib import contextmanager
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
-from interbank import Unavailable
+from interbank import FailedPrecondition, Unavailable
 from nodes.core.models import Kind, Reason, Transaction
 from orchestrator.cli.recover import recover
 from orchestrator.output.errors import CommandError
@@ -164,3 +165,10 @@ def test_an_unreachable_bank_needs_no_decision_while_the_log_is_in_place(site):
     site.lose("state")
     result = site.recover()
     assert (result.databases["SBI"].state, result.remote_rebuilds) == ("unreachable", [])
+
+
+@pytest.mark.usefixtures("remote")
+def test_a_gateway_that_still_serves_a_bank_is_not_replaced_on_a_plain_yes(site):
+    site.lose("state")
+    with patch("orchestrator.recovery.roll_forward.download_ledger", side_effect=FailedPrecondition("connected")):
+        site.assert_refused("--accept-loss")
