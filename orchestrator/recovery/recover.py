@@ -23,7 +23,7 @@ from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.lock import cluster_lock, is_held
-from orchestrator.config.paths import API, MANIFEST, ClusterFolder
+from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.config.users import read_users
 from orchestrator.ops.admin_client import connect_bank
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
@@ -82,9 +82,9 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
                 options.announce(note)
             refuse_foreign_commit_logs(config, folder)
         locations = {
-            node: config.database(node, folder) for node in config.stores if node not in config.remote_banks
+            node: config.database(node, folder) for node in config.nodes if node not in config.remote_banks
         }
-        former = find_former_files(folder, {node: place for node, place in locations.items() if node != API})
+        former = find_former_files(folder, locations)
         order = replace(
             order,
             remote_banks={bank: partial(connect_bank, config, bank) for bank in config.remote_banks},
@@ -111,7 +111,7 @@ def rehearse(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
         if options.keys and order.backups:  # Prove that the saved keys would also suffice on a new machine.
             empty = ClusterFolder(scratch.root / "new", folder.config_name)
             _fill(empty, order.backups, find_keys(empty, options.keys), options, empty)
-        locations = {node: scratch.database(node) for node in filled.config.stores}
+        locations = {node: scratch.database(node) for node in filled.config.nodes}
         options.announce("This rehearsal treats every database as missing. The real databases are not touched.")
         return _recover(locations, scratch.outbox, replace(order, reports=scratch.logs, is_rehearsal=True))
 
@@ -225,7 +225,6 @@ def _require_current_settings(config: ClusterConfig, applied: RegistryChange, *,
 
 def _recover(locations: Mapping[str, Location], outbox: Path, order: RecoveryOrder) -> RecoveryResult:
     started_s, databases = time.monotonic(), {node: database_at(place) for node, place in locations.items()}
-    databases.pop(API, None)
     try:
         result = asyncio.run(recover_databases(databases, order))
         # The backups before the chosen one are damaged, or belong to another history.
