@@ -43,7 +43,7 @@ gateway:
   # retry delay, and `cluster status` counts the rejections. The rate limit is in requests per second, and each
   # payment in a batch counts as one request.
   # limits: {max_concurrent_calls: 256, rate_limit: off}
-  # The directory for the commit log, from which `cluster recover` can rebuild a lost database exactly. Put
+  # The directory for the commit log, from which `cluster recover` can rebuild a lost database. Put
   # it on a different disk from the database, and protect it like a backup. See docs/how-to/backup.md.
   # commit_log: commit-log
   # By default, the gateway and each bank store their data in SQLite files in state/. Any of them can use

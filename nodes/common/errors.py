@@ -8,7 +8,7 @@ from typing import NamedTuple, Self
 
 _STDERR = 2
 
-RECOVER_GATEWAY = "run `cluster recover --reason WHY` (in a deployment, run the gateway's recovery job instead)"
+RECOVER_GATEWAY = "run `cluster recover` (in a deployment, run the gateway's recovery job instead)"
 """A node does not know which platform runs it, so its advice must hold with and without the supervisor."""
 
 

@@ -70,6 +70,6 @@ class LogLocation:
         return self.folder / "head", self.logs / f"{self.prefix}commit-log.head"
 
     def delete_heads(self) -> None:
-        """Delete the head files when the gateway moves to another host, so the log does not look complete."""
+        """Delete the head files when the gateway moves to another host, so no recovery continues this log."""
         for path in self.head_files:
             path.unlink(missing_ok=True)

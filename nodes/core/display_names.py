@@ -15,7 +15,7 @@ _PUNCTUATION = " .-'\u2019\u00b7\u30fb\u200c\u200d"
 
 
 class DisplayName(Record, frozen=True):
-    """A user's display name. An erased name has an empty ``text``, and overrides older copies in a restore."""
+    """A user's display name. An erased name has an empty ``text``, and overrides older copies in a recovery."""
 
     user: str
     text: str

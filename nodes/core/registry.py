@@ -495,7 +495,7 @@ def activate(user: User, credential: Passkey | str) -> User:
     user = replace(user, activation=None, credential_digest="", password_digest="", passkeys=())
     if isinstance(credential, str):
         return replace(user, password_digest=digest_password(credential))
-    # A restore must see that the passkey is newer than earlier records, even if the clock was set back.
+    # A passkey never predates the user's earlier records, even if the clock was set back.
     created_at_us = max(credential.created_at_us, user.changed_at_us)
     return replace(user, passkeys=(replace(credential, created_at_us=created_at_us),))
 

@@ -6,7 +6,7 @@ from nodes.common.errors import ConfigError, RecoveryNeeded, TransientError
 from nodes.core.hash_chain import ChainHead
 
 DAMAGE_REMEDY = (
-    "run `cluster recover BANK --reason WHY` for a bank, or else `cluster recover --reason WHY` (in a deployment,"
+    "run `cluster recover BANK` for a bank, or else `cluster recover` (in a deployment,"
     " begin with the node's recovery job instead)"
 )
 

@@ -203,7 +203,7 @@ def wipe(ctx: click.Context, *, bank: str, output: str, folder: ClusterFolder) -
         raise CommandError(f"{bank} is not running on the database in cluster.yaml: undo your edit of that file")
     with bank_stopped(config, bank, kill=True):
         database_at(config.database(bank)).destroy()
-    message = f"{bank} has lost its database; bring it back with `cluster recover {bank} --reason WHY`"
+    message = f"{bank} has lost its database; bring it back with `cluster recover {bank}`"
     print_result(output, message, node=bank, done="wiped")
 
 

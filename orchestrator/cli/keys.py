@@ -30,7 +30,7 @@ def keys() -> None:
 def save(*, target: Path, output: str, folder: ClusterFolder) -> None:
     """Write the cluster's private keys and other secrets into one file.
 
-    On a new machine, `cluster recover` and `cluster restore` need this file in addition to a backup. FILE is a
+    On a new machine, `cluster recover` needs this file in addition to a backup. FILE is a
     gzipped tar archive that only you can read. It is not encrypted, and anyone who has it controls the cluster, so
     encrypt it, for example with `gpg --symmetric FILE`, and keep it apart from the backups.
 

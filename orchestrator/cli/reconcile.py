@@ -42,7 +42,7 @@ def reconcile(
     with the node's journal. Payments continue during the comparison. The institution's other business is not
     compared.
 
-    After you restore or recover the node's database, or the institution restores its ledger, the bank declines
+    After you recover the node's database, or the institution restores its ledger, the bank declines
     payments until you run this command with `--correct`, which changes the ledger to match the node's records.
     Corrections move customers' money, so the command shows them and asks for confirmation first. If the bank runs
     on its own host, its staff must also approve the corrections there.

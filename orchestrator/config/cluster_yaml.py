@@ -421,7 +421,7 @@ class GatewayConfig(_NodeConfig):
     """
     commit_log: Annotated[Path, BeforeValidator(_validate_path)] = Path(COMMIT_LOG)
     """The directory for the gateway's commit log, which is a copy of every change that the gateway commits.
-    `cluster recover` uses this log to rebuild a lost database exactly. Each replica of the gateway writes
+    `cluster recover` uses this log to rebuild a lost database. Each replica of the gateway writes
     to its own subdirectory. Put the directory on a different disk from the database, and protect it like a backup.
     A relative path starts from the directory of cluster.yaml. The default is `commit-log`.
     """

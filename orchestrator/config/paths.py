@@ -164,7 +164,7 @@ class ClusterFolder:
 
     @property
     def has_certificates(self) -> bool:
-        """Whether certs/ contains any files, which means that the cluster has been started or restored."""
+        """Whether certs/ contains any files, which means that the cluster has been started or recovered."""
         return has_content(self.certs)
 
     @property
@@ -343,7 +343,7 @@ class ClusterFolder:
 
     @property
     def restoring(self) -> Path:
-        """A marker file that exists while a restore is replacing the databases."""
+        """A marker file that exists while a recovery is filling a new directory."""
         return self.state / "restoring"
 
     @property

@@ -99,7 +99,7 @@ groups:
       - alert: InterbankCommitLogBehind
         expr: interbank_commit_log_lag_seconds > 60
         labels: {severity: critical}
-        annotations: {summary: "The commit log at {{ $labels.instance }} is more than a minute behind the database, so recovering the gateway from it would not be exact. Run `cluster status` to see the cause."}
+        annotations: {summary: "The commit log at {{ $labels.instance }} is more than a minute behind the database, so recovering the gateway from it would lose the latest changes. Run `cluster status` to see the cause."}
       - alert: InterbankNeedsAttention
         expr: interbank_warnings > 0
         for: 5m

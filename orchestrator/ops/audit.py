@@ -64,7 +64,7 @@ class Contents(Struct, frozen=True):
 
     @classmethod
     def of(cls, report: AuditReport) -> "Contents":
-        """Return the part of a clean report that a restore shows."""
+        """Return the part of a clean report that a backup records."""
         return cls(report.money, report.decisions, report.entries, report.own_ledgers, report.absent)
 
 
@@ -184,7 +184,7 @@ def _matching(since: AuditCheckpoint | None) -> Iterator[Mapping[str, ChainHead]
         yield since.heads if since else {}
     except NotInChain as error:
         raise CheckpointMismatch(
-            f"{error}. This is expected after a restore or an inexact recovery, or if this is a different"
+            f"{error}. This is expected after a recovery that dropped records, or if this is a different"
             " cluster. Otherwise, somebody has rewritten the history of that node"
         ) from error
 

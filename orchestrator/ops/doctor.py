@@ -523,6 +523,6 @@ def _check_databases(config: ClusterConfig) -> Iterator[CheckResult]:
         yield _from_message("configuration", "fail", message)
     for node in preflight.nodes_with_lost_database(config):
         advice = (
-            "put the newest copy of the file back, or rebuild the database with `cluster recover --reason WHY`"
+            "put the newest copy of the file back, or rebuild the database with `cluster recover`"
         )
         yield CheckResult("databases", "fail", f"{config.database(node)} is missing", advice)

@@ -113,7 +113,7 @@ def exit_code(nodes: Nodes) -> int:
 def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
     """Return the exit code as `exit_code` does, but ignore conditions that are normal just after a start.
 
-    Replicas and banks on other hosts may be started later. After a restore, or after an upgrade of a cluster with
+    Replicas and banks on other hosts may be started later. After a recovery, or after an upgrade of a cluster with
     a long history, the gateway already serves while it rewrites its logs. A bank that has only just connected to
     the gateway has not had time to resolve the transactions that were in doubt when it stopped, or to take part
     in a balance check.
@@ -264,8 +264,8 @@ def hint(nodes: Nodes) -> str:
         # If the gateway refuses every bank, its own database is the likelier fault.
         is_only_banks = lost < {node.node for node in nodes if node.role == "bank"}
         if is_only_banks and any(node.role == "gateway" and node.is_ready for node in nodes):
-            return f"cluster recover {min(lost)} --reason WHY"
-        return "cluster down && cluster recover --reason WHY"
+            return f"cluster recover {min(lost)}"
+        return "cluster down && cluster recover"
     return f"cluster {next(_hints(nodes))}"
 
 

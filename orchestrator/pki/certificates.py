@@ -247,7 +247,7 @@ def _require_keys_not_lost(config: ClusterConfig) -> None:
             if within_timeout(log.folder, (log.folder / TRUST_RECORD_NAME).exists):
                 raise CommandError(
                     f"{config.folder.certs} is empty, but {log.folder} contains the commit log of an existing"
-                    " cluster: run `cluster recover --reason WHY --keys FILE`, or pass --unauthenticated instead"
+                    " cluster: run `cluster recover --keys FILE`, or pass --unauthenticated instead"
                     " of --keys if the saved keys are lost. To start a new cluster, move that log elsewhere"
                 )
 

@@ -1,7 +1,7 @@
 """Creates and replaces the cluster's two HMAC keys, whose format `nodes.security.hmac_keys` defines.
 
 ``gateway/commit-log.key`` authenticates the commit log, and ``ca/backup.key`` authenticates backups. They are
-separate so that a gateway cannot forge a backup, whose configuration a restore installs.
+separate so that a gateway cannot forge a backup, whose configuration a recovery installs.
 
 A certificate can be reissued at any time, but a new HMAC key cannot verify the existing files. Each key therefore
 has a ``.fingerprint`` file in ``ca/``, which distinguishes a lost or damaged key from one that never existed.

@@ -28,7 +28,7 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
     shutil.copy(f"{backup}/state/gateway.db", cluster.folder / "state")
     refused = cluster.run("up", "--wait", "10m", expect=None)  # Waiting cannot help, so it returns early.
     assert refused.returncode & 2
-    assert re.search(r"gateway .* its database is stale .*`cluster recover --reason WHY`", refused.stdout)
+    assert re.search(r"gateway .* its database is stale .*`cluster recover`", refused.stdout)
     cluster.run("down")
 
     insert_holds(cluster)

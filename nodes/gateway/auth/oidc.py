@@ -199,7 +199,7 @@ class OidcLogins:
 async def _find_user(identity: ProviderIdentity, state: GatewayState) -> User | None:
     users = await state.store.registry.find_subjects(identity.provider, [identity.subject])
     matches = [user for user in users if user.identity == identity]
-    return matches[0] if len(matches) == 1 else None  # a restore from incomplete logs could leave two
+    return matches[0] if len(matches) == 1 else None  # a recovery from incomplete logs could leave two
 
 
 def _describe(name: str) -> str:

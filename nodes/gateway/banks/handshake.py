@@ -103,7 +103,7 @@ class DivergenceCheck:
                 " `./start --recover` (in a deployment, its recovery job), and start the bank. The gateway then"
                 " readmits it automatically"
             )
-        recover_bank = f"run `cluster recover {bank} --reason WHY` (in a deployment, after its recovery job)"
+        recover_bank = f"run `cluster recover {bank}` (in a deployment, after its recovery job)"
         if evidence := check_bank(challenge, response):
             return (
                 f"{bank}'s database is stale or was replaced ({evidence}): put its current database back, or"

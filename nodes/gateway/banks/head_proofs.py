@@ -4,7 +4,7 @@ Every message to a bank carries a proof of a durable chain head that covers the 
 stores its newest proof together with the journal entries, and returns it in the handshake. A proof ends with an
 HMAC whose key no bank has, so a bank can repeat a real head but cannot invent one.
 
-A restore or a recovery gives up chain entries on purpose, and a bank could keep their proofs. Each proof therefore
+A recovery gives up chain entries on purpose, and a bank could keep their proofs. Each proof therefore
 names its *generation*, which consists of the timeline and the chain entry of the gateway's last recovery. Proofs
 of earlier generations are void.
 """
@@ -20,7 +20,7 @@ from nodes.storage.interface import GatewayStore
 class HeadProofs:
     """Issues and checks proofs with a key that is derived from the commit log's ``key``.
 
-    ``is_original`` means that the database was created empty, and was never restored or recovered. Such a database
+    ``is_original`` means that the database was created empty, and was never recovered. Such a database
     starts a timeline too, but may have replaced a lost database by accident, so it voids no proofs.
     """
 

@@ -4,7 +4,7 @@ Most decisions produce one event, and the approval of a payment request produces
 
 A cursor identifies the last event that was read by its payment ID and a digest of the user, the initiator and the
 time. It does not use the sequence number, which would reveal how many payments other users make, and which could
-silently point to a different event after a restore.
+silently point to a different event after a recovery.
 """
 
 import hashlib
@@ -168,7 +168,7 @@ async def _resolve_cursor(store: GatewayStore, cursor: str, user: str) -> tuple[
     if found := (await _find_positions(store, user, [cursor])).get(cursor):
         return found.decision.sequence, _positions(found.decision, user)[found.number + 1 :]
     problem = (
-        f"is not a cursor of {user}'s feed; if it used to be valid, the gateway has since been restored or"
+        f"is not a cursor of {user}'s feed; if it used to be valid, the gateway has since been"
         " recovered: read the feed from the beginning, and skip the event IDs that you have already processed"
     )
     raise invalid_fields(("after", problem))

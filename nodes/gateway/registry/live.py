@@ -79,7 +79,7 @@ class LiveRegistry:
             return ""
         return (
             "the gateway's database is empty, although it has served users before, and applying users.json would"
-            f" bring back disabled users and old passwords: {RECOVER_GATEWAY}, or restore a backup; to start again"
+            f" bring back disabled users and old passwords: {RECOVER_GATEWAY}; to start again"
             f" with an empty database, delete {marker} on the gateway's host"
         )
 

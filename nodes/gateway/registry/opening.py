@@ -2,7 +2,7 @@
 
 An account is *pending* until a decision on its opening transaction confirms that the account exists. The payment
 ID of that transaction is derived from the account and its opening balance. If the opening is submitted again after
-a crash or a restore, it therefore finds the recorded outcome. A decline is final, so the next attempt uses the
+a crash or a recovery, it therefore finds the recorded outcome. A decline is final, so the next attempt uses the
 next ID in the sequence. A bank opens an account only once, regardless of the ID.
 
 When a bank with pending accounts connects, it receives no other transactions until it has been asked to open those

@@ -1,4 +1,4 @@
-"""Prepares replacement databases and swaps them in atomically, for recovery, backup and restore.
+"""Prepares replacement databases and swaps them in atomically, for backup and recovery.
 
 No process may have the files open, except for a running node that writes its own database back.
 """

@@ -312,7 +312,7 @@ def test_the_hint_is_the_command_that_helps(fields, command):
 
 
 def test_a_node_that_exited_or_was_refused_because_of_its_database_needs_a_recovery():
-    recover, diverged = "cluster down && cluster recover --reason WHY", warned("database_diverged")
+    recover, diverged = "cluster down && cluster recover", warned("database_diverged")
     assert hint([node("gateway", state="FATAL"), node(state="FATAL", reason_code="recovery_needed")]) == recover
     assert hint([node("gateway", **diverged), node(is_ready=False)]) == recover
     assert hint([node("gateway"), node(**diverged)]) != recover
@@ -324,7 +324,7 @@ def test_a_deployment_is_not_told_to_run_a_recovery_that_would_refuse():
 
 
 def test_one_bank_is_recovered_without_stopping_the_others():
-    recover, refusing = "cluster recover SBI --reason WHY", node("gateway", **warned("database_diverged", "SBI"))
+    recover, refusing = "cluster recover SBI", node("gateway", **warned("database_diverged", "SBI"))
     exited = node("SBI", state="FATAL", reason_code="recovery_needed")
     assert hint([node("gateway"), node("HDFC"), exited]) == recover
     assert hint([refusing, node("HDFC"), node("SBI", is_ready=False)]) == recover

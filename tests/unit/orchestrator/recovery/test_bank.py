@@ -132,7 +132,7 @@ def test_every_balance_is_restored_and_the_gateway_accepts_the_bank_again(cluste
     lose(cluster)
     if is_old:
         put_back_old_copy(cluster)
-        assert "`cluster recover HDFC --reason WHY`" in handshake(cluster)
+        assert "`cluster recover HDFC`" in handshake(cluster)
     result = recover(cluster)
     assert read_accounts(cluster) == before
     assert (result.committed, result.declined, result.in_doubt) == ((4, 2, 0) if is_old else (5, 2, 0))
@@ -409,7 +409,7 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
         patched.setattr("orchestrator.recovery.roll_forward.record_ledger", die)
         with pytest.raises(KeyboardInterrupt):
             recover(cluster)
-    assert "`cluster recover HDFC --reason WHY`" in handshake(cluster)
+    assert "`cluster recover HDFC`" in handshake(cluster)
     recover(cluster)
     assert read_accounts(cluster) == before
     assert handshake(cluster) == ""
