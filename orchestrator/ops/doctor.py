@@ -522,7 +522,5 @@ def _check_databases(config: ClusterConfig) -> Iterator[CheckResult]:
     for message in preflight.check_removed_banks(config):
         yield _from_message("configuration", "fail", message)
     for node in preflight.nodes_with_lost_database(config):
-        advice = (
-            "put the newest copy of the file back, or rebuild the database with `cluster recover`"
-        )
+        advice = "put the newest copy of the file back, or rebuild the database with `cluster recover`"
         yield CheckResult("databases", "fail", f"{config.database(node)} is missing", advice)

@@ -104,7 +104,7 @@ class ApiKey(google.protobuf.message.Message):
     @property
     def last_used_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The time at which the key was last used. It is not set if no use is on record. After the gateway restarts, the
-        value can be up to 15 minutes too early. Restoring the gateway from a backup clears it.
+        value can be up to 15 minutes too early. A recovery of the gateway can clear it.
         """
 
     def __init__(

@@ -100,7 +100,7 @@ class ListEventsRequest(google.protobuf.message.Message):
     after: builtins.str
     """The position in the feed after which to start. Pass a cursor from an earlier response, the word `now` to skip
     all existing events, or an empty string to start at the beginning. The call fails with `INVALID_ARGUMENT` if
-    the cursor belongs to another user, or if its event was lost when the gateway was restored from a backup.
+    the cursor belongs to another user, or if its event was lost in a recovery of the gateway.
     """
     page_size: builtins.int
     """The maximum number of events to return. The default is 100, and values above 500 are treated as 500."""
@@ -170,7 +170,7 @@ class WatchEventsRequest(google.protobuf.message.Message):
     after: builtins.str
     """The position in the feed after which to start. Pass a cursor from an earlier response, the word `now` to skip
     all existing events, or an empty string to start at the beginning. The call fails with `INVALID_ARGUMENT` if
-    the cursor belongs to another user, or if its event was lost when the gateway was restored from a backup.
+    the cursor belongs to another user, or if its event was lost in a recovery of the gateway.
     """
     user: builtins.str
     """The user whose events to stream. A customer can leave it empty, and cannot specify another user. An auditor
@@ -221,7 +221,7 @@ class WatchUserEventsRequest(google.protobuf.message.Message):
     after: builtins.str
     """The position in the feed after which to start. Pass a cursor from an earlier response, the word `now` to skip
     all existing events, or an empty string to start at the beginning. The call fails with `INVALID_ARGUMENT` if
-    the cursor belongs to another user, or if its event was lost when the gateway was restored from a backup.
+    the cursor belongs to another user, or if its event was lost in a recovery of the gateway.
     """
     user: builtins.str
     """The user whose events to stream. Required."""

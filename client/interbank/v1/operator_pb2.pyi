@@ -1474,7 +1474,7 @@ class CreateSnapshotResponse(google.protobuf.message.Message):
     epoch: builtins.int
     """The gateway's epoch in which the snapshot was taken."""
     timeline: builtins.int
-    """The timeline of the gateway's history. A restore, or a recovery that may have lost records, starts a higher one."""
+    """The timeline of the gateway's history. A recovery that may have lost or discarded records starts a higher one."""
     @property
     def head(self) -> interbank.v1.bank_pb2.ChainHead:
         """The newest entry of the gateway's hash chain at the snapshot."""

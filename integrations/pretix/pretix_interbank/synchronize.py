@@ -287,7 +287,7 @@ def _read_feed(event: Event, payments: QuerySet) -> None:
         except ApiError as error:
             if not cursor or error.status != HTTPStatus.BAD_REQUEST:
                 raise
-            # The gateway was recovered, or the event now uses another merchant. Reading an event twice is harmless.
+            # The gateway was recovered, or the event uses another merchant. Reading an event twice is harmless.
             logger.warning("The feed of event %s is read again from its beginning: %s", event.slug, error)
             cursor = None
             continue

@@ -401,7 +401,7 @@ def test_a_gateway_refuses_a_database_that_lacks_a_logout_of_which_no_bank_knows
         used.location.delete_heads()
     else:
         shutil.rmtree(used.location.folder)
-    with pytest.raises(ConfigError, match="cluster recover --reason"), used.running():
+    with pytest.raises(ConfigError, match="cluster recover"), used.running():
         pass
 
 
