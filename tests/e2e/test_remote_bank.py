@@ -1,11 +1,15 @@
 """A remote bank. Its host is a folder that has only what `cluster export` wrote."""
 
 import asyncio
+import csv
 import json
 import shutil
+from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 
+from interbank import ClientError
 from nodes.audit.remote import download_ledger
 from nodes.gateway.banks.readmission import order_rebuild
 from nodes.storage import database_at
@@ -41,6 +45,32 @@ def serial(cluster, name):
 
 def is_ready(cluster):
     return cluster.nodes()["SBI"].is_ready
+
+
+def pay(cluster, payer, payee, amount):
+    with cluster.client(payer.partition("@")[0]) as client:
+        payment = client.pay(payer, payee, amount, "INR")
+    assert payment.outcome == "committed"
+    return payment.transaction_id
+
+
+def history(cluster):
+    with cluster.client("charlie") as client:
+        return {view.transaction_id for view in client.history()}
+
+
+def dropped(path):
+    rows = csv.DictReader(Path(path).read_text().splitlines())
+    return [(row["account"], row["amount"], row["transaction_id"]) for row in rows]
+
+
+def start_and_rebuild_sbi(cluster, host):
+    cluster.run("up", expect=None)
+    assert not is_ready(cluster)
+    host.stop()
+    host.recover()
+    host.start()
+    wait_until(lambda: is_ready(cluster), "SBI is readmitted")
 
 
 def test_up_starts_the_other_nodes_and_explains_what_the_banks_host_needs(cluster):
@@ -141,6 +171,58 @@ def test_backups_and_audits_work_before_and_after_a_rebuild_that_was_ordered(clu
     assert report["is_clean"]
     assert [found["actor"] for found in report["recoveries"] if found["reason"] == "host lost"] == ["eve"] * 3
     assert "ledger of SBI" not in cluster.run("backup").stderr
+
+
+@pytest.mark.timeout(300)
+def test_one_command_recovers_the_gateways_lost_host_from_a_shipped_log_and_the_bank(cluster, host, tmp_path):
+    keys, backup, new = str(tmp_path / "keys"), str(tmp_path / "backup"), tmp_path / "new"
+    wait_until(lambda: is_ready(cluster), "SBI is ready")
+    cluster.run("keys", "save", keys)
+    cluster.run("backup", backup)
+    shipped = pay(cluster, "charlie@SBI", "bob@HDFC", "1")
+    shutil.copytree(cluster.folder / "commit-log", new / "commit-log")
+    shipped_at = datetime.now(UTC)
+    lost = pay(cluster, "charlie@SBI", "bob@HDFC", "2")  # SBI's ledger does not record the payee.
+    rescued = pay(cluster, "bob@HDFC", "charlie@SBI", "3")
+    with cluster.client("charlie") as client:
+        cursor = client.events_page("now").cursor
+    cluster.run("down")
+    shutil.rmtree(cluster.folder)
+    cluster.folder = new
+
+    result = cluster.report("recover", "--backup", backup, "--keys", keys, "--accept-loss")
+    assert 0 < result["ends_at_us"] < shipped_at.timestamp() * 1e6
+    assert result["remote_rebuilds"] == ["SBI"]
+    assert dropped(result["dropped_file"]) == [("charlie@SBI", "-2.00", lost)]
+    start_and_rebuild_sbi(cluster, host)
+    assert history(cluster) & {shipped, lost, rescued} == {shipped, rescued}
+    for amount in "45":  # The new history grows beyond the cursor.
+        pay(cluster, "charlie@SBI", "bob@HDFC", amount)
+    with cluster.client("charlie") as client, pytest.raises(ClientError, match="cursor"):
+        client.events_page(cursor)
+    assert cluster.report("audit")["is_clean"]
+
+
+@pytest.mark.timeout(300)
+def test_a_step_back_in_time_can_be_undone_until_the_cluster_starts(cluster, host):
+    cluster.run("backup")
+    kept = pay(cluster, "charlie@SBI", "bob@HDFC", "6")
+    go_back = "recover", "--yes", "--to", datetime.now(UTC).isoformat()
+    later = pay(cluster, "charlie@SBI", "bob@HDFC", "7")
+    cluster.run("down")
+
+    first, undone, second = (cluster.report(*command) for command in (go_back, ("recover", "--yes"), go_back))
+    assert first["decisions"] == undone["decisions"] - 1 == second["decisions"]
+    assert (undone["dropped_file"], undone["remote_rebuilds"]) == (None, [])
+    assert dropped(second["dropped_file"]) == [("charlie@SBI", "-7.00", later), ("bob@HDFC", "7.00", later)]
+    start_and_rebuild_sbi(cluster, host)
+    newest = pay(cluster, "charlie@SBI", "bob@HDFC", "8")
+    assert history(cluster) & {kept, later, newest} == {kept, newest}
+    log = cluster.folder / "logs" / "transactions.json"
+    wait_until(lambda: newest in log.read_text(), "the payment is in transactions.json")
+    assert later not in log.read_text()
+    cluster.run("backup")
+    assert cluster.report("audit")["is_clean"]
 
 
 def test_a_file_audit_can_include_the_database_copied_from_the_other_host(cluster, host):
