@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from collections.abc import Collection
 from enum import StrEnum
 from pathlib import Path
 from random import Random
@@ -60,6 +61,16 @@ class Disasters:
             else:
                 self._flip_bit(node)
         return faults
+
+    def destroy_all_but(self, survivors: Collection[str]) -> dict[str, Fault]:
+        """Destroy the other nodes' databases, and forget the old copies, whose timeline is about to end."""
+        self._saved, lost = 0, [node for node in self._nodes if node not in survivors]
+        if survivors:
+            for node in lost:
+                lose_database(self._cluster, node)
+        else:
+            shutil.rmtree(self._cluster.folder.state)
+        return dict.fromkeys(lost, Fault.DESTROYED)
 
     def _copy_folder(self, node: str, copy: int) -> Path:
         return self._cluster.folder.root / "old-copies" / f"{node}-{copy}"

@@ -1,14 +1,14 @@
 """The load of ``make torture-recovery``, and what the gateway has acknowledged to it.
 
 Payments, approvals and charges leave a `Receipt`. Each kind of `Access` is granted and withdrawn in a stream, in
-which the newest grant always stays in force. So the same probe must accept some access and reject the rest.
+which the first and the newest grant stay in force. So the same probe must accept some access and reject the rest.
 """
 
+import time
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from random import Random
 from typing import ClassVar, NamedTuple
@@ -107,6 +107,7 @@ class Receipt(NamedTuple):
     user: str
     transaction_id: str
     result: tuple[str, str, int]
+    answered_at_us: int
     order: PaymentOrder | None = None
     """What to send in order to repeat a payment."""
 
@@ -192,7 +193,8 @@ class Load:
         self, what: str, user: str, answer: PaymentResult | PaymentView, order: PaymentOrder | None = None
     ) -> Receipt:
         kind = f"{what} {answer.outcome}" + (f": {answer.reason}" if answer.reason else "")
-        self.receipts.append(receipt := Receipt(kind, user, answer.transaction_id, _result_of(answer), order))
+        receipt = Receipt(kind, user, answer.transaction_id, _result_of(answer), time.time_ns() // 1000, order)
+        self.receipts.append(receipt)
         return receipt
 
 
@@ -206,6 +208,13 @@ def find_lost(clients: Clients, receipts: list[Receipt], since: datetime | None)
     for receipt in receipts:
         if (found := recorded.get((receipt.user, receipt.transaction_id))) != receipt.result:
             yield receipt, f"{receipt.transaction_id} ({receipt.kind}) is now {found or 'missing'}"
+
+
+def find_after(clients: Clients, receipts: list[Receipt], at_us: int) -> list[Receipt]:
+    """Return the receipts that their users' histories show as decided after ``at_us``. Raises `ClientError`."""
+    since = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=at_us + 1)
+    later = {view.transaction_id for user in clients.users.values() for view in user.history(decided_from=since)}
+    return [receipt for receipt in receipts if receipt.transaction_id in later]
 
 
 def find_decided_again(clients: Clients, receipts: list[Receipt]) -> Iterator[tuple[Receipt, str]]:
@@ -227,9 +236,9 @@ class Access(ABC):
     """
 
     withdrawals: ClassVar[str]
-    needs_session: ClassVar[bool] = False
-    """Whether `withdraw` uses a session that the constructor has opened."""
     name: str
+    changed_at_us = 0
+    """When the grant, or else the withdrawal, was acknowledged."""
 
     @abstractmethod
     def __init__(self, load: Load, clients: Clients) -> None: ...
@@ -245,17 +254,18 @@ class Access(ABC):
 
 class _ApiKey(Access):
     withdrawals = "API key revocations"
-    needs_session = True
 
     def __init__(self, load: Load, clients: Clients) -> None:
         guest = clients.guests[_ApiKey]
         guest.login(load.add_user(clients), load.password, renew=False)
         created = guest.create_api_key("torture", "read", password=load.password)
         self.name, self._id = f"the API key of {guest.session.user}", created.key.id
-        self._owner, self._key = guest.session, SessionState(created.secret).current
+        self._login, self._key = (guest.session.user, load.password), SessionState(created.secret).current
 
     def withdraw(self, clients: Clients) -> None:
-        clients.guests[_ApiKey].using(self._owner).revoke_api_key(self._id)
+        guest = clients.guests[_ApiKey]
+        guest.login(*self._login, renew=False)  # A recovery may have ended the first session.
+        guest.revoke_api_key(self._id)
 
     def is_in_force(self, clients: Clients) -> bool:
         return clients.guests[_ApiKey].accepts(self._key)
@@ -314,10 +324,9 @@ class _Password(Access):
 
 
 class Login(Access):
-    """A session. A recovery that is not exact ends all sessions."""
+    """A session. A recovery of the gateway ends all sessions."""
 
     withdrawals = "logouts"
-    needs_session = True
 
     def __init__(self, load: Load, clients: Clients) -> None:
         guest = clients.guests[Login]
@@ -358,20 +367,28 @@ class AccessStream:
 
     def __init__(self, kind: type[Access], load: Load) -> None:
         self.kind = kind
-        self.granted = deque[Access]()
+        self.granted: list[Access] = []
         self.withdrawn: list[Access] = []
         self._load = load
 
     def advance(self, clients: Clients) -> bool:
-        """Grant new access, and withdraw the oldest unless it is the only one. Return whether it was withdrawn."""
-        self.granted.append(self.kind(self._load, clients))
-        if len(self.granted) == 1:
+        """Grant new access, and withdraw the previous grant unless it is the first. Return whether it did."""
+        access = self.kind(self._load, clients)
+        access.changed_at_us = time.time_ns() // 1000
+        self.granted.append(access)
+        if len(self.granted) < 3:
             return False
-        self.withdraw_oldest(clients)
+        self.withdraw(clients, 1)
         return True
 
-    def withdraw_oldest(self, clients: Clients) -> None:
-        """Withdraw the oldest access that is in force."""
-        oldest = self.granted.popleft()
-        oldest.withdraw(clients)
-        self.withdrawn.append(oldest)
+    def forget_after(self, at_us: int) -> None:
+        """Forget the access whose last change was acknowledged after this time, and may therefore be lost."""
+        for accesses in (self.granted, self.withdrawn):
+            accesses[:] = [access for access in accesses if access.changed_at_us <= at_us]
+
+    def withdraw(self, clients: Clients, index: int) -> None:
+        """Withdraw one of the grants that are in force."""
+        access = self.granted.pop(index)
+        access.withdraw(clients)
+        access.changed_at_us = time.time_ns() // 1000
+        self.withdrawn.append(access)

@@ -3,11 +3,9 @@
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-import psutil
 import pytest
 
 from interbank import ClientError
-from orchestrator.config.lock import owner_pid
 from orchestrator.config.paths import ClusterFolder
 from tests.support.disks import Disk
 from tests.support.running_cluster import RunningCluster
@@ -36,15 +34,7 @@ def pay(client):
 
 
 def cut_power_and_lose_the_first_disk(cluster, disk):
-    supervisor = psutil.Process(owner_pid(ClusterFolder(cluster.folder).supervisor_lock))
-    processes = [supervisor, *supervisor.children(recursive=True)]
-    for step in (psutil.Process.suspend, psutil.Process.kill):  # No process may react to the death of another.
-        for process in processes:
-            with suppress(psutil.NoSuchProcess):
-                step(process)
-    disk.cut_power()
-    disk.unmount()
-    disk.mount()
+    disk.cut_power_of(ClusterFolder(cluster.folder))
     for name in ("state", "logs"):
         (cluster.folder / name).rename(cluster.folder.with_name(f"lost-{name}"))
 
@@ -71,7 +61,7 @@ def test_a_power_cut_under_load_loses_no_acknowledged_payment(cluster, disk):
         for payer in payers:
             payer.result()
     assert len(acknowledged) >= 100
-    cluster.run("recover", "--reason", "power cut", "--uncertain-access", "keep")
+    cluster.run("recover", "--yes")
     assert_committed(cluster, acknowledged)
 
 
@@ -85,5 +75,5 @@ def test_a_full_or_frozen_disk_stops_no_payment_and_the_log_is_durable_once_the_
             wait_until(lambda: not cluster.warnings(), "the log has caught up")
         acknowledged.append(pay(client))
         cut_power_and_lose_the_first_disk(cluster, disk)
-    assert cluster.report("recover", "--reason", "power cut")["gateway"]["unconfirmed_end"]
+    cluster.run("recover", "--yes")
     assert_committed(cluster, acknowledged)

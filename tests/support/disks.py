@@ -9,6 +9,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
+import psutil
+
+from orchestrator.config.lock import owner_pid
+from orchestrator.config.paths import ClusterFolder
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs, skip_for_lack_of
 
@@ -19,16 +23,16 @@ _EXT4_IOC_SHUTDOWN, _EXT4_GOING_FLAGS_NOLOGFLUSH = 0x8004587D, 2
 class Disk:
     """An ext4 file system that is mounted at ``path`` during a ``with`` block. It requires root."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, size_bytes: int = _IMAGE_BYTES) -> None:
         require_programs("mkfs.ext4", "mount", "fsfreeze")
         if not os.access("/dev/loop-control", os.W_OK):
             skip_for_lack_of("the permission to mount an image file")
-        self.path, self._image = path, path.with_suffix(".img")
+        self.path, self._image, self._size_bytes = path, path.with_suffix(".img"), size_bytes
 
     def __enter__(self) -> Self:
         self.path.mkdir()
         self._image.touch()
-        os.truncate(self._image, _IMAGE_BYTES)
+        os.truncate(self._image, self._size_bytes)
         subprocess.run(["mkfs.ext4", "-q", "-m0", self._image], check=True)
         self.mount()
         return self
@@ -56,6 +60,20 @@ class Disk:
         finally:
             os.close(descriptor)
 
+    def cut_power_of(self, cluster: ClusterFolder) -> None:
+        """End all processes of a running cluster at once, cut the power, and mount the disk again."""
+        pid = owner_pid(cluster.supervisor_lock)
+        assert pid, "the cluster is not running"
+        supervisor = psutil.Process(pid)
+        processes = [supervisor, *supervisor.children(recursive=True)]
+        for step in (psutil.Process.suspend, psutil.Process.kill):  # No process may react to the death of another.
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    step(process)
+        self.cut_power()
+        self.unmount()
+        self.mount()
+
     @contextmanager
     def frozen(self) -> Iterator[None]:
         """Make every write hang."""
@@ -71,7 +89,7 @@ class Disk:
         filler = self.path / "filler"
         with filler.open("ab", buffering=0) as file:
             with suppress(OSError):
-                os.posix_fallocate(file.fileno(), 0, _IMAGE_BYTES)
+                os.posix_fallocate(file.fileno(), 0, self._size_bytes)
             with suppress(OSError):
                 while file.write(bytes(1024)):
                     pass
