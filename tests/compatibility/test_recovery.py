@@ -41,9 +41,9 @@ def test_a_backup_restores_the_history_after_all_databases_were_lost(recording, 
         backup = unpack_recovery_files(recording, cluster)
         for database in tmp_path.glob("state/*.db"):
             database.unlink()
-        restored = cluster.report("restore", str(backup), "--yes", "--uncertain-access=keep")
+        restored = cluster.report("restore", str(backup), "--yes")
         saved = json.loads((backup / "backup.json").read_text())["content"]["contents"]
-        assert (restored["decisions"], restored["entries"]) == (saved["decisions"], saved["entries"])
+        assert restored["decisions"] == saved["decisions"] + restored["step_back"]["endings"]
         assert_has_recorded_history(cluster, recording, is_whole=False)
         warnings = [warning["code"] for warning in cluster.report("backup")["coded_warnings"]]
         assert "previous_backup_unusable" not in warnings
@@ -58,7 +58,6 @@ def test_a_commit_log_recovers_the_whole_history(recording, lost, tmp_path):
         unpack_recovery_files(recording, cluster)
         for database in tmp_path.glob(f"state/{lost}.db"):
             database.unlink()
-        command = "recover", "--reason=lost", "--uncertain-access=keep"
-        inferred = cluster.report(*command)["gateway"]
+        inferred = cluster.report("recover", "--yes")["gateway"]
         assert (inferred["committed"], inferred["declined"], inferred["unknown"]) == (0, 0, [])
         assert_has_recorded_history(cluster, recording)

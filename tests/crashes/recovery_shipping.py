@@ -68,7 +68,9 @@ class Shipment:
                 name = format_transaction_id(payment_id, initiator)
                 line = f"payment {format_payment_id(payment_id)} of {initiator}:"
                 if name not in aborted and any(listed.startswith(line) for listed in unknown):
-                    resolve_in_doubt(config, bank, name, commit=False, actor="torture", reason="its decision was lost")
+                    resolve_in_doubt(
+                        config, bank, name, commit=False, actor="torture", reason="its decision was lost"
+                    )
                     aborted.add(name)
 
     def is_after(self, receipt: Receipt, ends_at_us: int) -> bool:
@@ -97,5 +99,9 @@ class Shipment:
         known = {receipt.transaction_id for receipt in receipts}
         listed = {(row["bank"], row["transaction_id"]) for row in rows if row["transaction_id"] in known}
         dropped = {(bank, name) for bank, name in self._posted if name in lost}
-        yield from (f"{bank}'s posting of {name} was dropped, but is not listed" for bank, name in dropped - listed)
-        yield from (f"{bank}'s posting of {name} is listed, but was not dropped" for bank, name in listed - dropped)
+        yield from (
+            f"{bank}'s posting of {name} was dropped, but is not listed" for bank, name in dropped - listed
+        )
+        yield from (
+            f"{bank}'s posting of {name} is listed, but was not dropped" for bank, name in listed - dropped
+        )

@@ -35,11 +35,11 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
 
     with RunningCluster(tmp_path / "new") as restored:
         (restored.folder / "cluster.yaml").unlink()
-        output = restored.run("restore", "--yes", str(backup), "--keys", keys, "--uncertain-access", "keep").stderr
-        assert "Restored the databases, configuration and certificates from" in output
-        assert "`cluster user import --renew`" in output, "the remedy for the links that a restore expires"
-        assert f"{saved['decisions']:,} transactions, money OK 38,000.00 INR" in output
+        recover = "recover", "--backup", str(backup), "--keys", keys
+        output = restored.run(*recover, "--yes", expect=1).stderr
+        assert "--accept-loss" in output, "there is no commit log"
         assert "If you revoked a certificate" in output
+        assert restored.report(*recover, "--accept-loss")["decisions"] == saved["decisions"]
         restored.run("up")
         restored.run("shell", "-u", "dave", "-e", "help", password=NEW_PASSWORD)
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")

@@ -230,7 +230,7 @@ def test_an_activation_link_gives_a_customer_a_passkey_that_only_confirms(cluste
     expect(page.get_by_role("main")).to_contain_text("You paid")
 
 
-def test_a_restore_keeps_later_enrolments_and_removals_and_no_log_has_the_secret(cluster, open_page):
+def test_a_restore_keeps_later_removals_but_not_enrolments_and_no_log_has_the_secret(cluster, open_page):
     as_hdfc(cluster, "enrol", "leaver", "--subject", "c-1004")
     cluster.run("backup")
     as_hdfc(cluster, "remove", "leaver")
@@ -238,7 +238,9 @@ def test_a_restore_keeps_later_enrolments_and_removals_and_no_log_has_the_secret
     cluster.run("down")
     cluster.run("restore", "--yes", *map(str, cluster.folder.glob("backups/*")))
     cluster.run("up")
-    assert {"leaver": "removed", "joiner": "enrolled"}.items() <= as_hdfc(cluster, "ls").items()
+    customers = as_hdfc(cluster, "ls")
+    assert (customers["leaver"], customers.get("joiner")) == ("removed", None)
+    as_hdfc(cluster, "enrol", "joiner", "--subject", "c-1005")
     page = open_page(cluster, "", "/account")
     log_in(page, "Log in with HDFC", "c-1005")
     expect(page).to_have_url(f"{cluster.console_url}/account")

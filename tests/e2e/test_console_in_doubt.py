@@ -38,7 +38,7 @@ def cluster(tmp_path_factory):
         for file in cluster.folder.glob("state/gateway.db*"):
             file.unlink()
         shutil.rmtree(cluster.folder / "commit-log")  # A complete log would prove that there was no decision.
-        cluster.run("recover", "--reason", "the disk failed", "--by", "eve", "--uncertain-access=keep")
+        cluster.run("recover", "--reason", "the disk failed", "--by", "eve", "--accept-loss")
         cluster.run("up", expect=None)  # It fails if the start is so slow that the holds count as stuck.
 
         process = describe_process(config, replace(config.web_members[-1], is_local=False))

@@ -47,4 +47,4 @@ def test_payments_that_were_made_while_the_disk_hung_reach_the_log_when_it_retur
         (cluster.folder / "state" / "gateway.db").unlink()
         assert "hint: cluster down && cluster recover" in cluster.run("up", expect=None).stdout
         cluster.run("down")
-        assert cluster.report("recover", "--reason", "disk lost")["is_exact"]
+        assert cluster.report("recover", "--yes")["gateway"]["committed"] == 0, "the ledgers add nothing"

@@ -152,7 +152,7 @@ def test_a_wipe_returns_to_a_fresh_checkout_from_which_a_backup_runs_in_the_fore
     assert not any(map(is_alive, running))
     assert sorted(str(path.relative_to(cluster.folder)) for path in cluster.folder.rglob("*")) == CHECKOUT
 
-    cluster.run("restore", "--yes", str(tmp_path / "backup"), "--keys", keys, "--uncertain-access", "keep")
+    cluster.run("recover", "--backup", str(tmp_path / "backup"), "--keys", keys, "--accept-loss")
     assert (cluster.folder / "certs/ca/ca.crt").read_bytes() == ca
     assert (cluster.folder / "certs/README.md").read_bytes() == (ROOT / "certs/README.md").read_bytes()
     with cluster.begin("up", "--foreground", "-o", "json", stdout=subprocess.PIPE) as foreground:

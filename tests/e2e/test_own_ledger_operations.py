@@ -198,7 +198,7 @@ def test_after_a_recovery_the_ledger_receives_only_what_it_lacks_and_the_hold_is
     cluster.run("down")
     for path in [path for name in lost for path in cluster.folder.glob(f"state/{name}.db*")]:
         path.unlink()
-    assert "`cluster reconcile HDFC --correct" in cluster.run("recover", "--reason", "disk lost").stderr
+    assert "`cluster reconcile HDFC --correct" in cluster.run("recover", "--yes").stderr
     assert "hint: cluster reconcile HDFC" in cluster.run("up", expect=16).stdout
     assert_stopped(cluster)
     assert correct(cluster)["corrected_minor"] == {"@suspense": -1_600, "alice": 700, "bob": 900}

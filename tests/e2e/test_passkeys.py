@@ -281,7 +281,6 @@ def test_a_removed_passkey_stays_removed_after_a_restore_and_a_recovery(cluster,
     expect(page.get_by_text("The passkey was removed")).to_be_visible()
 
     def assert_removed(memo):
-        cluster.run("up")
         thief = open_page(cluster, "", "/login")
         Device(thief, lost)
         button(thief, "Log in with a passkey").click()
@@ -293,11 +292,14 @@ def test_a_removed_passkey_stays_removed_after_a_restore_and_a_recovery(cluster,
 
     cluster.run("down")
     cluster.run("restore", "--yes", str(tmp_path / "backup"))
+    cluster.run("up")
+    cluster.run("user", "enable", "alice", "--reason", "checked after the restore")
     assert_removed("restored")
     cluster.run("down")
     for path in (cluster.folder / "state").glob("gateway.db*"):
         path.unlink()
-    cluster.run("recover", "--reason", "lost its disk")
+    cluster.run("recover", "--yes")
+    cluster.run("up")
     assert_removed("recovered")
     cluster.run("audit")
 

@@ -84,7 +84,7 @@ def test_every_command_works_with_replicas(tmp_path):
 
     with RunningCluster(tmp_path / "new") as restored:
         (restored.folder / "cluster.yaml").unlink()
-        restored.run("restore", "--yes", backup, "--keys", keys, "--uncertain-access", "keep")
+        restored.run("recover", "--backup", backup, "--keys", keys, "--accept-loss")
         assert not list(restored.folder.glob("state/*.db"))
         restored.run("up")
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")

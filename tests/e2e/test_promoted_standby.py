@@ -59,9 +59,8 @@ def test_the_seven_payments_that_a_promoted_standby_lacks_all_return(tmp_path, r
         assert cluster.run("up", expect=None).returncode
         cluster.run("down")
 
-        result = cluster.report("recover", "--reason", "the standby was behind")
+        result = cluster.report("recover", "--yes")
         assert {result["databases"][node]["state"] for node in NODES} == {"stale"}
-        assert result["is_exact"]
         assert [bank["committed"] for bank in result["banks"].values()] == [7, 7]
         cluster.run("up")
         assert observe(cluster) == before

@@ -35,9 +35,9 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
     shutil.rmtree(cluster.folder / "commit-log")
     recover = ["recover", "--reason", "the copy of last night", "--by", "eve"]
     preview = cluster.run(*recover, "--dry-run").stderr
-    assert "2 committed and 1 declined transactions come from the banks' ledgers" in preview
-    assert "There is no commit log" in cluster.run(*recover, expect=1).stderr
-    result = run_json(cluster, *recover, "--uncertain-access", "keep")["gateway"]
+    assert "The ledger of HDFC adds 2 transactions" in preview
+    assert "There is no commit log" in cluster.run(*recover, "--yes", expect=1).stderr
+    result = run_json(cluster, *recover, "--accept-loss")["gateway"]
     assert (result["committed"], result["declined"], len(result["unknown"])) == (2, 1, 2)
     cluster.run("up", expect=None)  # It fails if the start is so slow that the holds count as stuck.
 
@@ -81,7 +81,7 @@ def test_a_gateway_that_is_recovered_from_an_old_copy_keeps_its_declines_windows
     config.write_text(uncapped)
     shutil.copy(f"{backup}/state/gateway.db", cluster.folder / "state")
 
-    assert cluster.report("recover", "--reason", "disk lost")["is_exact"]
+    assert cluster.report("recover", "--yes")["recovered"] == ["gateway"]
     cluster.run("up")
     assert "0 paid now, 0 already paid, 1 declined" in pay_file("december", 900, expect=3)
     pay_file("december", 901, expect=1)

@@ -60,10 +60,10 @@ def test_a_bank_leaves_for_good(tmp_path):
         cluster.run("down")
         shutil.rmtree(tmp_path / "state")
         config.write_text((before / "cluster.yaml").read_text())
-        refused = cluster.run("recover", "--backup", str(before), "--reason", "disk lost", expect=1)
+        refused = cluster.run("recover", "--backup", str(before), "--yes", expect=1)
         assert "retired_banks: [SBI]" in refused.stderr
         config.write_text(current)
-        cluster.run("recover", "--backup", str(before), "--reason", "disk lost")
+        cluster.run("recover", "--backup", str(before), "--yes")
         cluster.run("up")
         assert_works_without_sbi(cluster)
 

@@ -9,7 +9,7 @@ from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
-RECOVER = "recover", "--reason", "the machine was lost", "--uncertain-access", "keep"
+RECOVER = "recover", "--yes"
 
 
 def lose_machine(cluster):

@@ -98,10 +98,11 @@ def test_a_secured_account_stays_so_after_a_restore_and_a_recovery(cluster, open
     cluster.run("down")
     cluster.run("restore", "--yes", str(tmp_path / "backup"))
     cluster.run("up")
+    cluster.run("user", "enable", "alice", "--reason", "checked after the restore")
     assert_secured()
     cluster.run("down")
     for path in (cluster.folder / "state").glob("gateway.db*"):
         path.unlink()
-    cluster.run("recover", "--reason", "lost its disk")
+    cluster.run("recover", "--yes")
     cluster.run("up")
     assert_secured()

@@ -2,7 +2,7 @@
 
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,8 +11,6 @@ from typing import Any
 import yaml
 
 from interbank import Client
-from nodes.security.hmac_keys import load_hmac_key
-from nodes.storage.commit_log import HeadFile, read_heads
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.ops.admin_client import connect_gateway
 from orchestrator.ops.customers import CustomerClient, load_bank_tls
@@ -81,16 +79,6 @@ class HistoryCluster(RunningCluster):
         self._copy_postgres(f"history_{name}", "history")
         self.ledger.balances, self.ledger.answered, self.ledger.applied = deepcopy(ledger)
         self.receiver.file.unlink(missing_ok=True)
-        self._rewrite_head_files()
-
-    def _rewrite_head_files(self) -> None:
-        """Write the head files as the gateway did, because a copied head file does not confirm the log's end."""
-        config = load_config(self.folder / "cluster.yaml")
-        key, [location] = load_hmac_key(config.folder.commit_log_key), config.commit_logs()
-        for path, head in read_heads(location, key).items():
-            with closing(HeadFile(path, key)) as file:
-                file.open()
-                file.write(head.position, sync=False)
 
     def _copy_postgres(self, source: str, target: str) -> None:
         if self._postgres:

@@ -1,6 +1,6 @@
 """What an operation is known to change in the observations of the history. Nothing else may change.
 
-A restart, a failover, an audit, a backup, a migration and a recovery of the gateway from its log change nothing.
+A restart, a failover, an audit, a backup and a move to PostgreSQL change nothing.
 A listed difference that no longer occurs is a failure too: delete its entry together with its cause.
 """
 
@@ -33,16 +33,13 @@ def another(old: Any, new: Any) -> bool:
     return all(value not in (ABSENT, None, "", "0") for value in (old, new))
 
 
-_SESSIONS_END = [
-    # This is intended, because a backup contains no sessions.
-    Difference("credentials/live-session", "Unauthenticated"),
-    Difference("sessions", []),
-    Difference("users/{alice,bob}/sessions", 1),  # Only the observer's new session is left.
-]
-_KEY_SEEMS_UNUSED = Difference("api_keys/live-key/last_used_at", becomes=False)
-
 KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
-    "use of a backup": [*_SESSIONS_END, _KEY_SEEMS_UNUSED],
+    "recovery of the gateway": [
+        Difference("credentials/live-session", "Unauthenticated"),
+        Difference("sessions", []),
+        Difference("users/{alice,bob}/sessions", 1),  # Only the observer's new session is left.
+    ],
+    "use of a backup": [Difference("api_keys/live-key/last_used_at", becomes=False)],
     "restore of an older backup": [
         # The later endings are recorded again, and the banks are told of the revocation again.
         Difference("transactions/{cancellation:late-request,revocation:alice@ICICI*}/epoch", another),

@@ -19,7 +19,7 @@ from orchestrator.config.ports import reserve_port
 from tests.history.cluster import BANKS, STORES, Clients, create_cluster
 from tests.history.differences import KNOWN_DIFFERENCES, find_surprises
 from tests.history.observations import observe, to_plain
-from tests.history.steps import BY_EVE, HISTORY, PROBES, run_probes, write_history
+from tests.history.steps import BY_EVE, HISTORY, PROBES, SECOND_PASSWORD, run_probes, write_history
 from tests.support.own_ledger import assert_reconciles
 from tests.support.timing import wait_until
 
@@ -155,19 +155,28 @@ def test_the_history_survives_a_restart_an_audit_and_a_backup(cluster):
     assert_unchanged(cluster)
 
 
+def restore_and_compare(cluster, confirmation):
+    """Go back to the last backup, and deal with the locked users as the command advises."""
+    restored = cluster.report("restore", cluster.results["backup"], confirmation)
+    assert restored["step_back"]["locked"].keys() == {"alice", "dave", "heidi", "judy"}
+    start_and_resume_own_ledger(cluster)
+    cluster.run("user", "passwd", "dave", *BY_EVE, stdin=SECOND_PASSWORD)
+    for user in ("alice", "dave"):
+        cluster.run("user", "enable", user, *BY_EVE)
+    assert_unchanged(cluster, "recovery of the gateway", "use of a backup", "restore of an older backup")
+
+
 @on_both_stores
 def test_the_history_survives_a_restore_that_must_withdraw_access_again(cluster):
-    cluster.run("restore", cluster.results["backup"], "--yes")
-    start_and_resume_own_ledger(cluster)
-    assert_unchanged(cluster, "use of a backup", "restore of an older backup")
+    restore_and_compare(cluster, "--yes")
 
 
 def lose_and_recover(cluster, nodes, *options):
     """Return the copies from which the nodes' databases were rolled forward."""
     for node in nodes:
         cluster.lose_database(node)
-    recovery = cluster.report("recover", *BY_EVE, *options)
-    assert (set(recovery["recovered"]), recovery["is_exact"]) == (set(nodes), True)
+    recovery = cluster.report("recover", "--yes", *BY_EVE, *options)
+    assert set(recovery["recovered"]) == set(nodes)
     return {recovery["databases"][node]["source"] for node in nodes}
 
 
@@ -176,14 +185,14 @@ def test_the_history_survives_the_loss_of_all_databases_with_a_backup_and_the_co
     backup = cluster.results["early-backup"]
     assert lose_and_recover(cluster, ["gateway", *BANKS], "--backup", backup) == {backup}
     start_and_resume_own_ledger(cluster)
-    assert_unchanged(cluster, "use of a backup", "recovery of a bank")
+    assert_unchanged(cluster, "recovery of the gateway", "use of a backup", "recovery of a bank")
 
 
 @on_both_stores
 def test_the_history_survives_the_loss_of_all_databases_with_only_the_commit_log(cluster):
     assert lose_and_recover(cluster, ["gateway", *BANKS]) == {"empty"}
     start_and_resume_own_ledger(cluster)
-    report = assert_unchanged(cluster, "recovery of a bank")
+    report = assert_unchanged(cluster, "recovery of the gateway", "recovery of a bank")
     assert re.search("HDFC's ledger was rebuilt from the gateway's decisions by eve, .*: case 12", report)
 
 
@@ -203,7 +212,7 @@ def test_the_history_survives_the_recovery_of_the_gateway(cluster):
     lose_and_recover(cluster, ["gateway"])
     cluster.run("audit", "--files")
     start(cluster)
-    assert_unchanged(cluster)
+    assert_unchanged(cluster, "recovery of the gateway")
 
 
 @pytest.mark.ci
@@ -239,11 +248,12 @@ def test_the_history_survives_a_move_to_a_new_machine(cluster, tmp_path):
     shutil.move(cluster.folder / "commit-log", tmp_path)
     shutil.rmtree(cluster.folder)
     init_folder(cluster.folder)
-    assert "--uncertain-access" in cluster.run("restore", backup, "--keys", keys, "--yes", expect=1).stderr
+    recover = "recover", "--backup", backup, "--keys", keys, "--yes"
+    assert "--accept-loss" in cluster.run(*recover, expect=1).stderr
     shutil.move(tmp_path / "commit-log", cluster.folder)
-    cluster.run("restore", backup, "--keys", keys, "--yes")
+    cluster.run(*recover)
     start_and_resume_own_ledger(cluster)
-    assert_unchanged(cluster, "use of a backup")
+    assert_unchanged(cluster, "recovery of the gateway", "use of a backup")
 
 
 @pytest.mark.parametrize("lost", ["the commit log", "the database"])
@@ -252,6 +262,4 @@ def test_a_restore_keeps_access_withdrawn_with_either_the_database_or_the_commit
         cluster.lose_database("gateway")
     else:
         shutil.rmtree(cluster.folder / "commit-log")
-    cluster.run("restore", cluster.results["backup"], "--yes")
-    start_and_resume_own_ledger(cluster)
-    assert_unchanged(cluster, "use of a backup", "restore of an older backup")
+    restore_and_compare(cluster, "--yes" if lost == "the database" else "--accept-loss")

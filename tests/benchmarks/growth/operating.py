@@ -44,7 +44,7 @@ BACKUP_DISK = "Backup"
 """What takes disk space. The figure of each has the title that `disk_title` returns."""
 
 _MEMORY_TARGET_MB, _INCREMENT_TARGET, _BASELINE_TARGET = 400, 0.1, 1
-_RECOVER = "recover", "--reason", "benchmark"
+_RECOVER = "recover", "--yes"
 _AUDITED_PAYMENTS = 2000
 
 
@@ -197,8 +197,7 @@ def _lose_all_databases(shop: Shop) -> None:
 
 def measure_recovery_from_log(history: History, _: Settings) -> Iterator[Figure]:
     """Rebuild all databases without a backup."""
-    # Until a gateway has run on the copied commit log, nothing confirms that the log is complete.
-    with history.serving() as shop:
+    with history.copy() as shop:
         _lose_all_databases(shop)
         yield from cost_figures(RECOVER_FROM_LOG, history, run_command(shop, *_RECOVER))
         _require_history(shop, history.balance_minor)
