@@ -38,7 +38,7 @@ from nodes.gateway.batch import begin_epoch
 from nodes.gateway.services.retirement import find_obligations
 from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import UNCHAINED, with_serial
+from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import DISPLAY_NAME, RegistryWrites
@@ -231,13 +231,15 @@ def _withdraw(then: User, now: User, now_us: int) -> User:
         api_keys=tuple(key for key in then.api_keys if key in now.api_keys),
         passkeys=tuple(passkey for passkey in then.passkeys if passkey in now.passkeys),
         secured_at_us=now.secured_at_us,
+        # Only the bank that has enrolled a user decides who logs in under that name.
+        identity=now.identity if then.enrolled_by or then.identity == now.identity else None,
         is_unenrolled=now.is_unenrolled,
         declared=now.declared,  # Otherwise, applying the current users.json could undo the lock.
     )
 
 
 async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: int) -> None:
-    async for change in latest.tables.snapshot([t for t in _USER_TABLES if t in UNCHAINED]):
+    async for change in latest.tables.snapshot(_USER_TABLES):
         users = await store.registry.load_users({row.user for row in change.rows})
         rows = [row for row in change.rows if row.user in users or not row.user]  # such as the end of an import
         if change.table == "password":

@@ -12,7 +12,16 @@ from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.models import Reason
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.records import RegisteredFile
-from nodes.core.registry import RegistryChange, StoredPassword, digest_password, lock, new_user, secure, stamp
+from nodes.core.registry import (
+    ProviderIdentity,
+    RegistryChange,
+    StoredPassword,
+    digest_password,
+    lock,
+    new_user,
+    secure,
+    stamp,
+)
 from nodes.core.roles import Scope
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
@@ -138,6 +147,18 @@ def test_a_user_whose_access_was_withdrawn_later_is_locked_without_it(site, with
     has_key = any(alice.status_of(key, 1) is KeyStatus.ACTIVE for key in alice.api_keys)
     assert ("alice" in passwords, has_key) == still_valid
     assert (passwords["bob"].password_hash, "mallory" in passwords) == ("chosen after the backup", False)
+
+
+def test_the_former_subject_of_a_relinked_customer_does_not_return(site):
+    old, new = (ProviderIdentity("HDFC", "https://id.example", subject) for subject in ("thief", "owner"))
+    with site.running() as nodes:
+        store_user(nodes, replace(new_user(declare("ravi"), "", "eve"), identity=old))
+    with later(site) as nodes:
+        store_user(nodes, replace(load_user(nodes, "ravi"), identity=new))
+    site.recover(to_us=MOMENT_US)
+    with site.running() as nodes:
+        found = complete(nodes.gateway.store.registry.find_subjects("HDFC", ["thief", "owner"]))
+    assert [user.identity for user in found] == [new]
 
 
 def test_later_revocations_and_the_second_approver_stay_but_a_later_payment_file_is_forgotten(site):
