@@ -142,6 +142,8 @@ class Mutator:
             )
         if field.cpp_type == FieldDescriptor.CPPTYPE_STRING:
             return rng.choice(_TEXTS)
+        if field.cpp_type == field.CPPTYPE_DOUBLE:
+            return float(self._rng.choice(["0", "-1", "1e308", "inf", "nan"]))
         low, high = _BOUNDS[field.cpp_type]
         number = rng.choice(_NUMBERS) if rng.random() < 0.8 else rng.randint(low, high)
         return min(high, max(low, number))
