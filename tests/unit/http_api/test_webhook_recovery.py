@@ -21,7 +21,6 @@ from nodes.storage.copy import clone_node
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import WEBHOOK_ENDPOINT, save_endpoints
 from nodes.storage.sqlite.database import configure
-from nodes.storage.sqlite.schema import write_application_id
 from nodes.storage.webhooks import WebhookStore, has_old_endpoints, import_old_endpoints
 from tests.support.gateway.administered import Administered
 from tests.support.gateway.webhooks import WebhookGateway
@@ -170,7 +169,7 @@ async def old_api(site, tmp_path):
             configure(database)
             database.execute((Path(sqlite.__file__).parent / "migrations/api/0004_baseline.sql").read_text())
             database.execute("PRAGMA user_version = 4; UPDATE registration SET total = 9")
-            write_application_id(database, "api")
+            database.pragma("application_id", int.from_bytes(b"iBap"))
             for each in endpoint_ids:
                 database.execute(f"INSERT INTO endpoint VALUES (?{', ?' * 11})", (each, *astuple(endpoint)[1:12]))
                 delivery = new_delivery(each, event_to_json(event))
