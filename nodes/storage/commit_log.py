@@ -348,7 +348,7 @@ def find_timeline(folder: Path, key: bytes | None) -> int:
     return 0
 
 
-def read_starts(folder: Path, timeline: int, key: bytes) -> Iterator[tuple[Path, LogPosition]]:
+def read_starts(folder: Path, timeline: int, key: bytes | None) -> Iterator[tuple[Path, LogPosition]]:
     """Yield each authentic segment of a timeline with the position before it, oldest first. Raises OSError."""
     for file in _list_segments(folder, timeline):
         if isinstance(start := _read_start(file, key), LogPosition):

@@ -17,6 +17,8 @@ def recovery_arguments(
     if node in config.banks:
         return [*arguments, "--recover"]
     module = arguments.index("-m") + 1
-    job = ["orchestrator.cli.recovery_job", node, "--backup", str(backups), "--backup-key", str(backup_key)]
-    job += ["--banks", ",".join(config.banks), "--replicas", str(len(config.members_of(GATEWAY)))]
+    job = ["orchestrator.cli.recovery_job", "--scheduled-backups", str(backups), "--backup-key", str(backup_key)]
+    job += ["--replicas", str(len(config.members_of(GATEWAY)))]
+    for bank in config.banks:
+        job += ["--bank-address", bank, ",".join(member.config.address for member in config.members_of(bank))]
     return [*arguments[:module], *job, *arguments[module + 1 :]]

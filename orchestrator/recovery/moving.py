@@ -36,14 +36,19 @@ def find_former_files(folder: ClusterFolder, locations: Mapping[str, Location]) 
 
 def retire_file(folder: ClusterFolder, node: str, location: Location) -> Path:
     """Set a node's SQLite file aside once ``location`` contains its data, and return the file's new path."""
-    file = folder.database(node)
+    kept = set_aside(folder.database(node))
+    # The marker comes last, or the repetition of a killed command would refuse the file as a stray copy.
+    mark_database(folder, node, location)
+    return kept
+
+
+def set_aside(file: Path) -> Path:
+    """Rename a SQLite file and its companions as a replaced database, and return the file's new path."""
     kept = file.with_name(f"{file.name}.before-recovery-{time.time_ns()}")
     for suffix in ("", "-wal", "-shm", ".damaged"):
         if (part := Path(f"{file}{suffix}")).exists():
             part.rename(f"{kept}{suffix}")
     fsync_directory(file.parent)
-    # The marker comes last, or the repetition of a killed command would refuse the file as a stray copy.
-    mark_database(folder, node, location)
     return kept
 
 

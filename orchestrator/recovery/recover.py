@@ -51,6 +51,39 @@ class RecoveryOptions(Struct, frozen=True, kw_only=True):
     announce: Callable[[str], None] = lambda _: None
     confirm: Callable[[RecoveryResult], None] = lambda _: None
 
+    def find_backups(
+        self, default: Path, key: bytes | None, cluster_id: str, *, is_required: bool = False
+    ) -> list[Backup]:
+        """Return the usable backups, newest first. Raises `CommandError` if a chosen or required one is absent."""
+        path = self.backup or default
+        backups, errors = find_backups(path, key, cluster_id, unauthenticated=self.is_unauthenticated)
+        backups = [backup for backup in backups if GATEWAY in backup.manifest.heads]
+        if not backups and (self.backup or is_required):
+            if errors:
+                raise errors[-1]
+            raise CommandError(
+                f"there is no backup with a {MANIFEST} in {path}: pass another directory with --backup. To start"
+                " from plain copies of the databases, put them into state/ instead"
+            )
+        for error in errors:  # Nobody should be advised to give up authentication while a usable backup exists.
+            self.announce(f"skipping a backup: {error.cause if backups else error}")
+        return backups
+
+    def order(self, heads: Heads, backups: Sequence[Backup], *, reports: Path) -> RecoveryOrder:
+        """Return the order for these options, to which the caller adds what it knows about the cluster."""
+        return RecoveryOrder(
+            actor=self.actor,
+            reason=self.reason,
+            heads=heads,
+            reports=reports,
+            backups=backups,
+            needs_backup=self.backup is not None,
+            to_us=self.to_us,
+            dry_run=self.dry_run,
+            announce=self.announce,
+            confirm=self.confirm,
+        )
+
 
 @contextmanager
 def stopped(folder: ClusterFolder, advice: str = "run `cluster down` first") -> Iterator[None]:
@@ -129,47 +162,24 @@ def _prepare(
 ) -> tuple[Filled, RecoveryOrder]:
     """Find the keys, backups and logs. Write any missing configuration to ``folder``, or else to ``into``."""
     keys = find_keys(folder, options.keys)
-    backups = _find_backups(folder, keys, options)
+    backups = options.find_backups(
+        folder.root / "backups", keys.backup, folder.read_cluster_id(), is_required=not folder.config.exists()
+    )
     filled = _fill(folder, backups, keys, options, into)
     config = filled.config
     own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}
     heads = Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated)
     declared = _read_declared(config)
-    return filled, RecoveryOrder(
-        actor=options.actor,
-        reason=options.reason,
-        heads=heads,
-        reports=folder.logs,
-        to_us=options.to_us,
+    return filled, replace(
+        options.order(heads, backups, reports=folder.logs),
         losses=find_lost_revocations(config.folder, keys, heads),
-        confirm=options.confirm,
         declared=declared,
         users_edited_at_us=_edited_at_us(config.users) if declared else 0,
         is_users_file_old=filled.is_users_file_old,
         time_zone=ZoneInfo(config.time_zone),
-        dry_run=options.dry_run,
-        backups=backups,
-        needs_backup=options.backup is not None,
         own_ledgers=own_ledgers,
-        announce=options.announce,
         check_settings=partial(_require_current_settings, config, is_from_backup=filled.is_users_file_old),
     )
-
-
-def _find_backups(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> list[Backup]:
-    path, cluster_id = options.backup or folder.root / "backups", folder.read_cluster_id()
-    backups, errors = find_backups(path, keys.backup, cluster_id, unauthenticated=options.is_unauthenticated)
-    backups = [backup for backup in backups if GATEWAY in backup.manifest.heads]
-    if not backups and (options.backup or not folder.config.exists()):
-        if errors:
-            raise errors[-1]
-        raise CommandError(
-            f"there is no backup with a {MANIFEST} in {path}: pass another directory with --backup. To start from"
-            " plain copies of the databases, put them into state/ instead"
-        )
-    for error in errors:  # Nobody should be advised to give up authentication while a usable backup exists.
-        options.announce(f"skipping a backup: {error.cause if backups else error}")
-    return backups
 
 
 def _fill(

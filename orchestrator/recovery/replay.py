@@ -3,6 +3,9 @@
 A log is read from the position of a copy of the database, and is trusted up to the first record that is missing or
 not authentic. Older records do not matter. An old copy of a log is just as authentic as the original, so this
 module can find evidence that records are missing, but cannot rule that out.
+
+A gateway that is restarted on empty volumes begins a *blank* timeline, which has no chain entry. Although that
+timeline is the newest, its log and its head files say nothing about the history, and are ignored.
 """
 
 import time
@@ -25,6 +28,7 @@ from nodes.storage.commit_log import (
     NO_SERIAL,
     Commit,
     Fault,
+    Head,
     LogDamaged,
     advance,
     find_timeline,
@@ -32,6 +36,7 @@ from nodes.storage.commit_log import (
     list_timelines,
     read_heads,
     read_log,
+    read_starts,
 )
 from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges
@@ -68,19 +73,24 @@ class Heads:
         replicas: int = 1,
     ) -> None:
         self.locations, self.key, self.admits_unauthenticated = locations, key or b"", unauthenticated
-        self.are_authenticated = not unauthenticated or any(
-            read_heads(location, self.key) or _find_timeline(location.folder, self.key) for location in locations
+        found = _read_all_heads(locations, self.key)
+        self.are_authenticated = (
+            not unauthenticated
+            or any(head.position.head.number for head in found.values())
+            or any(_find_used_timeline(location.folder, self.key) for location in locations)
         )
-        self._heads = {
-            path: head
-            for location in locations
-            for path, head in read_heads(location, self.key if self.are_authenticated else None).items()
-        }
-        self.are_in_place = len(locations) >= replicas and all(
-            location.head_files[1] in self._heads for location in locations
+        logged = [_find_timeline(location.folder, self.key) for location in locations]
+        self.last_begun = max([0, *logged, *(head.position.timeline for head in found.values())])
+        """The newest authentic timeline, even if it is blank. The gateway refuses a database on an older one."""
+        found = found if self.are_authenticated else _read_all_heads(locations, None)
+        self._heads = {path: head for path, head in found.items() if head.position.head.number}
+        self.timeline = max((head.position.timeline for head in self._heads.values()), default=0)
+        self.are_in_place = (
+            len(locations) >= replicas
+            and self.timeline >= self.last_begun
+            and all(location.head_files[1] in self._heads for location in locations)
         )
         """Whether every replica's second head file has survived. Those files are not shipped with a log."""
-        self.timeline = max((head.position.timeline for head in self._heads.values()), default=0)
         self.epoch = max((head.position.epoch for head in self._heads.values()), default=0)
         self.trust_version = max((head.trust_version for head in self._heads.values()), default=0)
 
@@ -119,13 +129,17 @@ class Heads:
         return any(not position.is_after(head.position) for head in self._heads.values())
 
 
+def _read_all_heads(locations: Sequence[LogLocation], key: bytes | None) -> dict[Path, Head]:
+    return {path: head for location in locations for path, head in read_heads(location, key).items()}
+
+
 def next_timeline(heads: Heads, *positions: LogPosition) -> int:
     """Return the number for a new timeline.
 
     The number is based on the current time, so that it is also higher than the timelines on other hosts.
     """
-    logged = (_find_timeline(location.folder, heads.key) for location in heads.locations)
-    return 1 + max(time.time_ns() // 1000, heads.timeline, *logged, *(position.timeline for position in positions))
+    known = heads.timeline, heads.last_begun, *(position.timeline for position in positions)
+    return 1 + max(time.time_ns() // 1000, *known)
 
 
 # -- the logs -------------------------------------------------------------------
@@ -198,6 +212,27 @@ def _find_timeline(folder: Path, key: bytes | None) -> int:
     return 0
 
 
+def _find_used_timeline(folder: Path, key: bytes | None) -> int:
+    """Return the newest authentic timeline that is not blank, or else 0."""
+    with suppress(OSError):
+        for timeline in reversed(list_timelines(folder)):
+            if any(read_starts(folder, timeline, key)) and not _is_blank(folder, timeline, key):
+                return timeline
+    return 0
+
+
+def _is_blank(folder: Path, timeline: int, key: bytes | None) -> bool:
+    """Only a complete snapshot tells a blank timeline from one that the gateway has just begun to write."""
+    end = LogPosition(timeline, NO_SERIAL)
+    for item in read_log(folder, timeline, key):
+        if isinstance(item, LogDamaged):
+            return False
+        end = item if isinstance(item, LogPosition) else advance(end, item)
+        if end.head.number:
+            return False
+    return end.serial != NO_SERIAL
+
+
 def _examine_newest(
     heads: Heads, folders: Iterable[Path], key: bytes | None, copy: LogPosition
 ) -> list[TrustedLog]:
@@ -205,7 +240,8 @@ def _examine_newest(
     for folder in folders:
         with suppress(OSError):  # One replica's failed disk must not keep the other logs from being used.
             # If no timeline is authentic, reading any of them reveals the reason.
-            if timeline := find_timeline(folder, key) or max(list_timelines(folder), default=0):
+            others = (each for each in reversed(list_timelines(folder)) if not _is_blank(folder, each, key))
+            if timeline := _find_used_timeline(folder, key) or next(others, 0):
                 logs.append(_examine(heads, folder, timeline, key, copy))
     return logs
 

@@ -133,6 +133,8 @@ async def survey_gateway(
         if backup.manifest.predates(position.timeline) and not any([*evidence, *at_banks]):
             raise abandoned(backup)
         evidence.append(f"the backup {backup.path} contains later commits")
+    if heads.last_begun > position.timeline:
+        evidence.append("a gateway has since started on another database")
     detail = next(filter(None, [*evidence, *at_banks]), "")
     return Step(State.STALE if detail else State.CURRENT, detail)
 

@@ -24,6 +24,8 @@ OLD, NEW = "2.0", "new"
 OLD_COMMIT = "c767c733"
 
 HERE = Path(__file__).resolve().parent
+NOW = "date -u +%FT%T.%6NZ"
+"""A command that prints the time for `--to`."""
 ROOT = HERE.parents[1]
 CACHE = Path("/var/tmp/interbank-deployments")
 RIGS = Path("/var/tmp/interbank-rigs")

@@ -2,14 +2,13 @@
 
 import re
 import time
-from pathlib import PurePosixPath
 
 import pytest
 import yaml
 
 from tests.deployments.guide import Guide
 from tests.deployments.payer import Payer
-from tests.deployments.rig import NEW, OLD
+from tests.deployments.rig import NEW, NOW, OLD
 
 GUIDE = Guide("docs/how-to/compose.md")
 CLUSTER, PROJECT = "/srv/cluster", "/srv/cluster/compose"
@@ -64,6 +63,16 @@ def start_paying(host, payer):
 
 def lose_volume(host, service):
     host.run(f"docker rm --force payments-local-{service}-1; docker volume rm payments-local_{service}-data")
+
+
+def recover(host, *banks, options="--yes", replace=None):
+    """Recover the cluster, and then the ``banks``."""
+    GUIDE.run(
+        host, "Recover the cluster", replace={"recover-gateway": f"recover-gateway {options}", **(replace or {})}
+    )
+    for bank in banks:
+        GUIDE.run(host, "Recover a bank", replace={"hdfc": bank.lower(), "HDFC": bank})
+    assert "all records agree" in GUIDE.run(host, "Check the result")
 
 
 def assert_only_operators_reach_the_bank(rig):
@@ -165,13 +174,14 @@ def test_a_backup_is_taken_when_the_newest_is_a_day_old(host):
 
 def test_a_bank_that_lost_its_volume_is_recovered(host, payer):
     lose_volume(host, "hdfc")
-    assert "all records agree" in GUIDE.run(host, "Recover a bank")
+    GUIDE.run(host, "Recover a bank")
+    assert "all records agree" in GUIDE.run(host, "Check the result")
     payer.wait_for_commit()
 
 
 def test_a_gateway_that_lost_its_volume_is_recovered_with_the_ledgers(host, payer):
     lose_volume(host, "gateway")
-    assert "all records agree" in GUIDE.run(host, "Recover the gateway after a reboot")
+    recover(host)
     payer.wait_for_commit()
 
 
@@ -182,22 +192,21 @@ def test_a_cluster_that_lost_all_volumes_does_not_start_afresh(host):
 
 
 def test_all_databases_are_recovered_with_every_answer_and_revocation(host, payer):
-    assert "all records agree" in GUIDE.run(host, "Recover all databases")
+    recover(host, "HDFC", "ICICI")
     payer.wait_for_commit()
     assert_the_old_operator_is_refused(host)
     payer.verify()
 
 
-def test_a_restore_discards_a_later_payment_but_not_a_later_revocation(rig, host, payer):
+def test_going_back_discards_a_later_payment_but_not_a_later_revocation(rig, host, payer):
     payer.stop()
     GUIDE.run(host, "Back up")
-    backup = PurePosixPath(list_backups(host)[-1]).name
+    moment = host.run(NOW).strip()
     discarded = Payer(rig.host(9), name="discarded")
     start_paying(host, discarded)
     discarded.stop()
     host.run("cluster user disable charlie", cwd=CLUSTER)
-    choices = {"2026-12-01T02-47-00Z": backup, "cluster restore": "cluster restore --yes"}
-    GUIDE.run(host, "Restore a backup", replace=choices)
+    recover(host, "HDFC", "ICICI", options=f"--yes --to {moment}")
     assert re.search(r"charlie .*disabled", host.run("cluster user ls", cwd=CLUSTER))
     assert_the_old_operator_is_refused(host)
     with pytest.raises(AssertionError, match="contradicts"):
@@ -246,7 +255,7 @@ def test_an_upgrade_keeps_every_answer(rig, host):
     # Without a backup, the recovery succeeds only if the log contains the whole history.
     lose_volume(host, "gateway")
     host.run(f"rm -r {' '.join(backups)}")
-    assert "all records agree" in GUIDE.run(host, "Recover the gateway")
+    recover(host)
     payer.verify()
 
 
@@ -272,7 +281,7 @@ def test_replicas_that_an_ordinary_user_exported_are_recovered_from_all_their_lo
     payer.wait_for_commit()
     host.run("docker compose kill gateway-1 gateway-2", cwd=PROJECT)
     host.run(f"sudo -iu postgres dropdb --force gateway; {create_database}")
-    assert "all records agree" in GUIDE.run(host, "Recover the gateway", replace=as_user)
+    recover(host, replace=as_user | {" gateway\n": " gateway-1 gateway-2\n"})
     payer.verify()
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.deployments.guide import Guide
 from tests.deployments.payer import Payer
-from tests.deployments.rig import NEW, OLD
+from tests.deployments.rig import NEW, NOW, OLD
 
 IMAGE, OLD_IMAGE = "registry.example.org/interbank:2", "registry.example.org/interbank:1"
 GUIDE = Guide("docs/how-to/kubernetes.md", {"--timeout 24h": "--timeout 3m", "--timeout 10m": "--timeout 4m"})
@@ -63,6 +63,14 @@ class Operator:
         for example, value in replacements.items():
             script = script.replace(example, value)
         return self.run(GUIDE.blocks("Run commands")[1] + script)
+
+    def recover_gateway(self, options="--yes"):
+        for index in range(3):
+            self.follow("Recover the cluster", index, **{"--yes": options})
+
+    def recover_banks(self):
+        self.follow("Recover a bank")
+        self.follow("Recover a bank", hdfc="icici", HDFC="ICICI")
 
     def start_paying(self, payer=None):
         payer = payer or self.payer
@@ -224,14 +232,14 @@ def test_all_databases_are_lost(operator):
 
 
 def test_the_gateway_is_recovered(operator):
-    operator.follow("Recover the gateway")
+    operator.recover_gateway()
+    operator.run("kubectl wait pod/api-0 --for condition=Ready --timeout 3m")
     assert "https://1.1.1.1/kept" in operator.call_api("/v1/webhook_endpoints")
     assert re.search(r"charlie .*disabled", operator.run("kubectl exec deploy/operator -- cluster user ls"))
 
 
 def test_the_banks_are_recovered(operator):
-    operator.follow("Recover a bank")
-    operator.follow("Recover a bank", hdfc="icici", HDFC="ICICI")
+    operator.recover_banks()
     operator.wait_until_healthy()
 
 
@@ -270,16 +278,16 @@ def test_every_answer_was_true_and_the_audit_passes(operator):
     operator.follow("Run commands")
 
 
-def test_a_restore_discards_a_later_payment_but_not_a_later_revocation(operator):
+def test_going_back_discards_a_later_payment_but_not_a_later_revocation(operator):
     operator.payer.stop()
     operator.follow("Back up", 0)
-    operator.follow("Back up", 1)
+    moment = operator.run(NOW).strip()
     discarded = Payer(operator.host.rig.host(9, init="plain"), "discarded")
     operator.start_paying(discarded)
     discarded.stop()
     operator.run("kubectl exec deploy/operator -- cluster user disable eve")
-    script = "".join(GUIDE.blocks("Restore a backup"))
-    operator.run(script.replace("2026-12-01T02-47-00Z", "$(ls offsite | tail -n 1) --yes"))
+    operator.recover_gateway(f"--yes --to {moment}")
+    operator.recover_banks()
     assert re.search(r"eve .*disabled", operator.run("kubectl exec deploy/operator -- cluster user ls"))
     with pytest.raises(AssertionError, match="contradicts"):
         discarded.verify()
@@ -293,9 +301,8 @@ def test_a_copied_backup_survives_the_loss_of_every_volume(operator):
     operator.follow("Back up", 1)
     operator.follow("Recover after losing every volume", 0)
     operator.follow("Recover after losing every volume", 1)
-    operator.follow("Recover the gateway", asha="asha --without-ledgers --uncertain-access keep")
-    operator.follow("Recover a bank")
-    operator.follow("Recover a bank", hdfc="icici", HDFC="ICICI")
+    operator.recover_gateway("--accept-loss")
+    operator.recover_banks()
     operator.start_paying()
     operator.payer.verify()
     operator.follow("Run commands")
@@ -321,7 +328,7 @@ def test_the_upgrade_keeps_paying(upgrader):
 
 def test_the_commit_log_alone_recovers_the_payments_of_both_releases(upgrader):
     upgrader.lose_volume("gateway")
-    upgrader.follow("Recover the gateway")
+    upgrader.recover_gateway()
     upgrader.wait_until_healthy()
     upgrader.follow("Back up")
     print(upgrader.payer.verify())  # noqa: T201

@@ -135,7 +135,11 @@ def test_the_replicas_logs_recover_the_gateways_lost_database(kube, payer):
         sudo -iu postgres dropdb --force gateway
         sudo -iu postgres createdb --owner gateway --encoding UTF8 --template template0 gateway
     """)
-    run(kube, GUIDE.blocks("Run commands")[1] + "".join(GUIDE.blocks("Recover a gateway with replicas")))
+    stop, job, start = GUIDE.blocks("Recover the cluster")
+    copy, clean_up = GUIDE.blocks("Give the job another log")
+    job = job.replace("--yes", "--yes --replica-log /var/lib/interbank/other-log")
+    start = start.replace("--replicas 1", "--replicas 2")
+    run(kube, GUIDE.blocks("Run commands")[1] + stop + copy + job + start + clean_up)
     payer.wait_for_commit()
 
 

@@ -1,7 +1,7 @@
 """The operator's tasks that are the same on every platform, on the systemd guide's hosts.
 
 Each check is also applied once where it must fail: to a credential before it is withdrawn, and to the payments
-that a restore undoes.
+that going back in time undoes.
 """
 
 import json
@@ -13,7 +13,7 @@ import pytest
 from interbank.names import payment_id_from_key
 from nodes.common.warning_codes import WarningCode
 from tests.deployments.payer import Payer
-from tests.deployments.rig import NEW, ROOT
+from tests.deployments.rig import NEW, NOW, ROOT
 from tests.deployments.systemd_site import DIRECTORY, GATEWAY, SAFEGUARDS, Site, lose_databases
 from tests.support.timing import wait_until
 from tests.support.webhooks import recorded
@@ -91,7 +91,7 @@ def test_the_cluster_starts_with_a_small_disk_for_the_banks(site):
 
 def test_credentials_are_withdrawn_after_a_backup(site):
     site.payer.stop()
-    site.run("./cluster backup monday; systemctl start interbank-backup")
+    site.run(f"systemctl start interbank-backup; {NOW} > /root/moment")
     site.start_paying(undone := Payer(site.outsider, "undone"))
     undone.verify()
     site.outsider.write("/root/token", log_in(site, "mallory", PASSWORD)["token"])
@@ -104,27 +104,14 @@ def test_credentials_are_withdrawn_after_a_backup(site):
     assert_credentials_stay_withdrawn(site)
 
 
-def test_a_restore_undoes_the_later_payments_but_no_withdrawal(site):
-    """The steps of "Restore a deployment" in recovery.md."""
-    for host in (site.gateway, site.banks):
-        host.run("systemctl stop 'interbank-*.service'")
-        assert not host.run("systemctl list-units --failed --no-legend 'interbank-*'"), "an unclean exit"
-    site.run("""
-        mkdir -p commit-log
-        scp -rp h2.test:/var/lib/interbank-commit-log/gateway commit-log
-        ./cluster restore monday --yes --uncertain-access keep
-        mv state/*.db /share
-    """)
-    for node, host in {
-        "gateway": site.gateway,
-        "HDFC": site.banks,
-        "ICICI": site.banks,
-    }.items():
-        name = node.lower()
-        host.run(
-            f"rm {node}.db*; install -m 600 -o interbank-{name} /share/{node}.db .", f"/var/lib/interbank/{name}"
-        )
-    site.follow("Deliver the files")
+def test_going_back_undoes_the_later_payments_but_no_withdrawal(site):
+    site.follow(
+        "Recover the cluster", replace={"--yes": f"--yes --to {site.operator.read('/root/moment').strip()}"}
+    )
+    site.operator.until("./cluster user ls", cwd=DIRECTORY)
+    site.follow("Recover a bank")
+    site.follow("Recover a bank", replace={"hdfc": "icici", "HDFC": "ICICI"})
+    site.run(f"echo {NEW_PASSWORD} | ./cluster user passwd carol; ./cluster user enable carol")  # She was locked.
     site.operator.until("./cluster apply", cwd=DIRECTORY)
     site.start_paying(site.payer)
     site.wait_until_healthy()
@@ -164,7 +151,7 @@ def test_a_bank_joins_the_running_deployment(site):
 def test_a_recovery_keeps_the_new_bank_and_every_withdrawal(site):
     lose_databases(site.gateway)
     site.follow("Deliver the files")
-    site.follow("Recover the gateway and the HTTP API")
+    site.follow("Recover the cluster")
     assert "all records agree" in site.follow("Check the result")
     site.payer.wait_for_commit()
     assert_credentials_stay_withdrawn(site)

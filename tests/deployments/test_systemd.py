@@ -91,14 +91,16 @@ def test_renewal_fails_no_payment_and_the_old_certificate_is_revoked(site):
 
 
 def test_all_databases_are_recovered_after_the_loss_of_their_disks(site):
-    assert site.gateway.attempt("systemctl start interbank-recover@gateway").returncode, "the gateway is running"
+    assert site.gateway.attempt("systemctl start interbank-recover@gateway").returncode
+    site.gateway.until("journalctl --unit interbank-recover@gateway | grep 'is running'")
     site.payer.wait_for_commit()
     lose_databases(site.gateway)
     lose_databases(site.banks)
     site.follow("Deliver the files")
     site.gateway.until("systemctl is-failed interbank-gateway")  # It must not start afresh beside its commit log.
     site.gateway.until("journalctl --unit interbank-gateway --priority err | grep interbank-commit-log")
-    site.follow("Recover the gateway and the HTTP API")
+    site.banks.until("for port in 20061 20062; do : < /dev/tcp/h3.test/$port || exit; done")
+    assert "unreachable" not in site.follow("Recover the cluster")
     site.follow("Recover a bank")
     site.follow("Recover a bank", replace={"hdfc": "icici", "HDFC": "ICICI"})
     audit = site.follow("Check the result")
@@ -163,7 +165,7 @@ def test_an_upgrade_keeps_every_payment_and_a_complete_commit_log(site):
     site.follow("Check the result")
     payer.wait_for_commit()
     lose_databases(site.gateway)
-    site.follow("Recover the gateway and the HTTP API", 1)  # The gateway's host has no backup.
+    site.follow("Recover the cluster", 1, 2, 3)  # The gateway's host has no backup.
     assert "all records agree" in site.follow("Check the result")
     payer.wait_for_commit()
     payer.verify()

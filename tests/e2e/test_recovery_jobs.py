@@ -1,11 +1,13 @@
 """The exported recovery jobs, as plain processes whose volumes are directories."""
 
+import csv
 import re
 import shutil
 import socket
 import subprocess
 import sys
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 
 import pytest
@@ -81,6 +83,7 @@ class Deployed(RunningCluster):
         done = subprocess.run(
             [sys.executable, *recovery_arguments(self.config, node, self.arguments(name), *backups)],
             env=environment() | {"RECOVER_OPTIONS": options},
+            stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             timeout=DEADLINE_S,
@@ -97,6 +100,28 @@ class Deployed(RunningCluster):
         wait_until(lambda: all(self.status(bank).is_ready for bank in BANKS), "the banks")
         return self.shell("alice", "pay bob@HDFC 1 from ICICI")
 
+    def rebuild(self, *banks):
+        for bank in banks:
+            self.stop(bank)
+            self.job(bank)
+            self.start(bank)
+
+    def lose(self, *names):
+        self.stop(*names)
+        for name in names:
+            for volume in self.root.glob(f"var/lib/*/{name}"):
+                shutil.rmtree(volume)
+
+    def use_empty_database(self, node, postgres):
+        location = postgres.create_database()
+        settings = self.settings["banks"].get(node) or self.settings[node]
+        settings |= {"database": location.url, "password_file": str(location.password_file)}
+        self.export()
+
+    def dropped_accounts(self, name):
+        with max(self.root.glob(f"var/lib/interbank/{name}/dropped-*.csv")).open() as file:
+            return [row["account"] for row in csv.DictReader(file)]
+
     def assert_bob_has(self, amount):
         assert amount in self.shell("bob", "balance HDFC")
         assert self.report("audit")["is_clean"]
@@ -111,7 +136,7 @@ def cluster(tmp_path):
 
 @pytest.mark.ci
 def test_the_jobs_lose_no_payment_and_no_revocation_with_all_data_volumes(cluster):
-    cluster.settings |= {"api": {"address": f"localhost:{reserve_port()}"}, "clients": ["till"]}
+    cluster.settings["clients"] = ["till"]
     cluster.export()
     cluster.start(*cluster.processes)
     cluster.run("apply")
@@ -128,61 +153,86 @@ def test_the_jobs_lose_no_payment_and_no_revocation_with_all_data_volumes(cluste
     assert cluster.spawn("gateway").wait(DEADLINE_S) == EXIT_RECOVER
     assert "bank/HDFC" in cluster.job("gateway", expect=1)
     cluster.export()
-    cluster.job("gateway", "--reason 'disk lost'")
-    cluster.start("gateway", "api")
-    for bank in BANKS:
-        cluster.job(bank)
-        cluster.start(bank)
-        cluster.run("recover", bank, "--reason", "disk lost")
+    cluster.start(*BANKS)
+    cluster.job("gateway", "--reason 'disk lost' --yes")
+    cluster.start("gateway")
+    cluster.rebuild(*BANKS)
     cluster.pay()
     cluster.assert_bob_has("3,003.00")
     assert [dict(cluster.status(name).certificate.revoked) for name in ("gateway", *BANKS)] == [revoked] * 3
 
 
-def test_without_its_log_the_gateway_takes_the_payments_after_the_backup_from_the_ledgers(cluster):
+def test_running_banks_complete_a_shipped_log_and_follow_a_step_back(cluster):
+    log = cluster.root / "var/lib/interbank-commit-log/gateway"
     cluster.export()
     cluster.start(*cluster.processes)
     cluster.run("apply")
     cluster.pay()
     cluster.run("backup")
     cluster.pay()
-    cluster.stop(*cluster.children)
-    for volume in cluster.root.glob("var/lib/*/gateway"):
-        shutil.rmtree(volume)
+    shipped = shutil.copytree(log, cluster.root / "shipped")
+    cluster.pay()
+    cluster.lose("gateway")
     cluster.start("gateway")
     cluster.stop("gateway")
+    shutil.copytree(shipped, log, dirs_exist_ok=True)
 
-    ledgers = " ".join(f"--bank {bank} {cluster.root}/var/lib/interbank/{bank}/{bank}.db" for bank in BANKS)
-    assert "--uncertain-access" in cluster.job("gateway", ledgers, expect=1)
-    cluster.job("gateway", f"{ledgers} --uncertain-access keep")
-    cluster.start(*cluster.processes)
+    assert "HDFC adds 1 transaction," in cluster.job("gateway", "--yes", expect=1)
+    cluster.job("gateway", "--accept-loss")
+    cluster.start("gateway")
     cluster.pay()
-    cluster.assert_bob_has("3,003.00")
+    moment = datetime.now(UTC).isoformat()
+    cluster.pay()
+    cluster.stop("gateway")
+
+    assert "HDFC: ahead" in cluster.job("gateway", f"--to {moment} --yes")
+    cluster.start("gateway")
+    cluster.rebuild(*BANKS)
+    assert [len(cluster.dropped_accounts(name)) for name in ("gateway", *BANKS)] == [2, 1, 1]
+    cluster.config.folder.outbox.unlink()  # The audit would report its receipt of the dropped payment.
+    cluster.pay()
+    cluster.assert_bob_has("3,005.00")
 
 
-def test_only_the_replica_with_the_longest_log_recovers_the_shared_database(cluster, postgres):
-    def export_with_empty_database():
-        location = postgres.create_database()
-        cluster.settings["gateway"] |= {"database": location.url, "password_file": str(location.password_file)}
-        cluster.export()
+def test_the_jobs_move_the_gateway_and_a_bank_to_postgresql(cluster, postgres):
+    cluster.export()
+    cluster.start(*cluster.processes)
+    cluster.run("apply")
+    cluster.pay()
+    cluster.stop("gateway")
+    shutil.rmtree(cluster.root / "var/lib/interbank-commit-log")  # The SQLite file alone must be enough.
+    cluster.use_empty_database("gateway", postgres)
+    assert cluster.spawn("gateway").wait(DEADLINE_S) == EXIT_RECOVER
+    cluster.job("gateway", "--yes")
+    assert not (cluster.root / "var/lib/interbank/gateway/gateway.db").exists()
+    cluster.start("gateway")
 
+    cluster.use_empty_database("HDFC", postgres)
+    cluster.rebuild("HDFC")
+    cluster.run("recover", "HDFC")
+    cluster.pay()
+    cluster.assert_bob_has("3,002.00")
+
+
+def test_one_replicas_log_is_enough_and_a_replica_with_a_longer_log_follows(cluster, postgres):
     gateway = cluster.settings["gateway"]
     gateway |= {"replicas": [gateway.pop("address"), f"localhost:{reserve_port()}"], "lease_duration": "5s"}
-    export_with_empty_database()
+    cluster.use_empty_database("gateway", postgres)
     cluster.start("gateway-2", *BANKS)
     cluster.run("apply")
     cluster.pay()
+    cluster.run("backup")
     cluster.start("gateway-1")
     wait_until(lambda: list(cluster.root.glob("var/lib/*/gateway-1/[0-9]*.log")), "the follower's log")
     cluster.stop("gateway-1")
     cluster.pay()
     cluster.stop("gateway-2")
-    export_with_empty_database()
+    cluster.use_empty_database("gateway", postgres)
 
-    leader = cluster.job("gateway-2", expect=1).splitlines()[-1]
-    cluster.job("gateway-2", leader, expect=1)
-    follower = cluster.job("gateway-1", leader, expect=1).splitlines()[-1]
-    cluster.job("gateway-2", follower)
-    cluster.start("gateway-1", "gateway-2")
+    assert "warning" not in cluster.job("gateway-2", "--dry-run")
+    assert "warning" in cluster.job("gateway-1", "--accept-loss")
+    cluster.start("gateway-1")
+    cluster.start("gateway-2")
+    wait_until(lambda: len(list(cluster.root.glob("var/lib/*/gateway-2/[0-9]*.log"))) == 2, "the new timeline")
     cluster.pay()
     cluster.assert_bob_has("3,003.00")

@@ -51,6 +51,8 @@ async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: 
     async def close_if_due(state: GatewayState) -> float:
         if state.coordinator.may_lack_records:  # The window may have been closed, with another report.
             return 1.0
+        if not state.chain.head.number:  # A database that stands in for a lost one must stay blank.
+            return 1.0
         if GATEWAY in state.coordinator.wrong_clocks:
             return 1.0
         window = state.windows.current(state.coordinator.totals)

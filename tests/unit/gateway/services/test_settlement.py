@@ -3,6 +3,7 @@
 import asyncio
 import time
 from datetime import datetime
+from itertools import count
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 from zoneinfo import ZoneInfo
@@ -86,6 +87,17 @@ async def test_the_schedule_continues_after_the_clock_was_corrected(gateway, mon
     with pytest.raises(TimeoutError):
         await close_windows(gateway.engine, gateway.audit, [0])
     assert [each.closed_at_us for each in await gateway.store.windows()][1:] == [DAY_US, 2 * DAY_US]
+
+
+async def test_a_gateway_on_a_blank_database_closes_no_window(gateway, monkeypatch):
+    days = count(DAY_US, DAY_US)
+    monkeypatch.setattr("nodes.gateway.actions.window_schedule.clock", Clock(lambda: next(days)))
+    monkeypatch.setattr(
+        "nodes.gateway.actions.window_schedule.asyncio", Mock(sleep=AsyncMock(side_effect=TimeoutError))
+    )
+    with pytest.raises(TimeoutError):
+        await close_windows(gateway.engine, gateway.audit, [0])
+    assert not await gateway.store.windows()
 
 
 async def test_no_window_closes_while_the_clock_is_wrong(gateway, monkeypatch):

@@ -76,9 +76,12 @@ def test_compose_passes_on_the_settings_and_gives_a_recovery_every_commit_log(ex
     assert {"Europe/Berlin", "400", "09:00,17:00", "--require-standby"} <= set(gateway)
     assert "--failpoints" not in gateway
     job = dict(pairwise(services["recover-gateway"]["entrypoint"]))
-    sources = [volumes["recover-gateway"][job[flag]] for flag in ("--commit-log", "--replica-log", "--backup")]
+    sources = [
+        volumes["recover-gateway"][job[flag]] for flag in ("--commit-log", "--replica-log", "--scheduled-backups")
+    ]
     assert sources == ["gateway-1-commit-log", "gateway-2-commit-log", "backups"]
-    assert (job["--banks"], job["--replicas"]) == ("HDFC,SBI", "2")
+    assert (job["HDFC"], job["SBI"], job["--replicas"]) == ("hdfc:50052", "sbi:50052", "2")
+    assert {"hdfc_callers", "sbi_callers"} <= set(services["recover-gateway"]["networks"])
     assert volumes["recover-hdfc"] == volumes["hdfc"], "a bank must not read the backups"
     assert volumes["gateway-1"]["/var/lib/interbank"] != volumes["gateway-2"]["/var/lib/interbank"]
 
@@ -104,15 +107,17 @@ def test_every_pod_has_its_files_its_volumes_and_its_own_address(export, tmp_pat
             secrets = pod["volumes"][0]["projected"]["sources"]
             files = objects["Secret", secrets[0]["secret"]["name"]]["data"] if secrets else {}
             mounts = [mount["mountPath"] for mount in container["volumeMounts"]]
-            if name != "recover-gateway-1":  # Its volumes are on another host than the backups.
-                assert_has_its_paths(arguments[name], mounts, files)
+            assert_has_its_paths(arguments[name], mounts, files)
+            assert ({"name": "tmp", "emptyDir": {}} in pod["volumes"]) == name.startswith("recover-")
             assert container["image"] == "pay:7"
     assert objects["StatefulSet", "gateway"]["spec"]["replicas"] == 2
     assert "$(POD_NAME).money.svc:50052" in arguments["gateway"]
     assert "gateway-0.money.svc:50052,gateway-1.money.svc:50052" in arguments["bank-hdfc"]
     assert dict(pairwise(arguments["backup"])).items() >= {"--into": BACKUPS, "--keep": "14"}.items()
     assert claims["recover-gateway-0"] == {"data-gateway-0", "commit-log-gateway-0", "backups"}
-    assert claims["recover-gateway-1"] == {"data-gateway-1", "commit-log-gateway-1"}
+    assert "bank-hdfc-0.money.svc:50052" in arguments["recover-gateway-0"]
+    assert objects["Service", "bank-hdfc-0"]["spec"]["publishNotReadyAddresses"]
+    assert claims["files-gateway-1"] == {"data-gateway-1", "commit-log-gateway-1"}
     assert claims["recover-bank-hdfc-0"] == {"data-bank-hdfc-0"}
     jobs = {name: item["spec"] for (kind, name), item in objects.items() if kind == "CronJob"}
     assert {name for name, job in jobs.items() if not job.get("suspend")} == {"backup", "renewal"}

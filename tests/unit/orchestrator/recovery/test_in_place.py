@@ -1,24 +1,23 @@
-"""The gateway's recovery job needs no ledger if the commit log is provably complete, and otherwise refuses."""
+"""The gateway's recovery job, with no bank in reach. tests/e2e/test_recovery_jobs.py runs it beside banks."""
 
 import shutil
-import time
 from contextlib import suppress
 from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
-from nodes.core.records import LogPosition
+from interbank import Unavailable
 from nodes.security.hmac_keys import load_hmac_key
 from nodes.security.trust_record import encode_trust_record
-from nodes.storage.commit_log import Head
 from orchestrator.cli.recovery_job import job
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity, revoke_all
-from orchestrator.recovery import in_place, replay
+from orchestrator.recovery import in_place
 from orchestrator.supervisor.planner import node_command
 from tests.support.in_process_cluster import complete
+from tests.support.recovery import log_location, logging_commits, open_store
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site
 
@@ -29,37 +28,46 @@ def lost(site):
     return site
 
 
-def run_job(lost, *options):
+def run_job(lost, *options, consent="--yes", without_bank=""):
     """Return the job's error message, or an empty string."""
     config, folder = load_config(lost.folder.config), lost.folder
     command = node_command(config, folder, *config.members_of("gateway"))
+    config = config.model_copy(
+        update={"banks": {n: bank for n, bank in config.banks.items() if n != without_bank}}
+    )
     arguments = recovery_arguments(config, "gateway", command, lost.root / "backups", folder.backup_key)
-    error = CliRunner().invoke(job, [*arguments[arguments.index("gateway") :], *map(str, options)]).exception
-    assert lost.paths["gateway"].exists() == (error is None), error
+    arguments = [*arguments[arguments.index("-m") + 2 :], *map(str, options), *consent.split()]
+    existed = lost.paths["gateway"].exists()
+    with patch.object(in_place, "AdminClient", side_effect=Unavailable("it does not respond")):
+        error = CliRunner().invoke(job, arguments).exception
+    assert existed or lost.paths["gateway"].exists() == (error is None), error
     return str(error or "")
+
+
+def start_gateway(site):
+    """Start and stop the gateway's database and log, which raises an error if the database is stale."""
+    key = load_hmac_key(site.folder.commit_log_key)
+    with open_store(site.paths["gateway"]) as store, logging_commits(store, log_location(site.root), key) as log:
+        complete(log.require_current(store))
 
 
 @pytest.mark.parametrize("also_lost", [[], ["backups"]], ids=["a backup", "the log alone"])
 def test_the_job_is_exact_and_a_repetition_replaces_nothing(lost, also_lost):
-    lost.lose("logs", *also_lost)
+    lost.lose(*also_lost)
     assert not run_job(lost)
     assert not run_job(lost)
     assert lost.contents() == lost.before
     assert not list(lost.folder.state.glob("gateway.db.before-*"))
 
 
-def test_after_a_reboot_the_operator_must_provide_or_waive_the_ledgers(lost, monkeypatch):
-    monkeypatch.setattr(replay, "boot_id", lambda: "another boot")
-    assert "--without-ledgers" in run_job(lost)
-    assert not run_job(lost, "--without-ledgers")
-    assert lost.contents() == lost.before
+def test_without_a_terminal_the_job_needs_consent(lost):
+    assert "--yes" in run_job(lost, consent="")
 
 
-def test_a_backup_alone_requires_a_choice_about_both_payments_and_access(lost):
+def test_a_backup_alone_is_a_loss_that_must_be_accepted(lost):
     lost.lose("logs", "commit-log")
-    assert "--without-ledgers" in run_job(lost, "--uncertain-access", "keep")
-    assert "--uncertain-access" in run_job(lost, "--without-ledgers")
-    assert not run_job(lost, "--without-ledgers", "--uncertain-access", "keep")
+    assert "--accept-loss" in run_job(lost)
+    assert not run_job(lost, "--accept-loss")
 
 
 def test_an_old_export_is_refused_with_the_revocations_that_it_lacks(lost):
@@ -68,7 +76,7 @@ def test_an_old_export_is_refused_with_the_revocations_that_it_lacks(lost):
     record_trust(config)
     revoked = known_revocations(lost.folder)
     lost.folder.revoked.write_bytes(exported)
-    lost.folder.revoked.write_text(run_job(lost, "--uncertain-access", "keep").splitlines()[-1])
+    lost.folder.revoked.write_text(run_job(lost, "--accept-loss").splitlines()[-1])
     assert known_revocations(lost.folder) == revoked
     assert not run_job(lost)
 
@@ -83,21 +91,11 @@ def test_deleting_the_logs_revocations_does_not_hide_that_the_export_is_old(site
     site.suffer(gateway="lost")
     (site.root / "commit-log/gateway/revocations").unlink()
     assert "cluster export" in run_job(site)
+    assert not run_job(site, "--accept-loss")
 
 
 def test_a_job_that_was_exported_before_a_bank_joined_is_refused(lost):
-    assert "SBI" in run_job(lost, "--banks", "HDFC,ICICI")
-
-
-def test_a_replicas_report_must_be_authentic_and_recent(lost, monkeypatch):
-    report = run_job(lost, "--replicas", 2, "--advertise", "other:1").split()[-1]
-    forged = report[:-8] + report[-8:].swapcase().translate(str.maketrans("0123456789", "1234567890"))
-    assert run_job(lost, "--replicas", 2, "--replica-head", forged)
-    with monkeypatch.context() as patch:
-        patch.setattr(in_place, "_REPORT_LIFETIME_S", 0)
-        assert run_job(lost, "--replicas", 2, "--replica-head", report)
-    assert run_job(lost, "--replicas", 3, "--replica-head", report, "--replica-head", report)
-    assert not run_job(lost, "--replicas", 2, "--replica-head", report)
+    assert "SBI" in run_job(lost, without_bank="SBI")
 
 
 def test_a_mounted_log_of_another_replica_supplies_the_later_commits(site):
@@ -107,7 +105,7 @@ def test_a_mounted_log_of_another_replica_supplies_the_later_commits(site):
     site.suffer(gateway="lost")
     shutil.rmtree(site.folder.logs)
     ahead = site.root / "commit-log/gateway"
-    assert not run_job(site, "--replicas", 2, "--commit-log", behind, "--replica-log", ahead)
+    assert not run_job(site, "--replicas", 2, "--commit-log", behind, "--replica-log", ahead, "--accept-loss")
     assert site.contents() == before
 
 
@@ -119,11 +117,19 @@ def test_the_job_follows_no_link_that_a_compromised_node_has_left(lost, name):
     assert lost.folder.backup_key.read_bytes() == key
 
 
-def test_a_job_without_backups_recognizes_a_replica_that_has_restarted_on_empty_volumes(lost):
-    lost.lose("backups")
-    blank = Head(LogPosition(timeline=time.time_ns() // 1000), "", is_original=True)
-    report = in_place._encode_report("other:1", [blank], load_hmac_key(lost.folder.commit_log_key))
-    options = "--replicas", 2, "--replica-head", report, "--without-ledgers"
-    assert "--uncertain-access" in run_job(lost, *options)
-    assert not run_job(lost, *options, "--uncertain-access", "keep")
-    assert lost.contents() == lost.before
+@pytest.mark.parametrize(
+    "returned",
+    ["commit-log/gateway/*", "commit-log/gateway/*.log", "state/gateway.db"],
+    ids=["log", "segments", "database"],
+)
+def test_a_start_on_empty_volumes_does_not_outrank_the_files_that_return_later(site, tmp_path, returned):
+    shipped = shutil.copytree(site.root, tmp_path / "shipped")
+    site.suffer(gateway="lost")
+    site.lose("logs", "commit-log")
+    start_gateway(site)
+    for file in shipped.glob(returned):
+        shutil.copy(file, site.root / file.relative_to(shipped))
+    assert not run_job(site, "--accept-loss")
+    start_gateway(site)
+    with open_store(site.paths["gateway"]) as store:
+        assert complete(store.read_decisions(0, 99)) == site.before["gateway"]
