@@ -28,7 +28,7 @@ def assert_has_recorded_history(cluster, recording, *, is_whole=True):
             assert only_fields_of(responses[path], bob.call("GET", path)) == responses[path], path
         assert pay(alice, "rent").headers["Idempotent-Replayed"] == "true"
     users = json.loads(cluster.run("user", "ls", "-o", "json").stdout)["users"]
-    assert [user["name"] for user in users if user["passkeys"]] == ["charlie"]
+    assert [user["name"] for user in users if user["passkeys"]] == (["charlie"] if is_whole else [])
     with cluster.client("alice") as client:
         assert_has_display_names(client, is_whole=is_whole)
     assert_passes_audit(cluster)
@@ -44,6 +44,7 @@ def test_a_backup_restores_the_history_after_all_databases_were_lost(recording, 
         restored = cluster.report("restore", str(backup), "--yes")
         saved = json.loads((backup / "backup.json").read_text())["content"]["contents"]
         assert restored["decisions"] == saved["decisions"] + restored["step_back"]["endings"]
+        assert list(restored["step_back"]["locked"]) == ["charlie"], "a passkey replaced the password later"
         assert_has_recorded_history(cluster, recording, is_whole=False)
         warnings = [warning["code"] for warning in cluster.report("backup")["coded_warnings"]]
         assert "previous_backup_unusable" not in warnings
