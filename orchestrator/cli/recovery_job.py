@@ -8,13 +8,10 @@ from typing import Any
 
 import click
 
-from interbank.deadlines import scale_deadlines
-from nodes.core.records import GATEWAY
-from nodes.gateway import main as gateway_main
 from orchestrator.cli.main import main
 from orchestrator.cli.recover import print_recovery, read_options, recovery_options, to_option
 from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.recovery.in_place import Surroundings, recover_gateway
+from orchestrator.recovery.in_place import Surroundings, read_gateway_options, recover_gateway
 
 _DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
 
@@ -38,8 +35,7 @@ def job(arguments: tuple[str, ...], **values: Any) -> None:
     Further options are read from the environment variable RECOVER_OPTIONS.
     """
     options = read_options(values)
-    gateway = gateway_main.GatewayOptions(**gateway_main.main.make_context(GATEWAY, list(arguments)).params)
-    scale_deadlines(gateway.payment_timeout)
+    gateway = read_gateway_options(arguments)
     around = Surroundings(
         backups=values["scheduled_backups"],
         backup_key=values["backup_key"],

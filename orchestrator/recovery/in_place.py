@@ -17,12 +17,13 @@ from cryptography import x509
 from msgspec import Struct, json
 from msgspec.structs import replace
 
+from interbank.deadlines import scale_deadlines
 from interbank.names import PeerKind
 from interbank.tls import Tls
 from nodes.common.location import LogLocation
 from nodes.core.records import GATEWAY
 from nodes.core.registry import RegistryChange
-from nodes.gateway.main import GatewayOptions
+from nodes.gateway.main import GatewayOptions, main
 from nodes.security.certificate_store import CertificateStore
 from nodes.security.hmac_keys import decode_hmac_key, load_hmac_key
 from nodes.security.revocation_list import covers, merge
@@ -57,6 +58,13 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     replicas: int
     """The number of the gateway's processes."""
     other_logs: Sequence[Path]
+
+
+def read_gateway_options(arguments: Sequence[str]) -> GatewayOptions:
+    """Parse the gateway's command line, and adopt its deadlines. Raises `click.UsageError`."""
+    gateway = GatewayOptions(**main.make_context(GATEWAY, list(arguments)).params)
+    scale_deadlines(gateway.payment_timeout)
+    return gateway
 
 
 def recover_gateway(gateway: GatewayOptions, around: Surroundings, options: RecoveryOptions) -> RecoveryResult:
@@ -132,7 +140,7 @@ async def _is_blank(database: Database) -> bool:
     return False
 
 
-def _check_certificates(tls: Tls, revoked_file: Path, heads: Heads) -> list[str]:
+def _check_certificates(tls: Tls, revoked_file: Path | None, heads: Heads) -> list[str]:
     """Refuse an old export. The certificates and revocations that arrived later were on the lost volume.
 
     Returns a loss instead if only a head file shows that, because a better export may then be impossible.

@@ -27,7 +27,7 @@ from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_size, pluralize
 from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
 from orchestrator.recovery.destination import discard
-from orchestrator.recovery.manifest import Problem, find_backups, open_backup
+from orchestrator.recovery.manifest import Backup, Problem, find_backups, open_backup
 from orchestrator.supervisor.preflight import own_commit_logs
 
 _NAME_PATTERN = "????-??-??T??-??-??Z"
@@ -134,7 +134,7 @@ async def _open_logs(config: ClusterConfig, stack: ExitStack, pruned: Pruned) ->
 
 def _find_horizon(folder: ClusterFolder, parent: Path, timeline: int, pruned: Pruned) -> None:
     """Set the horizon of ``pruned``, unless a backup may exist whose position is unknown."""
-    kept, doubts = [], []
+    kept, doubts = list[Backup](), []
     for directory in {parent.resolve(), folder.backups.resolve()}:
         backups, errors = find_backups(directory, require_backup_key(folder), folder.read_cluster_id())
         kept += reversed(backups)
