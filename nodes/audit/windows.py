@@ -93,7 +93,9 @@ class WindowChecker:
                 for pair, currency in self._currencies.items()
                 if self._counts[pair] or self._gross_minor[pair]
             }
-        if (window.number, window.after, window.until) != (self._number, self._after, self._sequence):
+        # A recovered window is empty, and can lie before the checkpoint at which this audit has started.
+        until = self._after if window.is_recovered else self._sequence
+        if (window.number, window.after, window.until) != (self._number, self._after, until):
             yield _finding(
                 window,
                 f"is out of sequence: expected window {self._number}, starting after decision {self._after}",
@@ -103,7 +105,7 @@ class WindowChecker:
         for pair, (_, count, gross_minor) in covered.items():
             self._counts[pair] -= count
             self._gross_minor[pair] -= gross_minor
-        self._number, self._after = self._number + 1, self._sequence
+        self._number, self._after = self._number + 1, until
 
     def _check_settlements(self, windows: dict[int, Window]) -> Iterator[Finding]:
         paid = {number: Counter[_Pair]() for number in sorted(windows)}
