@@ -30,7 +30,7 @@ from nodes.recovery.bank_history import BankHistory
 from nodes.recovery.dropped import DroppedPosting, dropped_path, postings_of_decision, write_dropped
 from nodes.storage import SqliteDatabase
 from nodes.storage.commit_log import find_timeline
-from nodes.storage.errors import NotInChain
+from nodes.storage.errors import CorruptDatabase, NotInChain
 from nodes.storage.interface import Database, GatewayStore
 from orchestrator.recovery import point_in_time
 from orchestrator.recovery.access import list_operators, outdate_users_file, was_users_file_applied_after
@@ -64,6 +64,7 @@ from orchestrator.recovery.survey import (
     abandoned,
     find_loss,
     find_proven_loss,
+    find_rewritten,
     find_stale_ledgers,
     find_superseded,
     read_ledger,
@@ -158,6 +159,9 @@ async def recover_databases(
     """
     for node, target in order.moves.items():
         target.check(node)
+    for node, database in databases.items():  # Opening a database upgrades it, so refuse any old one first.
+        with suppress(CorruptDatabase):
+            database.check(node)
     lost = {node: step for node, database in databases.items() if (step := await find_loss(node, database))}
     lost |= known_losses
     backups = list(order.backups)
@@ -227,6 +231,7 @@ class _Attempt:
         async with await self._newest(GATEWAY).open_gateway() as gateway:
             if settings := await gateway.registry.newest_banks():
                 order.check_settings(settings)
+                await self._require_members(gateway, settings)
             if order.heads.admits_unauthenticated:
                 result.operators = await list_operators(gateway, order.declared)
             for bank, copies in (await self._plan_banks(gateway)).items():
@@ -304,14 +309,16 @@ class _Attempt:
 
     async def _choose_witnesses(self, store: GatewayStore, position: LogPosition) -> dict[str, Ledger]:
         self._give_up(await find_superseded(store, self._ledgers))
-        # A ledger with proof of a later history is not stale, even if it was rebuilt in that history.
+        # A ledger with proof of a later history is a witness, even if it was rebuilt in that history.
         unproven = {
             bank: ledger
             for bank, ledger in self._ledgers.items()
             if not await find_proven_loss(store, self._order.heads, position, {bank: ledger})
         }
         self._steps |= await find_stale_ledgers(store, unproven, self.backup)
-        return self._current_ledgers()
+        witnesses = self._current_ledgers()
+        self._steps |= await find_rewritten(store, witnesses)  # The record of such a rebuild is lost.
+        return witnesses
 
     async def _build_trial(self, gateway: GatewayStore) -> dict[str, tuple[Database, bool]]:
         """Implement `rescue.BuildTrial`. A bank whose ledger cannot be rebuilt is left out."""
@@ -348,6 +355,14 @@ class _Attempt:
 
     # -- the banks --------------------------------------------------------------
 
+    async def _require_members(self, gateway: GatewayStore, settings: RegistryChange) -> None:
+        for bank in sorted({member.name for member in settings.banks or ()}.difference(self._banks)):
+            if await gateway.newest_committed(bank):
+                raise RecoveryError(
+                    f"nothing was changed, because the history contains transactions of {bank}, which cluster.yaml"
+                    " does not list: add that bank, and repeat this command"
+                )
+
     async def _plan_banks(self, gateway: GatewayStore) -> dict[str, list[Copy]]:
         """Return the copies from which each local ledger that must be rebuilt can start, the best first."""
         # A ledger that agrees with the commit log can still lack a decision that was inferred from another ledger.
@@ -356,7 +371,7 @@ class _Attempt:
         plans, history = {}, self._result.gateway
         for bank in self._banks:
             state, own, copies = self._steps[bank].state, self._ledgers.get(bank), self._saved_copies(bank)
-            if (state is State.UNREACHABLE and history and history.is_new_timeline) or (
+            if (state in (State.UNREACHABLE, State.DAMAGED) and history and history.is_new_timeline) or (
                 state is State.DAMAGED and bank in self._order.remote_banks
             ):
                 self._result.losses.append(f"The ledger of {bank} was not used, and may contain later payments.")
@@ -384,6 +399,11 @@ class _Attempt:
             try:
                 self._result.banks[bank] = await self._roll(gateway, bank, staged)
             except RecoveryError as error:
+                if self._result.gateway and not await gateway.registry.newest_banks():
+                    raise RecoveryError(
+                        f"nothing was changed, because no surviving file lists the accounts of {bank}: put back"
+                        " the commit log or the banks' ledgers, or pass a backup with --backup"
+                    ) from error
                 # The node's own ledger may be the only evidence that the gateway's records are wrong.
                 # Likewise, only the backup may show that cluster.yaml names the wrong kind of ledger.
                 saved = copies[0].manifest.contents if isinstance(copies[0], Backup) else None

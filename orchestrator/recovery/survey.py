@@ -179,6 +179,17 @@ async def _find_later_at_bank(store: GatewayStore, bank: str, ledger: Ledger) ->
     return await check_gateway_checkpoint(store, await store.recoveries(), bank, ledger.checkpoint)
 
 
+async def find_rewritten(gateway: GatewayStore, ledgers: Mapping[str, Ledger]) -> dict[str, Step]:
+    """Return a step for each ledger whose hash chain does not contain the gateway's newest checkpoint of it."""
+    steps = {}
+    for bank, ledger in ledgers.items():
+        if head := await gateway.newest_checkpoint(bank):
+            async with await ledger.database.open_bank(bank) as store:
+                if detail := check_checkpoint(head, await store.chain_entry(head.number), "the gateway"):
+                    steps[bank] = Step(State.STALE, detail)
+    return steps
+
+
 async def find_superseded(gateway: GatewayStore, ledgers: Mapping[str, Ledger]) -> dict[str, Step]:
     """Return a step for each ledger that an earlier recovery has given up, and that is therefore no evidence."""
     steps = {}
