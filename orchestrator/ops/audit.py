@@ -367,7 +367,7 @@ def make_receipt(user: str, request: PaymentOrder, outcome: Outcome | None) -> C
 # -- the report -----------------------------------------------------------------
 
 
-def describe_money(report: AuditReport | Contents) -> str:
+def describe_money(report: AuditReport) -> str:
     """Return ``OK`` or ``FAILED`` for the conservation of money, followed by the total of each currency."""
     money = report.money.items()
     amounts = ", ".join(

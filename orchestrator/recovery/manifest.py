@@ -4,9 +4,8 @@ The manifest lists the SHA-256 of every file, and is authenticated with an HMAC 
 Anyone may have written to a backup's directory, so its files are read only through `Backup`, which verifies the
 same bytes that it returns, and never uses an unlisted file or a symbolic link.
 
-A backup is *unauthenticated* if its HMAC cannot be checked: its key is lost, or it is a plain copy of a stopped
-cluster's directory. A forger can imitate both cases, so such a backup is opened only at the operator's explicit
-request.
+A backup is *unauthenticated* if its HMAC cannot be checked, because its key is lost. A forger can imitate that
+case, so such a backup is opened only at the operator's explicit request.
 """
 
 import hmac
@@ -44,16 +43,11 @@ _PARTIAL_CHECKPOINT = "backup-partial-checkpoint.json"
 _MANIFEST_BYTES_MAX = 16 * 1024 * 1024
 _CHUNK_BYTES = 1024 * 1024
 _USE_ANOTHER = "use another copy of this backup, or an earlier backup"
-_IF_TRUSTED = (
-    "and nobody else could write to it, repeat the command with --unauthenticated, which audits all records, and"
-    " check the operators that it lists"
-)
 
 
 class Problem(StrEnum):
     """Why a backup cannot be used."""
 
-    NOT_A_BACKUP = auto()
     UNAUTHENTICATED = auto()
     WRONG_KEY = auto()
     OTHER_CLUSTER = auto()
@@ -76,9 +70,9 @@ class Manifest(Struct, frozen=True):
     created_at_us: int
     contents: Contents
     heads: Mapping[str, ChainHead]
-    """The last entry of each node's hash chain, by node name. Empty for a directory without a manifest."""
+    """The last entry of each node's hash chain, by node name."""
     files: Mapping[str, str]
-    """The SHA-256 of each file, by its path relative to the backup. An empty string means that it is unknown."""
+    """The SHA-256 of each file, by its path relative to the backup."""
     cluster_id: str = ""
     key_fingerprint: str = ""
     """Identifies the HMAC's key, so that a wrong key is not reported as an edit."""
@@ -169,8 +163,6 @@ class Backup(NamedTuple):
     def copy_database(self, node: str, target: Path, *, sync: bool = True) -> None:
         """Like `copy`, for one of the databases that `has_database` reports."""
         self.copy(f"state/{node}.db", target, sync=sync)
-        if self.has(wal := f"state/{node}.db-wal"):  # Only a copy of the directory of killed nodes lists one.
-            self.copy(wal, Path(f"{target}-wal"), sync=sync)
 
     def copy_databases(self, nodes: Iterable[str], target: ClusterFolder, *, sync: bool = True) -> None:
         """Copy several databases into the state/ directory of ``target``, in parallel."""
@@ -178,7 +170,7 @@ class Backup(NamedTuple):
             list(pool.map(lambda node: self.copy_database(node, target.database(node), sync=sync), nodes))
 
     def _verify(self, name: str, digest: str) -> None:
-        if self.manifest.files.get(name) not in (digest, ""):
+        if self.manifest.files.get(name) != digest:
             raise BackupError(Problem.DAMAGED, f"{self.path / name} was changed after the backup was taken")
 
 
@@ -225,13 +217,11 @@ def find_backups(
     Returns the usable backups, the latest in the history first, and an error for each of the others.
     """
 
-    def contains(directory: Path, *names: str) -> bool:
-        return any(os.path.lexists(directory / name) for name in names)
+    def is_backup(directory: Path) -> bool:
+        return any(os.path.lexists(directory / name) for name in (MANIFEST, _CHECKPOINT, _PARTIAL_CHECKPOINT))
 
-    paths = [
-        child for child in sorted(path.glob("*")) if contains(child, MANIFEST, _CHECKPOINT, _PARTIAL_CHECKPOINT)
-    ]
-    if not paths and contains(path, MANIFEST, f"state/{GATEWAY}.db"):
+    paths = sorted(filter(is_backup, path.glob("*")))
+    if not paths and is_backup(path):
         paths = [path]
     backups, errors = [], []
     for candidate in dict.fromkeys(map(Path.resolve, paths)):  # A link such as `latest` is no further backup.
@@ -255,7 +245,7 @@ def _sort_by_position(backups: Collection[Backup]) -> list[Backup]:
         timeline = manifest.timeline or max(
             (known for known in timelines if not manifest.predates(known)), default=0
         )
-        entry = manifest.heads.get(GATEWAY, genesis_head(GATEWAY)).number
+        entry = manifest.heads[GATEWAY].number
         is_continued = not backup.keep_marker.exists()
         # Webhook endpoints and the configuration can change without a new chain entry.
         return backup.is_authenticated, is_continued, timeline, entry, manifest.number, manifest.created_at_us
@@ -270,24 +260,21 @@ def open_backup(path: Path, key: bytes | None, cluster_id: str = "", *, unauthen
     whose HMAC cannot be checked is accepted, unless it is evidently damaged or belongs to another cluster.
     """
     path = path.resolve()
-    if not os.path.lexists(path / MANIFEST):
-        manifest, problem = _list_directory(path), Problem.UNAUTHENTICATED
-        cause, advice = f"it has no {MANIFEST}", f"if it is a copy of a stopped cluster's directory, {_IF_TRUSTED}"
-    else:
-        envelope, manifest = _read_manifest(path / MANIFEST)
-        if key and hmac.compare_digest(envelope.hmac.encode(), _sign(key, bytes(envelope.content)).encode()):
-            return _verify_small_files(Backup(path, manifest, is_authenticated=True))
-        if key and manifest.key_fingerprint == fingerprint(key):
-            raise BackupError(Problem.DAMAGED, f"{path / MANIFEST} was changed after the backup was taken")
-        if cluster_id and manifest.cluster_id and manifest.cluster_id != cluster_id:
-            advice = "choose a backup of this cluster, or use an empty directory and the other cluster's --keys"
-            raise BackupError(Problem.OTHER_CLUSTER, f"{path} is a backup of another cluster", advice)
-        problem = Problem.WRONG_KEY if key else Problem.UNAUTHENTICATED
-        cause = "it was taken with a different key" if key else "its key is not in this directory"
-        advice = (
-            "pass --keys with the file that `cluster keys save` wrote when this backup's key was in use; if"
-            f" that file is lost, but the backup is yours {_IF_TRUSTED}"
-        )
+    envelope, manifest = _read_manifest(path / MANIFEST)
+    if key and hmac.compare_digest(envelope.hmac.encode(), _sign(key, bytes(envelope.content)).encode()):
+        return _verify_small_files(Backup(path, manifest, is_authenticated=True))
+    if key and manifest.key_fingerprint == fingerprint(key):
+        raise BackupError(Problem.DAMAGED, f"{path / MANIFEST} was changed after the backup was taken")
+    if cluster_id and manifest.cluster_id and manifest.cluster_id != cluster_id:
+        advice = "choose a backup of this cluster, or use an empty directory and the other cluster's --keys"
+        raise BackupError(Problem.OTHER_CLUSTER, f"{path} is a backup of another cluster", advice)
+    problem = Problem.WRONG_KEY if key else Problem.UNAUTHENTICATED
+    cause = "it was taken with a different key" if key else "its key is not in this directory"
+    advice = (
+        "pass --keys with the file that `cluster keys save` wrote when this backup's key was in use; if"
+        " that file is lost, but the backup is yours and nobody else could write to it, repeat the command with"
+        " --unauthenticated, which audits all records, and check the operators that it lists"
+    )
     if not unauthenticated:
         raise BackupError(problem, f"{path} cannot be authenticated, because {cause}", advice)
     return Backup(path, manifest, is_authenticated=False)
@@ -322,19 +309,9 @@ def _read_manifest(path: Path) -> tuple[_Envelope, Manifest]:
         raise BackupError(Problem.DAMAGED, f"{path} is damaged ({error})") from error
     if any(name.startswith("/") or ".." in name.split("/") or "\0" in name for name in manifest.files):
         raise BackupError(Problem.DAMAGED, f"{path} refers to a file outside the backup")
+    if GATEWAY not in manifest.heads:
+        raise BackupError(Problem.DAMAGED, f"{path} does not describe the gateway's database")
     return envelope, manifest
-
-
-def _list_directory(path: Path) -> Manifest:
-    patterns = "*", "state/*.db", "state/*.db-wal", "certs/**/*"
-    files = {str(file.relative_to(path)): "" for glob in patterns for file in path.glob(glob) if file.is_file()}
-    if f"state/{GATEWAY}.db" not in files:
-        raise BackupError(
-            Problem.NOT_A_BACKUP,
-            f"{path} is not a backup of a cluster, because it contains neither {MANIFEST} nor state/{GATEWAY}.db",
-            "if this directory contains several backups, specify one of them",
-        )
-    return Manifest(0, Contents({}, 0, 0, ()), {}, files)
 
 
 # -- files ----------------------------------------------------------------------

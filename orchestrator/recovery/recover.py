@@ -57,7 +57,6 @@ class RecoveryOptions(Struct, frozen=True, kw_only=True):
         """Return the usable backups, newest first. Raises `CommandError` if a chosen or required one is absent."""
         path = self.backup or default
         backups, errors = find_backups(path, key, cluster_id, unauthenticated=self.is_unauthenticated)
-        backups = [backup for backup in backups if GATEWAY in backup.manifest.heads]
         if not backups and (self.backup or is_required):
             if errors:
                 raise errors[-1]
