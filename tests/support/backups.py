@@ -15,6 +15,7 @@ from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
 from orchestrator.recovery import backup as backup_module
 from orchestrator.recovery.backup import audit_copy, take_backup
+from orchestrator.recovery.manifest import write_manifest
 from orchestrator.recovery.point_in_time import END_OF_BACKUP
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
 from tests.support.credentials import COMMIT_LOG_KEY
@@ -43,8 +44,19 @@ def folder(tmp_path):
     list(ensure_certificates(load_config(folder.config)))
     write_hmac_key(folder, folder.commit_log_key, COMMIT_LOG_KEY)
     pay(folder)
-    declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+    declare_users(folder)
     return folder
+
+
+def declare_users(folder):
+    """List the accounts in the gateway's registry, without which no ledger can be rolled forward."""
+    declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+
+
+def save_files(cluster, root):
+    """Return a backup in ``root`` of a stopped `InProcessCluster` that has no configuration."""
+    (root / "state").mkdir(parents=True)
+    return write_manifest(root, cluster.copy(root / "state").audit(), bytes(32), "", 0)
 
 
 def pay(folder):

@@ -26,11 +26,14 @@ from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import close, payment, settle
 from tests.support.gateway.administered import entry
 from tests.support.in_process_cluster import InProcessCluster, complete
-from tests.support.recovery import log_location, logging_commits, rebuild_gateway, refuse_losses
+from tests.support.recovery import log_location, logging_commits, open_store, rebuild_gateway, refuse_losses
 from tests.support.statuses import codes_from
 
 KEY = ApiKey("ab" * 32, "till", (Scope.PAY,), "", 1)
-COMPARED = sorted({*CHAINED, *UNCHAINED, "decision", "counters", "open_authorization", "history"} - {"recovery"})
+_CHANGED_BY_RECOVERY = {"recovery", "registry_note", "session"}
+COMPARED = sorted(
+    {*CHAINED, *UNCHAINED, "decision", "counters", "open_authorization", "history"} - _CHANGED_BY_RECOVERY
+)
 
 
 class Logged:
@@ -113,14 +116,15 @@ class Logged:
         self.database.unlink()
         assert self.recover(*others).losses == []
         assert self.tables() == before
+        with open_store(self.database) as store:
+            assert complete(store.sessions()) == []
 
-    def assert_refused(self, message, error=RecoveryError):
-        """Require a refusal that leaves every file as it was, and return its message."""
+    def assert_refused(self, message):
+        """Require a refusal that leaves every file as it was."""
         before = {path: path.read_bytes() for path in self.folder.rglob("*") if path.is_file()}
-        with pytest.raises(error, match=message) as raised:
+        with pytest.raises(RecoveryError, match=message):
             self.recover(confirm=refuse_losses)
         assert {path: path.read_bytes() for path in self.folder.rglob("*") if path.is_file()} == before
-        return str(raised.value)
 
     @property
     def segment(self):

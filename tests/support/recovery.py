@@ -19,6 +19,7 @@ from nodes.gateway.logs.commit_log import CommitLog
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
+from nodes.storage.registry_change import store_registry_change
 from orchestrator.recovery.gateway import GatewayRecoveryResult
 from orchestrator.recovery.replay import Heads
 from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
@@ -74,6 +75,14 @@ def declare_in_file(gateway: Path, opening_minor: Mapping[str, int]) -> None:
     if gateway.exists():
         with open_store(gateway) as store:
             declare_accounts(store, opening_minor)
+
+
+def record_retirement(store: GatewayStore, bank: str, at_us: int, chain: HashChain | None = None) -> None:
+    """Make the registry say that ``bank`` was retired."""
+    settings = complete(store.registry.newest_banks())
+    banks = tuple(other for other in settings.banks if other.name != bank)
+    settings = replace(settings, banks=banks, retired=(bank,), at_us=at_us)
+    complete(store_registry_change(store, chain or HashChain(complete(store.chain_head())), settings))
 
 
 def log_location(folder: Path) -> LogLocation:

@@ -90,7 +90,7 @@ class Site:
         """Return the decisions and the balances, after a full audit."""
         assert self.nodes.audit().findings == []
         with open_store(self.paths["gateway"]) as store:
-            found = {"gateway": complete(store.read_decisions(0, 99))}
+            found = {"gateway": complete(store.read_decisions(0, 999))}
         for bank in BANKS:
             with open_store(self.paths[bank]) as store:
                 found[bank] = {account.name: account.posted for account in complete(store.read_accounts("", 99))}
@@ -108,10 +108,10 @@ class Site:
         assert self.files() == before
 
 
-def read_dropped(result):
-    """Return the account and the amount of each row in a recovery's list of dropped postings."""
-    with Path(result.dropped_file).open(newline="") as file:
-        return [(row["account"], row["amount"]) for row in csv.DictReader(file)]
+def read_dropped(result, columns=("account", "amount")):
+    """Return the ``columns`` of each row in a recovery's list of dropped postings."""
+    lines = Path(result.dropped_file).read_text().splitlines() if result.dropped_file else []
+    return [tuple(row[column] for column in columns) for row in csv.DictReader(lines)]
 
 
 def flip(path):

@@ -20,7 +20,6 @@ from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.database import open_database
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.schema import Schema
-from orchestrator.recovery.access import AccessChoice
 from tests.simulation.simulator import checkout_rules, rules
 from tests.simulation.simulator.bank import PROOFS, compare
 from tests.simulation.simulator.disk import Disk
@@ -96,7 +95,7 @@ def _lose_and_recover(node: str, folder: Path, copy: bytes | None, *, has_log: b
     if copy:
         _write_file(files[node], copy)
     if node == GATEWAY:
-        return rebuild_gateway(files, *logs, choice=AccessChoice.KEEP) is not None
+        return rebuild_gateway(files, *logs) is not None
     return rebuild_bank(files, node, dict.fromkeys(USERS, OPENING_MINOR)) is not None
 
 

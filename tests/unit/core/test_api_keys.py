@@ -1,8 +1,6 @@
-"""API keys: their text, their daily limit, their scopes at a bank, and their records after a loss."""
+"""API keys: their text, their daily limit, and their scopes at a bank."""
 
 from datetime import UTC
-from functools import reduce
-from itertools import permutations
 
 import pytest
 from msgspec.structs import replace
@@ -14,7 +12,7 @@ from nodes.core.api_keys import ACTIVE_KEYS_MAX, ApiKey, KeyStatus, add_key
 from nodes.core.consent import TokenClaims, fingerprint, has_consent
 from nodes.core.limits import Limiter
 from nodes.core.models import Consent, Kind, MandateTerms, Period, Reason, Transaction
-from nodes.core.registry import User, reconcile, stamp
+from nodes.core.registry import User
 from nodes.core.roles import Role, Scope
 from nodes.core.settlement import Windows
 from nodes.core.totals import Totals
@@ -98,18 +96,3 @@ def test_a_record_stays_small_and_loses_no_active_key():
         keys = add_key(keys, key(number, revoked_at_us=2))
     assert (len(keys), keys[0], keys[-1].digest) == (30, key(0), key(99).digest)
     assert add_key([*map(key, range(ACTIVE_KEYS_MAX))], key(100)) is None
-
-
-def test_a_revoked_key_never_returns_from_any_order_of_records():
-    def change(old, at_us, *keys):
-        return stamp(old, replace(old, api_keys=keys), "alice", at_us)
-
-    created = change(USER, 10, key(1))
-    revoked = change(created, 20, key(1, revoked_at_us=20))
-    dropped = change(revoked, 30, key(2))
-    from_an_old_copy = change(created, 40, key(1), key(3))
-    for records in ([created, dropped], [USER, created, revoked, dropped, from_an_old_copy]):
-        for order in permutations(records):
-            keys = reduce(reconcile, order).api_keys
-            assert key(1) not in keys
-            assert records[-1].api_keys[-1] in keys

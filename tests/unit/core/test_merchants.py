@@ -1,13 +1,11 @@
-"""Which names and origins a merchant may have, and what a restore makes of a merchant."""
+"""Which names and origins a merchant may have."""
 
 import re
-from itertools import permutations
 
 import pytest
-from msgspec.structs import replace
 
 from nodes.core.merchants import parse_merchant
-from nodes.core.registry import DeclaredUser, Merchant, import_user, reconcile, stamp, user_rows
+from nodes.core.registry import DeclaredUser, Merchant, import_user, stamp, user_rows
 from nodes.core.roles import Role
 
 SHOP = Merchant("Shop", ("https://shop.example", "https://old.example"))
@@ -114,22 +112,5 @@ def imported(merchant, at_us):
     return stamp(None, import_user(declared, "priya"), "priya", at_us)
 
 
-def changed(user, at_us, **fields):
-    return stamp(user, replace(user, **fields), "priya", at_us)
-
-
 def test_the_record_of_another_user_does_not_mention_merchants():
     assert "merchant" not in user_rows([imported(None, 1)], 1)[0].record
-
-
-@pytest.mark.parametrize("left", [None, Merchant("Shop", SHOP.origins[:1])])
-def test_a_newer_record_from_an_old_file_does_not_bring_back_what_was_withdrawn(left):
-    withdrawn = changed(imported(SHOP, 1), 2, merchant=left)
-    recreated = changed(imported(SHOP, 3), 4, password_digest="another")
-    assert [reconcile(*pair).merchant for pair in permutations([withdrawn, recreated])] == [left, left]
-
-
-def test_a_restore_does_not_make_an_operator_a_merchant():
-    user = imported(None, 1)
-    merged = reconcile(changed(user, 2, role=Role.OPERATOR), changed(user, 3, merchant=SHOP))
-    assert (merged.role, merged.merchant) == (Role.OPERATOR, None)

@@ -196,13 +196,6 @@ async def test_a_promotion_leaves_only_a_password_that_comes_with_it(links, has_
     assert not new or await gateway.log_in("nina", "new")
 
 
-def test_a_restore_does_not_combine_a_promotion_with_a_password_from_another_history():
-    auditor = rules.new_user(entry("nina", Role.AUDITOR), "old", "olga")
-    promoted = rules.stamp(auditor, rules.set_role(auditor, Role.OPERATOR), "olga", 1)
-    merged = rules.reconcile(promoted, rules.stamp(auditor, rules.activate(auditor, "new"), "nina", 2))
-    assert (merged.role, merged.password_digest) == (Role.OPERATOR, "")
-
-
 def test_a_promotion_removes_the_subject_that_an_operator_may_have_chosen():
     auditor = rules.User(
         "nina", Role.AUDITOR, "", "", identity=rules.ProviderIdentity("staff", "issuer", "olga-2")

@@ -4,7 +4,6 @@ from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
-from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1 import customer_pb2 as pb
@@ -12,7 +11,7 @@ from nodes.core import enrolment
 from nodes.core.coordinator import Request
 from nodes.core.followups import capture_of, refund_of, void_of
 from nodes.core.models import BY_OPERATOR, Consent, Decision, Kind, Outcome, Reason, Transaction
-from nodes.core.registry import check_users, new_user, reconcile, stamp, user_rows
+from nodes.core.registry import check_users
 from nodes.core.roles import Role
 from nodes.gateway.queries.balances import read_accounts
 from nodes.rpc.errors import (
@@ -23,7 +22,6 @@ from nodes.rpc.errors import (
     ResourceExhausted,
     Unauthenticated,
 )
-from orchestrator.recovery.access import LaterChanges, carry_over
 from tests.support.gateway.administered import entry, hash_cheaply
 from tests.support.gateway.engine import store_decisions
 from tests.support.gateway.enrolling import USERS
@@ -309,50 +307,6 @@ async def test_an_enrolled_name_neither_pays_nor_receives_nor_shows_a_balance_at
     with pytest.raises(NotFound):
         await read_accounts(engine, "carol", "ICICI")
     engine.banks.connections["ICICI"].get_balances.assert_not_called()
-
-
-async def test_a_restore_keeps_a_removal_and_never_merges_the_users_of_two_banks(enrolling):
-    await enrolling.enrol("HDFC", carol="1")
-    await enrolling.remove("HDFC", "carol")
-    await enrolling.enrol("ICICI", ivan="1")
-    *_, enrolled, removed, ivan = (call.args[1] for call in enrolling.administered.audit.record_user.mock_calls)
-    assert reconcile(removed, replace(enrolled, changed_at_us=removed.changed_at_us + 1)).is_unenrolled
-    assert [each.bank for each in reconcile(enrolled, replace(ivan, name="carol")).accounts] == ["HDFC"]
-
-
-async def carry_over_users(store, users):
-    later = LaterChanges(store)
-    later.add_users(user_rows(users, 0))
-    await carry_over(store, later, "dave")
-
-
-async def test_a_restore_takes_back_a_name_that_a_bank_enrolled_while_the_gateway_had_lost_its_user(enrolling):
-    gateway = enrolling.administered
-    frank = stamp(None, new_user(entry("frank", accounts={"ICICI": 5}), "hash", "dave"), "dave", 1)
-    await enrolling.enrol("HDFC", frank="1")
-    await enrolling.remove("HDFC", "frank")
-    await enrolling.enrol("HDFC", frank="1")
-    logged = [frank, *(call.args[1] for call in gateway.audit.record_user.mock_calls)]
-    await carry_over_users(gateway.store, logged)
-    await enrolling.start()
-    assert (await gateway.store.registry.load_users(["frank"]))["frank"].password_digest == frank.password_digest
-    assert await gateway.store.registry.count_customers("HDFC") == 0
-    assert "HDFC" not in await gateway.store.registry.count_pending()
-    with pytest.raises(Unauthenticated, match="user"):
-        await enrolling.log_in("HDFC", "1")
-
-
-@pytest.mark.parametrize("order", [1, -1])
-async def test_a_later_restore_leaves_a_name_with_its_first_owner_who_has_changed_since(enrolling, order):
-    gateway = enrolling.administered
-    frank = stamp(None, new_user(entry("frank", accounts={"ICICI": 5}), "hash", "dave"), "dave", 1)
-    await enrolling.enrol("HDFC", frank="1")
-    logged = [frank, gateway.audit.record_user.mock_calls[-1].args[1]]
-    logged.append(stamp(frank, replace(frank, is_disabled=True), "dave", logged[-1].changed_at_us + 1))
-    for _ in range(2):
-        await carry_over_users(gateway.store, logged[::order])
-        restored = (await gateway.store.registry.load_users(["frank"]))["frank"]
-        assert (restored.enrolled_by, restored.is_disabled) == ("", True)
 
 
 @pytest.mark.slow

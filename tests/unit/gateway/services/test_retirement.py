@@ -14,8 +14,6 @@ from nodes.core.models import BY_OPERATOR, Consent, Kind, Reason, Transaction, V
 from nodes.core.registry import Bank
 from nodes.gateway.batch import Voted, close_window
 from nodes.rpc.errors import NotFound, PermissionDenied, Unauthenticated
-from orchestrator.recovery.access import keep_retired
-from orchestrator.recovery.rules import RecoveryError
 from tests.support.gateway.administered import BANKS
 from tests.support.gateway.calling import payment
 from tests.support.gateway.engine import settle
@@ -120,16 +118,6 @@ async def test_neither_its_stream_nor_an_old_file_nor_a_failover_brings_a_bank_b
     assert (list(gateway.registry.banks), await retire(gateway)) == (["ICICI"], [])
     with pytest.raises(PermissionDenied):
         await enrolling.enrol("HDFC", ravi="2")
-
-
-async def test_a_restore_keeps_a_bank_retired_unless_that_would_strand_a_debt(gateway):
-    await commit(gateway, transfer())
-    with pytest.raises(RecoveryError):
-        await keep_retired(gateway.store, ["HDFC"], "priya")
-    await commit(gateway, transfer("ICICI", "HDFC"))
-    await keep_retired(gateway.store, ["HDFC"], "priya")
-    settings = await gateway.store.registry.newest_banks()
-    assert (settings.banks, settings.retired) == ((BANKS["ICICI"],), ("HDFC",))
 
 
 async def test_retiring_a_bank_erases_the_display_names_of_users_who_have_no_other_bank(gateway):

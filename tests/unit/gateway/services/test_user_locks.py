@@ -10,7 +10,7 @@ from interbank.v1 import proposal_pb2 as pb
 from nodes.core.activation import Activation
 from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.models import Reason
-from nodes.core.registry import lock, reconcile, secure, set_disabled, stamp
+from nodes.core.registry import lock, secure, set_disabled, stamp
 from nodes.rpc.errors import InvalidArgument, NotFound, Unauthenticated
 from tests.support.gateway.administered import hash_cheaply
 from tests.support.gateway.api_keys import Keys
@@ -126,18 +126,17 @@ def test_a_lock_voids_an_activation_link():
     assert stamp(invited, lock(invited, 50), "dave", 50).activation is None
 
 
-def test_a_restored_record_keeps_a_later_lock_and_only_an_erasure_is_final():
+def test_a_lock_can_be_lifted_and_only_an_erasure_is_final():
     key = ApiKey("ab" * 32, "till", (), WITH_BOTH.credential_digest, 1)
-    backed_up = replace(WITH_BOTH, api_keys=(key,))
-    locked = stamp(backed_up, lock(backed_up, 50), "dave", 50)
+    original = replace(WITH_BOTH, api_keys=(key,))
+    locked = stamp(original, lock(original, 50), "dave", 50)
     erased = stamp(locked, secure(locked, 60), "dave", 60)
-    for logged, expected in (
-        (locked, (backed_up.passkeys, KeyStatus.ACTIVE)),
+    for user, expected in (
+        (locked, (original.passkeys, KeyStatus.ACTIVE)),
         (erased, ((), KeyStatus.INVALIDATED)),
     ):
-        restored = reconcile(backed_up, logged)
-        assert not restored.is_enabled
-        enabled = stamp(restored, set_disabled(restored, False), "olga", 70)
+        assert not user.is_enabled
+        enabled = stamp(user, set_disabled(user, False), "olga", 70)
         assert (enabled.passkeys, enabled.status_of(key, 70)) == expected
 
 

@@ -2,7 +2,6 @@
 
 import io
 import json
-import shutil
 from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
@@ -18,6 +17,7 @@ from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Reason
 from nodes.core.outbox import Outbox
 from nodes.core.participant import Participant
+from nodes.core.replay import RecoveryError
 from nodes.core.validation import ProtocolError
 from nodes.recovery.bank_history import BankHistory
 from nodes.storage import database_at
@@ -29,14 +29,12 @@ from orchestrator.pki.certificates import ensure_certificates
 from tests.support.cluster_files import set_database
 from tests.support.every_kind import opening
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
-from tests.support.recovery import declare_in_file, open_store, rebuild_gateway
+from tests.support.recovery import declare_in_file, open_store, rebuild_gateway, recover_files
 
 OUTBOX = {"": '{"generation": "abc", "position": 2, "last_id": "x"}'}
 DIFFERENT = ReconcileResponse(
     difference_count=1, differences=[{"account": "bob", "missing_minor": "-250"}], digest="1"
 )
-
-KEEP = "--uncertain-access=keep"
 
 
 @pytest.fixture
@@ -89,33 +87,19 @@ def test_an_audit_of_the_files_says_what_it_does_not_cover(folder, run):
     assert summary.startswith("money OK 40.00 INR, not counting the balances at SBI |")
 
 
-@pytest.mark.parametrize("is_folder_copy", [False, True])
-def test_a_restored_bank_is_stopped_and_the_command_says_so(folder, run, tmp_path_factory, is_folder_copy):
-    backup = tmp_path_factory.mktemp("backups") / "backup"
-    assert shutil.copytree(folder.root, backup) if is_folder_copy else run("backup", str(backup)).code == 0
+@pytest.mark.slow
+def test_a_bank_that_goes_back_in_time_is_stopped_and_the_command_says_so(folder, run):
+    assert run("backup", "saved").code == 0
     assert not is_stopped(folder)
-    options = ["--unauthenticated"] if is_folder_copy else []
-    assert "`cluster reconcile SBI --correct" in run("restore", "--yes", str(backup), KEEP, *options).stderr
+    assert "`cluster reconcile SBI --correct" in run("restore", "--accept-loss", "saved").stderr
     assert is_stopped(folder)
     assert_intact(run)
 
 
-def test_a_restore_says_which_database_must_move_to_another_host(folder, run):
-    assert run("backup", "saved").code == 0
-    folder.config.write_text(folder.config.read_text().replace("SBI: {", "SBI: {runs: elsewhere, "))
-    (note,) = (
-        line for line in run("restore", "--yes", "saved", KEEP).stderr.splitlines() if "another host" in line
-    )
-    assert f"move {folder.database('SBI')} to state/ there" in note
-
-
 def test_a_lost_database_is_recovered_as_net_flows_and_is_stopped(folder, run):
-    """The bank runs elsewhere, so only its past votes show that it has its own ledger."""
-    local, path = folder.config.read_text(), folder.database("SBI")
-    folder.config.write_text(local.replace("SBI: {", "SBI: {runs: elsewhere, "))
-    path.write_bytes(b"")
-    assert "`cluster reconcile SBI --correct" in run("recover", "--reason=lost", "--bank", "SBI", str(path)).stderr
-    folder.config.write_text(local)
+    """Only the bank's past votes show that it has its own ledger."""
+    folder.database("SBI").unlink()
+    assert "`cluster reconcile SBI --correct" in run("recover", "--yes").stderr
     assert is_stopped(folder)
     assert_intact(run)
 
@@ -142,18 +126,14 @@ def test_a_bank_that_moves_from_a_current_file_keeps_its_outbox(folder):
         assert complete(store.outbox()) == OUTBOX
 
 
-def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folder, run):
+def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folder):
     old = folder.database("HDFC").read_bytes()
     cluster = InProcessCluster(folder.state)
     cluster.pay()
     cluster.stop()
     folder.database("HDFC").write_bytes(old)
-    assert "HDFC has the built-in ledger" in run("recover", "--reason=x", "--own-ledger=HDFC").stderr
-
-
-def test_a_recovery_of_the_gateway_without_logs_says_that_enrolments_are_lost(folder, run):
-    folder.database("gateway").unlink()
-    assert "each bank must check `cluster customer ls`" in run("recover", "--reason=x", KEEP).stderr
+    with pytest.raises(RecoveryError, match="HDFC has the built-in ledger"):
+        recover_files(cluster.paths, own_ledgers={"HDFC": True})
 
 
 def test_a_recovery_of_the_gateway_does_not_stop_the_bank(folder, run):
@@ -163,6 +143,7 @@ def test_a_recovery_of_the_gateway_does_not_stop_the_bank(folder, run):
     assert_intact(run)
 
 
+@pytest.mark.slow
 def test_a_migration_carries_the_outbox(folder, run, postgres):
     target = replace(postgres.create_database("own"), cluster_id=folder.read_cluster_id())
     set_database(folder.root, "SBI", target.url, target.password_file)

@@ -1,6 +1,5 @@
 """Audits and backups name an absent bank, lose none of its payments, and check it when it returns."""
 
-import asyncio
 import json
 from contextlib import contextmanager
 
@@ -16,20 +15,23 @@ from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
-from orchestrator.recovery.access import AccessChoice, keep_retired
 from orchestrator.recovery.backup import audit_copy
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster, rehearse
-from tests.support.backups import back_up, pay, read_rows, restore_and_audit, restore_backup, save_as
+from tests.support.backups import (
+    back_up,
+    declare_users,
+    pay,
+    read_rows,
+    restore_and_audit,
+    restore_backup,
+    save_as,
+)
 from tests.support.backups import folder as folder
 from tests.support.backups import run_banks as run_banks
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, close, settle, write_history
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
-from tests.support.recovery import declare_in_file, open_store
-
-
-def declare(folder):
-    declare_in_file(folder.database("gateway"), dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.recovery import open_store, record_retirement
 
 
 @contextmanager
@@ -81,6 +83,7 @@ def test_an_absent_bank_hides_no_finding_at_another_bank(folder):
     assert "money" in {finding["check"] for finding in json.loads(done.stdout)["findings"]}
 
 
+@pytest.mark.slow
 def test_backups_stay_incremental_during_and_after_absences(folder):
     save_as(folder, "0")
     for number, (bank, checked) in enumerate([("HDFC", 1), ("HDFC", 1), ("ICICI", 3)], 1):
@@ -94,8 +97,8 @@ def test_backups_stay_incremental_during_and_after_absences(folder):
     assert read_rows(folder.root / "backups/4") == read_rows(save_as(folder, "full"))
 
 
+@pytest.mark.slow
 def test_a_retired_bank_is_no_gap_in_an_audit_or_a_backup(folder):
-    declare(folder)
     option = f"--checkpoint={folder.root / 'audited.json'}"
     assert audit(folder, option).exit_code == 0
     save_as(folder, "monday")
@@ -104,39 +107,41 @@ def test_a_retired_bank_is_no_gap_in_an_audit_or_a_backup(folder):
     folder.database("HDFC").unlink()
     back_up(folder, "tuesday")
     with open_store(folder.database("gateway")) as store:
-        asyncio.run(keep_retired(store, ["HDFC"], "eve"))
+        record_retirement(store, "HDFC", cluster.now_us)
     folder.config.write_text(f"{folder.config.read_text()}retired_banks: [HDFC]\n")
     assert [audit(folder).exit_code, audit(folder, option).exit_code, audit(folder, option).exit_code] == [0, 0, 0]
     wednesday = save_as(folder, "wednesday", since="tuesday")
     assert not ClusterFolder(wednesday).database("HDFC").exists()
-    assert restore_and_audit(folder, wednesday) == restore_and_audit(folder, wednesday.with_name("tuesday")) == 2
+    assert restore_backup(folder, wednesday.with_name("tuesday")).decisions == 2
+    assert audit(folder).exit_code == 0
 
 
 @pytest.mark.parametrize("has_older_copy", [True, False])
 @pytest.mark.parametrize("command", ["restore", "restore --unauthenticated", "recover"])
+@pytest.mark.slow
 def test_a_backup_without_a_bank_brings_back_a_history_of_every_kind(folder, has_older_copy, command):
     lose_databases(folder)
     InProcessCluster(folder.state).stop()
     if has_older_copy:
         save_as(folder, "monday")
     history = write_history(folder.state)
-    declare(folder)
+    declare_users(folder)
     with absent(folder, "HDFC"):
         back_up(folder, "tuesday")
     lose_databases(folder)
     if command == "recover":
-        options = RecoveryOptions(actor="eve", reason="fire", choice=AccessChoice.KEEP)
+        options = RecoveryOptions(actor="eve", reason="fire")
         assert "HDFC" in rehearse(folder, options).banks
         assert recover_cluster(folder, options).is_full_audit != has_older_copy
     else:
-        restore_backup(folder, folder.root / "backups/tuesday", unauthenticated=command != "restore")
+        restore_backup(folder, folder.root / "backups/tuesday", is_unauthenticated=command != "restore")
     assert audit_copy(folder, BANKS).findings == []
     assert_behaves_like(history, folder.state)
 
 
 @pytest.mark.parametrize("lie", ["balance", "checkpoint", "opening"])
+@pytest.mark.slow
 def test_a_running_bank_that_lies_raises_an_alarm_but_does_not_prevent_a_backup(folder, run_banks, lie):
-    declare(folder)
     monday = save_as(folder, "monday")
     pay(folder)
     if lie == "balance":
@@ -170,25 +175,19 @@ def test_a_bank_that_posts_a_payment_between_other_banks_is_blamed(folder):
     ]
 
 
-def test_a_bank_that_voted_for_an_overdraft_does_not_prevent_the_restore_of_the_others(folder, run_banks):
-    declare(folder)
-    monday = save_as(folder, "monday")
+@pytest.mark.slow
+def test_a_running_gateway_with_altered_records_is_not_backed_up_at_the_banks_expense(folder, run_banks):
+    alter(folder.database("gateway"), "UPDATE decision SET amount_minor = 1")
+    run_banks(list)
+    with pytest.raises(CommandError, match="chain: gateway"):
+        back_up(folder, "monday")
+
+
+def test_a_bank_that_voted_for_an_overdraft_does_not_prevent_the_backup_of_the_others(folder, run_banks):
     cluster = InProcessCluster(folder.state)
     [account] = complete(cluster.banks["HDFC"].store.load_accounts(["alice"]))
     cluster.banks["HDFC"].participant.ledger.accounts["alice"] = replace(account, posted=5000)
     cluster.pay(5000, payer_bank="HDFC", payee_bank="SBI")
     cluster.stop()
     run_banks(list)
-    assert list(back_up(folder, "tuesday").report.absent) == ["HDFC"]
-    lose_databases(folder)
-    assert list(restore_backup(folder, monday.with_name("tuesday")).contents.absent) == ["HDFC"]
-    report = audit_copy(folder, BANKS, absent={"HDFC": "refused"})
-    assert (report.findings, report.decisions, list(report.recoveries)) == ([], 2, [])
-    assert folder.database("HDFC").read_bytes() == ClusterFolder(monday).database("HDFC").read_bytes()
-
-
-def test_a_running_gateway_with_altered_records_is_not_backed_up_at_the_banks_expense(folder, run_banks):
-    alter(folder.database("gateway"), "UPDATE decision SET amount_minor = 1")
-    run_banks(list)
-    with pytest.raises(CommandError, match="chain: gateway"):
-        back_up(folder, "monday")
+    assert list(back_up(folder, "monday").report.absent) == ["HDFC"]

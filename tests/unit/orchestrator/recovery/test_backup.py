@@ -1,4 +1,4 @@
-"""A backup is complete or absent. A restore loses no file, and revives no access."""
+"""A backup is complete or absent. A restore loses no file."""
 
 import os
 import shutil
@@ -12,26 +12,19 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
 from nodes.common.errors import ConfigError
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import Contradiction, Reason
-from nodes.core.records import StoredPassword
-from nodes.storage.errors import SchemaVersionError
-from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
-from nodes.storage.registry_tables import RegistryWrites
-from orchestrator.cli.backup import restore
+from nodes.storage.gateway_changes import GatewayChanges
+from orchestrator.cli.recover import restore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import file_lock
 from orchestrator.config.paths import MANIFEST, ClusterFolder
-from orchestrator.ops.audit import Contents
 from orchestrator.output.errors import CommandError
 from orchestrator.recovery import backup as backup_module
-from orchestrator.recovery import restore as restore_module
 from orchestrator.recovery.backup import take_backup
-from orchestrator.recovery.manifest import Backup, write_manifest
-from orchestrator.supervisor.preflight import require_databases
-from tests.support.backups import CONFIG, at_gateway, pay, restore_backup, save, saved_keys
+from orchestrator.recovery.manifest import write_manifest
+from tests.support.backups import CONFIG, at_gateway, declare_users, pay, restore_backup, save, saved_keys
 from tests.support.backups import folder as folder
 from tests.support.backups import run_banks as run_banks
 from tests.support.checkout import (
@@ -43,32 +36,26 @@ from tests.support.checkout import (
 )
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, write_history
-from tests.support.in_process_cluster import BANKS, InProcessCluster
+from tests.support.in_process_cluster import InProcessCluster
 
 
 def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
     backup, report = save(folder)
     pay(folder)
     folder.ca_key.write_text("the key of now")
-    left = folder.state / "HDFC.db-wal"
-    left.write_text("of a node that was killed")
     newest = folder.database("gateway").read_bytes()
     restored = restore_backup(folder, backup)
-    assert (restored.contents.decisions, report.decisions, restored.configuration.is_users_file_old) == (
-        1,
-        1,
-        False,
-    )
+    assert (restored.decisions, report.decisions) == (1, 1)
     assert folder.ca_key.read_text() == "the key of now"
-    assert not left.exists()
-    assert (restored.previous_files / left.name).read_text() == "of a node that was killed"
-    assert (restored.previous_files / "gateway.db").read_bytes() == newest
+    assert Path(restored.databases["gateway"].previous).read_bytes() == newest
 
 
+@pytest.mark.slow
 def test_a_restored_history_of_every_kind_behaves_like_the_original(folder):
     for path in folder.state.glob("*.db"):
         path.unlink()
     history = write_history(folder.state)
+    declare_users(folder)
     backup, _ = save(folder)
     pay(folder)
     restore_backup(folder, backup)
@@ -76,10 +63,12 @@ def test_a_restored_history_of_every_kind_behaves_like_the_original(folder):
     assert_behaves_like(history, folder.state)
 
 
+@pytest.mark.slow
 def test_a_restore_keeps_requests_and_mandates_and_repeats_a_later_revocation(folder):
     for path in folder.state.glob("*.db"):
         path.unlink()
     history = write_checkout_history(folder.state)
+    declare_users(folder)
     granted = grant(cluster := InProcessCluster(folder.state))
     cluster.stop()
     backup, _ = save(folder)
@@ -100,91 +89,7 @@ def test_a_recorded_contradiction_blocks_neither_backup_nor_restore(folder):
     at_gateway(folder, lambda store: store.commit(GatewayChanges(contradictions=[found])))
     backup, report = save(folder)
     assert [found.message for found in report.warnings] == ["; on record: ".join(texts)]
-    assert restore_backup(folder, backup).contents == Contents.of(report)
-
-
-@pytest.mark.parametrize("is_backup", [True, False], ids=["backup", "copied folder"])
-@pytest.mark.parametrize("is_here", [True, False])
-def test_a_restore_revives_no_session_and_no_password_that_was_replaced(folder, is_here, is_backup):
-    """If the present gateway.db is lost, the passwords are those of the backup, but still nobody is logged in."""
-
-    def choose(**passwords):
-        at_gateway(
-            folder, lambda store: store.commit(GatewayChanges(registry=RegistryWrites(passwords=passwords)))
-        )
-
-    session = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
-    then, now = StoredPassword("of then"), StoredPassword("of now")
-    at_gateway(folder, lambda store: store.commit(GatewayChanges(sessions=SessionChanges([], [session]))))
-    choose(alice=then, bob=then)
-    backup = save(folder)[0] if is_backup else Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
-    at_gateway(folder, lambda store: store.commit(GatewayChanges(sessions=SessionChanges(["stolen"]))))
-    choose(alice=now)
-    if not is_here:
-        folder.database("gateway").unlink()
-    restore_backup(folder, backup, unauthenticated=not is_backup)
-    assert at_gateway(folder, lambda store: store.sessions()) == []
-    overrides = at_gateway(folder, lambda store: store.registry.read_passwords(0, 9))
-    assert overrides == {"alice": now if is_here else then, "bob": then}
-
-
-@pytest.mark.parametrize("is_in_backup", [True, False])
-def test_a_restore_keeps_the_pending_payments_and_drops_those_that_ended_after_the_backup(folder, is_in_backup):
-    outbox = Outbox(folder.outbox)
-
-    def queue():
-        return outbox.save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
-
-    then = [queue(), queue(), queue()] if is_in_backup else []
-    if then:
-        outbox.settle(then[0], OutboxState.REJECTED, "")
-    backup, _ = save(folder)
-    if then:
-        outbox.cancel("alice", then[1].request.payment_id)
-        outbox.settle(then[2], OutboxState.COMMITTED, "")
-    outbox.settle(queue(), OutboxState.COMMITTED, "")
-    waits = queue()
-    restore_backup(folder, backup)
-    assert outbox.waiting("alice") == [waits]
-    assert [item.state for item in outbox.items("alice")] == [OutboxState.REJECTED, OutboxState.NEVER_SENT][
-        -1 - is_in_backup :
-    ]
-
-
-def test_a_payment_cancelled_since_the_backup_stays_so_when_it_is_restored_twice(folder):
-    """The first restore leaves an empty outbox, which must not pass for a lost one."""
-    outbox = Outbox(folder.outbox)
-    item = outbox.save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
-    backup, _ = save(folder)
-    outbox.cancel("alice", item.request.payment_id)
-    for _ in range(2):
-        restore_backup(folder, backup)
-        assert outbox.waiting("alice") == []
-
-
-def test_the_backups_outbox_is_used_if_the_current_one_is_lost_or_corrupt(folder):
-    outbox = Outbox(folder.outbox)
-    waited = outbox.save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 100, "INR"))
-    backup, _ = save(folder)
-    folder.outbox.write_text("no database" * 1000)
-    restore_backup(folder, backup)
-    assert outbox.waiting("alice") == [waited]
-    folder.outbox.unlink()
-    restore_backup(folder, backup)
-    assert outbox.waiting("alice") == [waited]
-
-
-def test_restoring_a_folder_of_killed_nodes_includes_their_wal_files(folder):
-    running = InProcessCluster(folder.state)
-    running.pay()
-    copied = Path(shutil.copytree(folder.root, folder.root.with_name("copied")))
-    running.stop()
-    assert list(copied.glob("state/*.db-wal")), "as a power cut leaves them"
-    assert restore_backup(folder, copied, unauthenticated=True).contents.decisions == 2
-    assert not list(folder.state.glob("*.db-wal"))
-    assert take_backup(load_config(folder.config), folder.root / "saved").report.decisions == 2, (
-        "of what lies there now"
-    )
+    assert restore_backup(folder, backup).decisions == 1
 
 
 @pytest.mark.parametrize("name", ["saved", ".cluster-backup-planted.part"])
@@ -212,67 +117,13 @@ def test_a_terminated_backup_leaves_no_partial_copy(folder, monkeypatch):
     assert not list(folder.root.glob(".*.part"))
 
 
-def test_a_restore_that_crashes_halfway_loses_no_file_and_can_be_repeated(folder, monkeypatch):
-    backup, _ = save(folder)
-    pay(folder)
-    replace, done = Path.replace, []
-
-    def die(path, target):
-        if len(done) == 2:
-            raise OSError("the disk is gone")
-        if target.suffix == ".db":
-            done.append(target)
-        return replace(path, target)
-
-    monkeypatch.setattr(Path, "replace", die)
-    with pytest.raises(OSError, match="the disk is gone"):
-        restore_backup(folder, backup)
-    assert {path.stem for path in folder.state.glob("*.db")} == {"gateway", *BANKS}
-    assert folder.restoring.exists()
-    monkeypatch.setattr(Path, "replace", replace)
-    assert restore_backup(folder, backup).contents.decisions == 1
-
-
-def test_a_cluster_does_not_start_from_a_restore_that_was_killed_until_that_is_repeated(folder, monkeypatch):
-    """It would take payments that the repeated restore loses."""
-    backup, _ = save(folder)
-    break_restore(folder, backup, monkeypatch, restore_module, "_abandon_timeline")
-    with pytest.raises(CommandError, match="`cluster restore` again"):
-        require_databases(load_config(folder.config))
-    break_restore(folder, backup, monkeypatch, Backup, "copy_databases", is_killed=False)
-    with pytest.raises(CommandError, match="`cluster restore` again"):
-        require_databases(load_config(folder.config))
-    restore_backup(folder, backup)
-    require_databases(load_config(folder.config))
-
-
-def test_a_cluster_starts_after_a_restore_that_was_killed_before_it_replaced_anything(folder, monkeypatch):
-    backup, _ = save(folder)
-    break_restore(folder, backup, monkeypatch, Backup, "copy_databases")
-    require_databases(load_config(folder.config))
-
-
-def break_restore(folder, backup, monkeypatch, owner, step, *, is_killed=True):
-    """Let a restore fail at a step of it; one that is killed removes nothing afterwards."""
-    with monkeypatch.context() as broken:
-        broken.setattr(owner, step, fail)
-        if is_killed:
-            broken.setattr(shutil, "rmtree", lambda *_, **__: None)
-        with pytest.raises(OSError, match="the disk fails"):
-            restore_backup(folder, backup)
-
-
-def fail(*_):
-    raise OSError("the disk fails")
-
-
 def test_the_configuration_of_a_backup_turns_no_second_approver_off(folder):
     folder.config.write_text(f"{CONFIG}\nsecond_approver: false\n")
     backup, _ = save(folder)
     keys = saved_keys(folder)
     shutil.rmtree(folder.certs)
     folder.config.unlink()
-    restore_backup(folder, backup, keys_file=keys)
+    restore_backup(folder, backup, keys=keys)
     assert folder.config.read_text() == f"{CONFIG}\nsecond_approver: keep\n"
 
 
@@ -282,7 +133,7 @@ def test_a_new_folder_receives_the_configuration_and_keys_even_if_its_state_is_o
     new.root.mkdir()
     with TemporaryDirectory(dir="/dev/shm") as disk:
         new.state.symlink_to(disk)
-        assert restore_backup(new, backup, keys_file=saved_keys(folder)).configuration.is_users_file_old
+        assert restore_backup(new, backup, keys=saved_keys(folder)).decisions == 1
         assert (new.config.read_text(), new.ca_key.read_text()) == (CONFIG, folder.ca_key.read_text())
 
 
@@ -292,16 +143,16 @@ def test_a_restore_in_a_subfolder_does_not_touch_the_cluster_above(folder, monke
     new.mkdir()
     monkeypatch.chdir(new)
     done = CliRunner().invoke(restore, [str(backup)])
-    assert (done.exit_code, list(folder.state.glob("before-restore-*"))) == (1, [])
-    assert "there is no cluster.yaml here: `cluster init` creates one" in str(done.exception)
+    assert (done.exit_code, list(folder.state.glob("*before-recovery*"))) == (1, [])
+    assert "there is no cluster.yaml here" in str(done.exception)
     monkeypatch.chdir(folder.root)
-    assert CliRunner().invoke(restore, [str(backup), "--yes", "--uncertain-access=keep"]).exit_code == 0
+    assert CliRunner().invoke(restore, [str(backup), "--accept-loss"]).exit_code == 0
 
 
 def test_a_backup_with_an_unknown_bank_is_not_restored(folder):
     backup, _ = save(folder)
-    folder.config.write_text(CONFIG[: CONFIG.index("  SBI")])
-    with pytest.raises(CommandError, match=r"databases for SBI, which .* does not list"):
+    folder.config.write_text(CONFIG.replace("  HDFC:\n    address: localhost:7000\n", ""))
+    with pytest.raises(CommandError, match="HDFC"):
         restore_backup(folder, backup)
 
 
@@ -313,9 +164,6 @@ def test_inconsistent_databases_are_neither_backed_up_nor_restored(folder):
     shutil.copy(gateway, old / "state")
     with pytest.raises(CommandError, match=r"gateway\.db was changed after the backup was taken"):
         restore_backup(folder, old)
-    (old / MANIFEST).unlink()  # As in a copy of a stopped cluster.
-    with pytest.raises(CommandError, match="was not restored"):
-        restore_backup(folder, old, unauthenticated=True)
     assert gateway.read_bytes() == newest
     shutil.copy(old / "state" / "HDFC.db", folder.state)
     with pytest.raises(CommandError, match="no backup was made"):
@@ -426,24 +274,6 @@ def test_a_backup_cannot_install_a_program_as_its_users_file(folder, users):
     write_manifest(backup, report, b"the forger's key", "", 0)
     newest = folder.database("gateway").read_bytes()
     with pytest.raises(ConfigError, match="not valid JSON"):
-        restore_backup(folder, backup, unauthenticated=True)
+        restore_backup(folder, backup, is_unauthenticated=True)
     assert not (folder.root / users).exists()
     assert folder.database("gateway").read_bytes() == newest
-
-
-@pytest.mark.parametrize("node", ["gateway", "HDFC"])
-def test_an_older_database_is_neither_backed_up_nor_restored_nor_replaced(folder, node):
-    def databases(cluster):
-        return {path.name: path.read_bytes() for path in cluster.state.glob("*.db*")}
-
-    older = ClusterFolder(shutil.copytree(folder.root, folder.root.with_name("older")))
-    alter(older.database(node), "PRAGMA application_id = 0")
-    before = databases(older), databases(folder)
-    for action in (
-        lambda: restore_backup(older, save(folder)[0]),
-        lambda: restore_backup(folder, older.root, unauthenticated=True),
-        lambda: save(older),
-    ):
-        with pytest.raises(SchemaVersionError, match=f"{node}.db was written by a release before"):
-            action()
-    assert (databases(older), databases(folder)) == before

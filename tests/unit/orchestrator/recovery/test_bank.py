@@ -32,6 +32,7 @@ from tests.support.recovery import (
     rebuild_bank,
     rebuild_gateway,
     recover_files,
+    refuse_losses,
 )
 
 OPENING = {"alice": OPENING_MINOR, "bob": OPENING_MINOR}
@@ -156,6 +157,7 @@ def test_two_banks_that_were_lost_together_are_recovered_one_after_the_other(clu
     assert findings(cluster) == []
 
 
+@pytest.mark.slow
 def test_a_bank_that_is_lost_again_is_recovered_again(cluster, tmp_path):
     lose(cluster)
     recover(cluster)
@@ -239,6 +241,7 @@ def test_the_hold_of_an_older_attempt_is_posted_for_the_attempt_that_committed(t
     assert findings(cluster) == []
 
 
+@pytest.mark.slow
 def test_a_hold_that_needs_a_heuristic_decision_is_kept(cluster, tmp_path):
     again = InProcessCluster(tmp_path)
     unknown = again.pay(9, missed_by="HDFC ICICI")
@@ -281,6 +284,7 @@ def test_a_heuristic_commit_of_another_attempt_than_the_decided_one_is_replayed(
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old copy", "lost"])
+@pytest.mark.slow
 def test_the_gateway_is_recovered_from_a_recovered_ledger(cluster, tmp_path, is_old):
     lose(cluster)
     recover(cluster)
@@ -377,7 +381,7 @@ def test_both_recoveries_work_although_the_clock_was_set_back_between_two_starts
     assert_both_recoveries_work(cluster)
 
 
-def test_a_gateway_copy_older_than_a_recovered_ledger_must_be_moved_away(cluster, tmp_path):
+def test_a_gateway_copy_older_than_a_recovered_ledger_is_rolled_forward_from_it(cluster, tmp_path):
     shutil.copy(cluster.paths["gateway"], tmp_path / "gateway-copy.db")
     lose(cluster)
     recover(cluster)
@@ -385,10 +389,7 @@ def test_a_gateway_copy_older_than_a_recovered_ledger_must_be_moved_away(cluster
     again.pay(7)
     again.stop()
     shutil.move(tmp_path / "gateway-copy.db", cluster.paths["gateway"])
-    with pytest.raises(RecoveryError, match=r"contradict each other: its chain was .* move the wrong files away"):
-        rebuild_gateway(cluster.paths)
-    lose(cluster, "gateway")
-    rebuild_gateway(cluster.paths)
+    assert rebuild_gateway(cluster.paths).committed == 1
     assert findings(cluster) == []
 
 
@@ -396,6 +397,7 @@ def test_a_gateway_copy_older_than_a_recovered_ledger_must_be_moved_away(cluster
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old copy", "lost"])
+@pytest.mark.slow
 def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(cluster, monkeypatch, is_old):
     before = read_accounts(cluster)
     lose(cluster)
@@ -473,7 +475,7 @@ def test_an_account_that_the_registry_does_not_list_gets_its_money_back(cluster,
 
 
 @pytest.mark.parametrize("bank", ["HDFC", "SBI"])
-def test_a_gateway_database_older_than_any_banks_checkpoint_is_refused(cluster, tmp_path, bank):
+def test_a_gateway_database_older_than_any_banks_checkpoint_needs_more_than_yes(cluster, tmp_path, bank):
     shutil.copy(cluster.paths["gateway"], tmp_path / "gateway-copy.db")
     again = InProcessCluster(tmp_path)
     for _ in range(3):
@@ -481,7 +483,7 @@ def test_a_gateway_database_older_than_any_banks_checkpoint_is_refused(cluster, 
     again.stop()
     shutil.move(tmp_path / "gateway-copy.db", cluster.paths["gateway"])
     lose(cluster, *(other for other in BANKS if other != bank))
-    assert_refused(cluster, "part of the gateway's history is missing")
+    assert_refused(cluster, "ledgers reach further", confirm=refuse_losses)
 
 
 def test_no_ledger_is_rebuilt_from_a_gateway_that_has_no_accounts_yet(tmp_path):
@@ -498,13 +500,13 @@ def test_an_altered_opening_balance_in_the_registry_does_not_reach_a_ledger(clus
     alter(cluster.paths["gateway"], "UPDATE user_record SET record = replace(record, ':1000', ':9000')")
     lose(cluster)
     plan = []
-    assert_refused(cluster, "Put back a newer copy", opening=dict.fromkeys(OPENING, 9000), announce=plan.append)
+    assert_refused(cluster, "--backup", opening=dict.fromkeys(OPENING, 9000), announce=plan.append)
     assert any(line.startswith("gateway: damaged") and "were altered" in line for line in plan)
 
 
 def test_no_ledger_can_be_rebuilt_without_the_gateways_database_and_log(cluster):
     lose(cluster, "HDFC", "gateway")
-    assert_refused(cluster, "Put back a newer copy of that database or of the commit log")
+    assert_refused(cluster, "--backup")
     assert not cluster.paths["gateway"].exists()
 
 

@@ -11,6 +11,7 @@ from nodes.core.models import DecisionMessage, Outcome
 from nodes.recovery.bank_history import BankHistory
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from orchestrator.ops.audit import CheckpointMismatch, audit_files
+from tests.support.backups import save_files
 from tests.support.checkout import write_checkout_history
 from tests.support.databases import alter, rehash_chain
 from tests.support.every_kind import write_history
@@ -39,6 +40,7 @@ def pay(folder, times=1, **options):
 
 
 @pytest.mark.parametrize("write", [write_history, write_checkout_history])
+@pytest.mark.slow
 def test_a_copy_from_before_any_batch_rolls_forward_to_the_original(tmp_path, monkeypatch, write):
     copies, numbers, send = {bank: [] for bank in BANKS}, count(), InProcessCluster.send
 
@@ -118,11 +120,11 @@ def audit_since(cluster, checkpoint):
 
 def test_a_backups_checkpoint_serves_every_recovery_from_that_backup(tmp_path):
     cluster = pay(tmp_path, missed_by="HDFC")
-    checkpoint, backup = cluster.audit().checkpoint, shutil.copy(cluster.paths["HDFC"], tmp_path / "backup")
+    checkpoint, backup = cluster.audit().checkpoint, save_files(cluster, tmp_path / "backup")
     for committed in (3, 5):
         pay(tmp_path, 2)
-        shutil.copy(backup, cluster.paths["HDFC"])
-        assert rebuild_bank(cluster.paths, "HDFC", OPENING).committed == committed
+        cluster.paths["HDFC"].unlink()
+        assert rebuild_bank(cluster.paths, "HDFC", OPENING, backups=[backup]).committed == committed
         report = audit_since(cluster, checkpoint)
         assert (report.findings, report.is_incremental) == ([], True)
         assert report.checkpoint == cluster.audit().checkpoint
@@ -155,9 +157,9 @@ def test_a_recovery_excuses_no_other_rewritten_history(recovered, bank):
         audit_since(cluster, checkpoint)
 
 
-def test_a_ledger_from_before_its_recovery_fails_the_audit_until_it_is_rolled_forward(recovered):
+def test_a_ledger_from_before_its_recovery_fails_the_audit_until_it_is_rebuilt(recovered):
     cluster, checkpoint, old = recovered
     shutil.copy(old, cluster.paths["HDFC"])
     assert [finding[:2] for finding in audit_since(cluster, checkpoint).findings] == [("checkpoint", "HDFC")]
-    assert rebuild_bank(cluster.paths, "HDFC", OPENING).committed == 0
+    assert rebuild_bank(cluster.paths, "HDFC", OPENING).committed == 5
     assert audit_since(cluster, checkpoint).findings == []

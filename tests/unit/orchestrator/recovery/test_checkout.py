@@ -3,23 +3,20 @@
 import pytest
 from msgspec.structs import replace
 
-from nodes.core import mandates
 from nodes.core.coordinator import IdempotencyConflict
-from nodes.core.models import DecisionMessage, Kind, Prepare, Reason
+from nodes.core.models import DecisionMessage, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.replay import RecoveryError
-from nodes.storage import database_at
-from orchestrator.recovery.access import AccessChoice, LaterChanges
+from orchestrator.recovery.replay import Heads
 from tests.support.checkout import (
     approval,
     assert_checkout_behaves_like,
     charge,
-    follow_up,
-    grant,
     reason_of,
     request,
     write_checkout_history,
 )
+from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.databases import alter
 from tests.support.every_kind import authorization
 from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster, complete
@@ -48,6 +45,7 @@ def restart(cluster):
 
 
 @pytest.mark.parametrize("lost", [(), BANKS, ("gateway",), ("gateway", *BANKS)], ids=" ".join)
+@pytest.mark.slow
 def test_a_rebuilt_cluster_behaves_like_the_original(history, tmp_path, lost):
     paths = history.cluster.copy(tmp_path).paths
     for node in lost:
@@ -119,50 +117,9 @@ def test_a_bank_cannot_forge_the_payment_of_a_request_before_a_recovery(tmp_path
     cluster.send("SBI", [], [DecisionMessage(*forged.key, 1, commit=True)])
     cluster.stop()
     cluster.paths["gateway"].unlink()
-    log_location(tmp_path).folder.joinpath("head").unlink()  # A confirmed log would rule out the ledger at once.
-    (tmp_path / "logs" / "commit-log.head").unlink()
+    trusting = Heads([log_location(tmp_path)], COMMIT_LOG_KEY, unauthenticated=True)
     with pytest.raises(RecoveryError, match="it does not match its payment request"):
-        rebuild_gateway(cluster.paths, log_location(tmp_path), choice=AccessChoice.KEEP)
-
-
-def test_a_restore_repeats_later_revocations_and_cancellations_once_and_adds_no_request(tmp_path):
-    (live := tmp_path / "live").mkdir()
-    cluster = InProcessCluster(live)
-    granted, cancelled, kept = grant(cluster), request(10), request(11)
-    cluster.submit(cancelled), cluster.submit(kept), cluster.stop()
-    backup = cluster.copy(tmp_path)
-    cluster, later = restart(cluster), request(12)
-    for each in (
-        mandates.revocation_of(granted, "alice", 1),
-        cancellation_of(cancelled, 1),
-        later,
-        cancellation_of(later, 1),
-    ):
-        cluster.submit(each)
-    cluster.stop()
-    with open_store(backup.paths["gateway"]) as store, database_at(live / "gateway.db").read_gateway() as records:
-        repeated = LaterChanges(store)
-        complete(repeated.read_database(records)), complete(repeated.read_database(records))
-        assert repeated.endings == 2
-    cluster = restart(backup)
-    attempts = charge(cluster, granted, 1), approval(cancelled), approval(kept)
-    expected = [Reason.MANDATE_REVOKED, Reason.REQUEST_CANCELLED, Reason.NONE]
-    assert [reason_of(cluster.submit(each)) for each in attempts] == expected
-    assert follow_up(cluster) == [Kind.TERMINATION]
-    cluster.stop()
-    assert cluster.audit().findings == []
-
-
-def test_a_later_history_is_not_intact_if_an_early_page_was_altered(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodes.storage.sqlite.tables.RECORDS_PAGE", 1)
-    (live := tmp_path / "live").mkdir()
-    cluster, database = InProcessCluster(live), live / "gateway.db"
-    cluster.pay(), cluster.pay(), cluster.pay(), cluster.stop()
-    with open_store(cluster.copy(tmp_path).paths["gateway"]) as store:
-        for is_intact in True, False:
-            with database_at(database).read_gateway() as records:
-                assert complete(LaterChanges(store).read_database(records)) is is_intact
-            alter(database, "UPDATE decision SET memo = 'altered' WHERE sequence = 1")
+        rebuild_gateway(cluster.paths, heads=trusting)
 
 
 WIDER = "mandate_terms = replace(mandate_terms, ':100', ':900')"

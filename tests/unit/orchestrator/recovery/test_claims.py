@@ -1,19 +1,22 @@
 """A recovery believes that a complete commit log lacks something only if a bank proves it."""
 
+from unittest.mock import Mock
+
 import pytest
 
+from interbank import Unavailable
 from nodes.bank import batch as bank_batch
 from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Account
 from nodes.core.models import DecisionMessage, Prepare, Transaction
+from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.head_proofs import HeadProofs
-from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.replay import Heads
-from orchestrator.recovery.rules import RecoveryError
 from tests.support.commit_logs import Logged
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import OPENING_MINOR, complete
 from tests.support.recovery import declare_accounts, open_store, recover_files
+from tests.support.recovery_site import read_dropped
 
 UNKNOWN = ChainHead(99, 99, bytes(32))
 INVENTED = Transaction(bytes(16), "alice", "SBI", "bob", "SBI", 1, "INR", "")
@@ -36,7 +39,8 @@ def invent_checkpoint(nodes):
 
 @pytest.mark.parametrize("is_gateway_lost", [False, True])
 @pytest.mark.parametrize("lie", [post_invented_payment, invent_epoch, invent_checkpoint])
-def test_a_false_claim_costs_only_the_ledger_that_makes_it(tmp_path, lie, is_gateway_lost):
+@pytest.mark.slow
+def test_a_claim_without_proof_is_not_believed_and_its_postings_are_listed(tmp_path, lie, is_gateway_lost):
     cluster = Logged(tmp_path)
     with cluster.running() as nodes:
         declare_accounts(nodes.gateway.store, dict.fromkeys(("alice", "bob"), OPENING_MINOR), nodes.gateway.chain)
@@ -44,15 +48,15 @@ def test_a_false_claim_costs_only_the_ledger_that_makes_it(tmp_path, lie, is_gat
         lie(nodes)
     if is_gateway_lost:
         cluster.database.unlink()
-    with pytest.raises(RecoveryError, match=r"SBI\.db") as raised:
-        cluster.recover(choice=AccessChoice.KEEP)
-    assert "HDFC" not in str(raised.value)
+    cluster.assert_refused("--accept-loss")
+    is_posted = lie is post_invented_payment
     trusting = Heads([cluster.location], COMMIT_LOG_KEY, unauthenticated=True)
-    assert cluster.recover(heads=trusting, dry_run=True).uncertain
+    assert cluster.recover(heads=trusting, dry_run=True).committed == is_posted
 
-    nodes.paths["SBI"].unlink()
     result = recover_files(nodes.paths, cluster.location)
-    assert (result.is_exact, list(result.banks)) == (True, ["SBI"])
+    assert (result.decisions, list(result.banks)) == (1, ["SBI"] * is_posted)
+    assert read_dropped(result) == [("alice@SBI", "-0.01"), ("bob@SBI", "0.01")] * is_posted
+    assert (nodes.audit().findings, cluster.recover()) == ([], None)
 
 
 def test_a_recovery_can_leave_out_a_bank_that_voted_for_an_overdraft(tmp_path):
@@ -65,8 +69,10 @@ def test_a_recovery_can_leave_out_a_bank_that_voted_for_an_overdraft(tmp_path):
     with pytest.raises(RecoveryError, match="SBI"):
         recover_files(nodes.paths, cluster.location)
     del nodes.paths["SBI"]
-    result = recover_files(nodes.paths, cluster.location, remote_banks=["SBI"])
-    assert (result.is_exact, result.decisions) == (True, 1)
+    result = recover_files(
+        nodes.paths, cluster.location, remote_banks={"SBI": Mock(side_effect=Unavailable("down"))}
+    )
+    assert (result.losses, result.decisions) == ([], 1)
 
 
 def test_a_proof_outlasts_late_messages_and_a_kill_and_is_void_after_the_recovery_that_it_causes(tmp_path):
@@ -76,7 +82,7 @@ def test_a_proof_outlasts_late_messages_and_a_kill_and_is_void_after_the_recover
         messages = [bank_batch.Received([], [], [], None, proof=value) for value in (proof, b"")]
         complete(bank_batch.process_batch(nodes.banks["HDFC"], messages, 1, lambda _: None))
         nodes.pay()
-    assert cluster.recover(choice=AccessChoice.KEEP).uncertain
+    assert cluster.recover().losses
     with open_store(nodes.paths["HDFC"]) as store:
         assert complete(store.gateway_proof()) == proof
     assert cluster.recover() is None

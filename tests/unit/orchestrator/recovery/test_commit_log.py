@@ -10,17 +10,13 @@ import pytest
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.errors import ConfigError
 from nodes.common.location import LogLocation
-from nodes.core import mandates
 from nodes.core.registry import new_user
-from nodes.core.replay import RecoveryError
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.storage import commit_log
 from nodes.storage.gateway_changes import Session, SessionChanges
 from nodes.storage.gateway_tables import RECENT_COMMITS_KEPT
 from nodes.telemetry.archives import Archiver, list_archives
-from orchestrator.recovery.access import AccessChoice, ChoiceNeeded
-from tests.support.checkout import approval, charge, grant, reason_of, request
-from tests.support.commit_logs import KEY, Logged, full_disk, put_back
+from tests.support.commit_logs import Logged, full_disk, put_back
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import close, payment, settle
 from tests.support.fsyncs import recording_fsyncs
@@ -166,18 +162,17 @@ def test_a_log_that_is_deleted_while_the_gateway_runs_is_written_again(used):
     used.assert_exact_recovery()
 
 
-@pytest.mark.parametrize("is_same_boot", [True, False])
-def test_an_undecided_payment_stays_in_doubt_only_if_a_power_failure_may_have_taken_its_decision(
-    used, is_same_boot
-):
+@pytest.mark.parametrize("is_same_machine", [True, False])
+def test_an_undecided_payment_stays_in_doubt_only_if_its_decision_may_not_have_been_shipped(used, is_same_machine):
     with used.running() as nodes:
         held = payment(5)
         nodes.gateway.store.around_commit = lambda _store, _changes: nodes.gateway.store.fence()  # lost
         nodes.submit(held, missed_by="HDFC ICICI")
     used.database.unlink()
-    with patch("orchestrator.recovery.replay.boot_id", commit_log.boot_id if is_same_boot else lambda: "another"):
-        result = used.recover()
-    assert (result.uncertain, len(result.unknown)) == (None, 0 if is_same_boot and commit_log.boot_id() else 2)
+    if not is_same_machine:
+        shutil.rmtree(used.location.logs)
+    result = used.recover()
+    assert (result.losses, len(result.unknown)) == ([], 0 if is_same_machine else 2)
 
 
 def test_a_decision_that_no_bank_has_received_comes_from_the_log(used):
@@ -218,7 +213,7 @@ def test_segments_that_a_backup_covers_can_be_deleted(segmented):
     segmented.database.unlink()
     segmented.assert_refused("needs a backup")
     (segmented.folder / "copy").rename(segmented.database)
-    assert segmented.recover().uncertain is None
+    assert segmented.recover().losses == []
     for name in ("decision", "user_record", "password", "registered_file", "settlement_window"):
         assert segmented.tables()[name] == before[name]
 
@@ -262,40 +257,36 @@ def drop_a_record(data, at):
     return data[:at] + data[at + 8 + int.from_bytes(data[at : at + 4], "little") :]
 
 
-def put_back_the_log_and_both_heads(cluster):
-    kept = {path: path.read_bytes() for path in (cluster.segment, *cluster.location.head_files)}
-    with cluster.running():
-        cluster.withdraw_everything()
-    put_back(kept)
-
-
 GAPS = {
-    "a full disk": (fill_the_disk, "is intact up to transaction 7 .*head shows that the database had reached"),
+    "a full disk": (fill_the_disk, "head shows that the database had reached"),
     "an old folder": (lose_the_folder, "commit-log.head shows that the database had reached transaction 9"),
-    "truncated between records": (damage(lambda data, at: data[:at]), "is intact up to transaction 7"),
-    "truncated in a record": (damage(lambda data, at: data[: at + 20]), "ends in the middle of a record"),
+    "truncated between records": (damage(lambda data, at: data[:at]), "reached transaction 9"),
+    "truncated in a record": (damage(lambda data, at: data[: at + 20]), "reached transaction 9"),
     "a flipped bit": (
         damage(lambda data, at: data[: at + 20] + bytes([data[at + 20] ^ 1]) + data[at + 21 :]),
         "can be trusted only up to transaction 7 .* has a damaged or forged record at byte",
     ),
     "edited": (damage(drop_a_record), "can be trusted only up to transaction 7 .* damaged or forged"),
-    "rolled back": (put_back_the_log_and_both_heads, "is intact up to transaction 7 .*nothing confirms"),
 }
 
 
-@pytest.mark.parametrize("choice", list(AccessChoice))
 @pytest.mark.parametrize(("cause", "message"), GAPS.values(), ids=GAPS)
-def test_withdrawn_access_returns_only_if_the_operator_accepts_that(used, cause, message, choice):
+def test_a_log_that_is_evidently_incomplete_is_used_only_if_the_operator_accepts_the_loss(used, cause, message):
     cause(used)
     used.database.unlink()
-    error = used.assert_refused(f"(?s){message}")
-    assert all(name in error for name in (f"{KEY.id} (alice)", "mandates: mdt_", "(alice to bob)", "(bob)"))
-    assert used.recover(dry_run=True).uncertain.users == ["alice"]
-    assert used.recover(choice=choice).uncertain.is_revoked is (choice is AccessChoice.REVOKE)
-    with open_store(used.database) as store:
-        assert complete(store.sessions()) == []
-    assert used.what_still_works() == [choice is AccessChoice.KEEP] * 3
+    used.assert_refused(message)
+    assert used.recover().replayed == 7
+    assert used.what_still_works() == [True] * 3
     used.assert_exact_recovery()
+
+
+def test_a_log_that_was_rolled_back_with_its_head_files_shows_its_age(used):
+    kept = {path: path.read_bytes() for path in (used.segment, *used.location.head_files)}
+    ends_at_us = used.nodes.now_us
+    with used.running():
+        used.withdraw_everything()
+    put_back(kept), used.database.unlink()
+    assert used.recover().ends_at_us == ends_at_us
 
 
 def test_the_log_of_another_cluster_contributes_nothing(used, tmp_path):
@@ -306,10 +297,10 @@ def test_the_log_of_another_cluster_contributes_nothing(used, tmp_path):
     shutil.rmtree(used.location.folder)
     shutil.copytree(other.location.folder, used.location.folder)
     used.database.unlink()
-    used.assert_refused("cannot be used: .* another cluster", RecoveryError)
+    used.assert_refused("cannot be used: .* another cluster")
     shutil.rmtree(used.location.folder)
-    result = used.recover(choice=AccessChoice.KEEP)
-    assert (result.commit_log, result.uncertain.users, result.committed) == (None, [], 4)
+    result = used.recover()
+    assert (result.commit_log, used.tables()["password"], result.committed) == (None, [], 4)
 
 
 def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_path):
@@ -320,7 +311,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
     witness = used.location.head_files[1].read_bytes()
     backup.copy(used.folder)
     shutil.rmtree(used.location.folder)
-    used.recover(choice=AccessChoice.KEEP)
+    used.recover()
     with used.running() as nodes:
         nodes.pay(1)
     assert used.location.head_files[1].read_bytes() != witness
@@ -328,34 +319,9 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
     shutil.copytree(abandoned, used.folder / "commit-log")
     used.database.unlink()
     used.assert_refused("cannot be used: .* abandoned")
-    used.recover(choice=AccessChoice.KEEP)
+    used.recover()
     with open_store(used.database) as store:
         assert complete(store.load_decisions([undone.key])) == {}
-
-
-def test_revoking_covers_every_page_of_mandates_and_requests_and_none_that_has_ended(used, monkeypatch):
-    monkeypatch.setattr("orchestrator.recovery.access.RECORDS_PAGE", 1)
-    with used.running() as nodes:
-        used.store_user(new_user(entry("bob"), "hash", "eve"), bob="hash")
-        grants, requests = [grant(nodes), grant(nodes)], [request(1, deadline_us=2**62) for _ in range(3)]
-        for order in (*requests, approval(requests[0]), mandates.revocation_of(grants[0], "alice", 1)):
-            assert not reason_of(nodes.submit(order))
-    used.location.delete_heads()
-    used.database.unlink()
-    uncertain = used.recover(choice=AccessChoice.REVOKE).uncertain
-    assert (len(uncertain.mandates), len(uncertain.requests)) == (2, 3)
-    assert uncertain.users == ["alice", "bob"]
-    with used.running() as nodes:
-        orders = [*(charge(nodes, granted, 1) for granted in [used.granted, *grants]), *map(approval, requests)]
-        assert all(reason_of(nodes.submit(order)) for order in orders)
-
-
-def test_revoking_also_covers_the_users_whom_only_the_file_declares(used):
-    shutil.rmtree(used.location.folder)
-    used.database.unlink()
-    assert used.recover(choice=AccessChoice.REVOKE, declared=[entry("carol")]).uncertain.users == ["carol"]
-    with open_store(used.database) as store:
-        assert complete(store.registry.load_users(["carol"]))["carol"].password_digest == ""
 
 
 def test_a_window_that_the_banks_show_as_settled_is_not_settled_twice_after_a_gap(cluster):
@@ -368,7 +334,7 @@ def test_a_window_that_the_banks_show_as_settled_is_not_settled_twice_after_a_ga
             for window in windows:
                 settle(nodes, window)
     cluster.database.unlink()
-    cluster.recover(choice=AccessChoice.KEEP)
+    cluster.recover()
     with cluster.running() as nodes:
         assert min(nodes.gateway.windows.unpaid) == 4
 
@@ -376,15 +342,14 @@ def test_a_window_that_the_banks_show_as_settled_is_not_settled_twice_after_a_ga
 # -- replicas -------------------------------------------------------------------
 
 
-def test_the_replica_whose_log_reaches_furthest_is_replayed_and_none_may_be_missing(used, tmp_path):
+def test_the_replica_whose_log_reaches_furthest_is_replayed_and_one_log_is_enough(used, tmp_path):
     other = LogLocation(tmp_path / "gateway-2", tmp_path / "logs-2")
     with used.running(with_log=False) as nodes, logging_commits(nodes.gateway.store, other):
         used.withdraw_everything()
     used.assert_exact_recovery(other)
-    used.database.unlink()
-    shutil.rmtree(other.folder), shutil.rmtree(other.logs)
-    with pytest.raises(ChoiceNeeded, match="gateway-2 is missing"):
-        used.recover(other)
+    shutil.rmtree(used.location.folder), shutil.rmtree(used.location.logs)
+    used.assert_exact_recovery(other)
+    assert used.what_still_works() == [False] * 3
 
 
 # -- the start of a gateway -----------------------------------------------------

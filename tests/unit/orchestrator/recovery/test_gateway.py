@@ -19,8 +19,8 @@ from nodes.storage.errors import DatabaseError
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.registry_tables import RegistryWrites
 from tests.support.databases import alter, rehash_chain
-from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
-from tests.support.recovery import commit_resolution, open_store, rebuild_gateway
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.recovery import commit_resolution, declare_in_file, open_store, rebuild_gateway, recover_files
 
 
 @pytest.fixture(scope="module")
@@ -50,6 +50,16 @@ def put_back_old_copy(cluster):
 
 def recover(cluster, **options):
     return rebuild_gateway(cluster.paths, **options)
+
+
+def recover_despite(cluster, bank):
+    """Require that a recovery from the old copy rebuilds the bank's ledger as damaged, and return the reason."""
+    put_back_old_copy(cluster)
+    declare_in_file(cluster.paths["gateway"], dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+    result = recover_files(cluster.paths)
+    step = result.databases[bank]
+    assert (step.state, step.source, result.gateway.epoch, cluster.audit().findings) == ("damaged", "empty", 1, [])
+    return step.detail
 
 
 def findings(cluster):
@@ -123,14 +133,9 @@ def test_posted_payments_are_committed_those_held_everywhere_unknown_the_rest_de
     ],
 )
 def test_a_compromised_bank_cannot_exhaust_the_gateways_counters(cluster, forgery, message):
-    cluster.paths["gateway"].unlink()
     alter(cluster.paths["HDFC"], forgery)
     rehash_chain(cluster.paths["HDFC"], "HDFC")
-    with pytest.raises(
-        RecoveryError, match=f"HDFC's ledger was altered: it refers to {message} {2**56} of the gateway"
-    ):
-        recover(cluster)
-    assert not cluster.paths["gateway"].exists()
+    assert f"{message} {2**56}" in recover_despite(cluster, "HDFC")
 
 
 @pytest.mark.parametrize(
@@ -144,14 +149,9 @@ def test_a_compromised_bank_cannot_exhaust_the_gateways_counters(cluster, forger
     ],
 )
 def test_a_compromised_bank_cannot_insert_an_impossible_record(cluster, forgery):
-    cluster.paths["gateway"].unlink()
     alter(cluster.paths["ICICI"], f"UPDATE journal SET {forgery} WHERE outcome = {Outcome.DECLINED}")
     rehash_chain(cluster.paths["ICICI"], "ICICI")
-    with pytest.raises(
-        RecoveryError, match="ICICI's ledger was altered: it contains a record that a bank would never write"
-    ):
-        recover(cluster)
-    assert not cluster.paths["gateway"].exists()
+    assert "a bank would never write" in recover_despite(cluster, "ICICI")
 
 
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
@@ -409,12 +409,8 @@ def test_a_current_database_is_left_unchanged(cluster):
     "statement", ["account SET posted = posted + 5 WHERE name = 'bob'", "journal SET reason = 7"]
 )
 def test_no_decision_is_inferred_from_an_altered_ledger(cluster, statement):
-    put_back_old_copy(cluster)
     alter(cluster.paths["HDFC"], f"UPDATE {statement}")
-    before = cluster.paths["gateway"].read_bytes()
-    with pytest.raises(RecoveryError, match="HDFC has neither posted"):
-        recover(cluster)
-    assert cluster.paths["gateway"].read_bytes() == before
+    assert recover_despite(cluster, "HDFC")
     assert list(cluster.paths["gateway"].parent.glob("*.recovering*")) == []
 
 

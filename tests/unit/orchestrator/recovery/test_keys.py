@@ -217,12 +217,9 @@ def test_a_replaced_ca_is_never_trusted_again(machines, source):
     [replaced] = authority.load_trusted(machines.old)
     machines.run("certs", "rotate", "--ca")
     source(machines)
-    with pytest.raises(CommandError, match="--unauthenticated"):
-        machines.fill()
-    assert not machines.new.config.exists()
-    assert problems(machines.fill(unauthenticated=True)) == {}
+    assert problems(machines.fill()) == {}
     assert replaced not in authority.load_trusted(machines.new)
-    assert not machines.is_same("certs/ca/backup.key")
+    assert machines.is_same("certs/ca/backup.key")
 
 
 def test_keys_that_are_newer_than_the_backup_bring_the_new_ca(machines):
@@ -245,15 +242,6 @@ def test_without_keys_the_cluster_keeps_its_id_and_revocations_and_certifies_no_
     assert (machines.is_same("certs/ca/cluster-id"), machines.is_same("certs/ca/ca.crt")) == (True, False)
     assert not machines.new.signing_request("operator").exists()
     assert unsaved_keys_warning(machines.new)
-
-
-def test_a_backup_of_1_2_brings_its_own_keys_except_the_token_key(machines):
-    newer = shutil.ignore_patterns("backup.*", "commit-log.*", "saved.*")
-    shutil.copytree(machines.old.certs, machines.backup / "certs", ignore=newer, dirs_exist_ok=True)
-    machines.back_up()
-    assert problems(machines.fill(has_keys=False, unauthenticated=True)) == {}
-    assert all(map(machines.is_same, ["certs/ca/ca.key", "certs/bank/HDFC.key"]))
-    assert not machines.is_same("certs/gateway/token.key")
 
 
 def test_the_operators_cluster_yaml_is_kept_but_a_template_is_not(machines, tmp_path):

@@ -83,7 +83,7 @@ def keep(folder, count, *options):
 
 def recover(folder, *options):
     words = [f"--file={folder.config}", "--reason=fire", *options]
-    done = CliRunner().invoke(recover_command, words, catch_exceptions=False)
+    done = CliRunner().invoke(recover_command, [*words, "--yes"], catch_exceptions=False)
     assert done.exit_code == 0, done.output
 
 

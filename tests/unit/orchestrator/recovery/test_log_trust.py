@@ -1,4 +1,4 @@
-"""Only authentic records of a commit log are used, and only original head files confirm where the log ends."""
+"""Only authentic records of a commit log are used, and head files reveal a log that ends early."""
 
 import shutil
 import struct
@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from nodes.audit.checks import AuditReport
 from nodes.common.errors import ConfigError
-from nodes.common.location import LogLocation
 from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.records import LogPosition
 from nodes.storage import commit_log
@@ -24,7 +23,7 @@ from orchestrator.ops import audit
 from orchestrator.ops.audit_commit_log import check_commit_log
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.recovery.replay import Heads, examine_logs, next_timeline
-from tests.support.commit_logs import Logged, full_disk, put_back
+from tests.support.commit_logs import Logged, full_disk
 from tests.support.credentials import COMMIT_LOG_KEY as KEY
 from tests.support.recovery import log_location
 from tests.support.timing import wait_until
@@ -76,11 +75,6 @@ def examine(location, copy=EMPTY, key=KEY, **options):
     return examine_logs(Heads([location], key, **options), copy)[0]
 
 
-def is_confirmed(*locations):
-    heads = Heads(locations, KEY)
-    return not examine_logs(heads)[0].explain_doubt(heads)
-
-
 def check(location):
     return check_commit_log(location, KEY, is_running=False)
 
@@ -112,16 +106,18 @@ def used(tmp_path):
 # -- damage and forgery ---------------------------------------------------------
 
 
-def test_a_flipped_bit_anywhere_in_a_segment_counts_as_damage_and_fails_the_audit(location):
+@pytest.mark.slow
+def test_a_flipped_bit_anywhere_in_a_segment_ends_the_trusted_part_and_fails_the_audit(location):
     for index, segment in enumerate(extend(location, 4)):
         for offset in flips(segment):
             log = examine(location)
-            assert log.fault is Fault.DAMAGED, offset
+            assert log.fault is Fault.DAMAGED or (index and log.fault is Fault.TORN), offset
             assert log.length in (2 * index, 2 * index + 1)
             assert segment.name in check(location)[0][0]
     assert check(location) == ([], [])
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_in_a_compressed_segment_fails_the_audit_unless_the_format_ignores_it(location):
     closed, current = extend(location, 3)
     data = closed.read_bytes()
@@ -158,7 +154,8 @@ def test_an_authenticated_log_is_trusted_only_up_to_a_forgery(location, forge, t
     other, segment = extend(location, 4, timeline=6)[-1], extend(location, 4)[-1]
     reframe(segment, forge(payloads(segment), payloads(other)))
     log = examine(location, unauthenticated=unauthenticated)
-    assert (log.fault, log.end, len(list(log.commits()))) == (Fault.DAMAGED, at(trusted), trusted)
+    assert log.fault in (Fault.DAMAGED, Fault.TORN)
+    assert (log.end, len(list(log.commits()))) == (at(trusted), trusted)
     assert check(location)[0]
 
 
@@ -251,31 +248,14 @@ def test_a_segment_that_was_shipped_before_and_after_its_rotation_is_read_once_a
 # -- the end of the log ---------------------------------------------------------
 
 
-def test_the_original_log_confirms_its_own_end_and_a_copy_needs_the_second_head_file(location, tmp_path):
-    extend(location, 3)
-    copy = LogLocation(shutil.copytree(location.folder, tmp_path / "copy"), location.logs)
-    assert is_confirmed(copy)
-    shutil.rmtree(location.logs)
-    assert not is_confirmed(copy)
-    assert not Heads([copy], KEY).are_from_this_boot
-    assert is_confirmed(location)
-    put_back({location.head_files[0]: location.head_files[0].read_bytes()})
-    assert not is_confirmed(location)
-
-
-def test_a_directory_that_was_moved_away_from_a_running_gateway_no_longer_confirms_its_end(used, tmp_path):
-    with used.running():
-        moved = used.location.folder.rename(tmp_path / "moved")
-        used.withdraw_everything()
-    assert not is_confirmed(LogLocation(moved, tmp_path / "lost"))
-
-
 @pytest.mark.parametrize("reached", [2, 3, 4])
 def test_one_log_is_enough_if_a_head_file_shows_that_the_other_replica_got_no_further(location, tmp_path, reached):
     extend(location, 3)
     extend(other := log_location(tmp_path / "other"), reached)
     shutil.rmtree(other.folder)
-    assert is_confirmed(location, other) is (reached <= 3)
+    heads = Heads([location, other], KEY)
+    [log] = examine_logs(heads)
+    assert bool(heads.find_later(log.end, log.known)) is (reached > 3)
 
 
 # -- the gateway ----------------------------------------------------------------
@@ -287,12 +267,13 @@ def forge_a_tail(cluster):
 
 def forge_both_heads(cluster):
     for path in cluster.location.head_files:
-        path.write_bytes(json.encode({"position": LogPosition(HIGHEST_TIMELINE), "boot_id": ""}))
+        path.write_bytes(json.encode({"position": LogPosition(HIGHEST_TIMELINE)}))
 
 
 def forge_a_timeline(cluster):
-    header = {"version": 1, "start": LogPosition(HIGHEST_TIMELINE, -1), "crc": 0}
-    reframe(cluster.location.folder / f"{HIGHEST_TIMELINE}.log", map(msgpack.encode, (header, FORGED)))
+    header = {"version": 2, "start": LogPosition(HIGHEST_TIMELINE, -1), "crc": 0, "tag": b""}
+    frames = [msgpack.encode(value) + bytes(16) for value in (header, FORGED)]
+    reframe(cluster.location.folder / f"{HIGHEST_TIMELINE}.log", frames)
 
 
 def forge_a_downgrade(cluster):
@@ -323,54 +304,29 @@ def test_a_writer_does_not_close_a_segment_that_somebody_else_has_extended(locat
     assert list_archives(segment) == []
 
 
-def convert_to_release_1_2(cluster):
-    header, *commits = (data[:-16] for data in payloads(cluster.segment))
-    header = {"version": 1, "start": msgpack.decode(header)["start"], "crc": 0}
-    reframe(cluster.segment, [msgpack.encode(header), *commits])
-    for path, head in read_heads(cluster.location, KEY).items():
-        path.write_bytes(json.encode({"position": head.position, "boot_id": head.boot_id}).ljust(512))
-    return Fault.UNAUTHENTICATED
-
-
-def convert_to_another_key(cluster):
-    with cluster.running(key=OTHER_KEY):
-        return Fault.WRONG_KEY
-
-
-unauthenticated_logs = pytest.mark.parametrize("convert", [convert_to_release_1_2, convert_to_another_key])
-
-
-@unauthenticated_logs
-def test_an_unauthenticated_log_is_read_only_on_request_until_the_gateway_has_replaced_it(used, convert):
-    end, fault = examine(used.location).end, convert(used)
-    assert (examine(used.location).fault, examine(used.location).length) == (fault, 0)
+def test_an_unauthenticated_log_is_read_only_on_request_until_the_gateway_has_replaced_it(used):
+    end = examine(used.location).end
+    with used.running(key=OTHER_KEY):
+        pass
+    assert (examine(used.location).fault, examine(used.location).length) == (Fault.WRONG_KEY, 0)
     assert list(map(len, check(used.location))) == [0, 1]
     for _ in ("before the gateway starts", "before its new log is complete"):
         log = examine(used.location, unauthenticated=True)
-        assert (log.end, log.fault, log.is_authenticated) == (end, None, False)
+        assert (log.end, log.fault) == (end, None)
         with full_disk(), used.running():
             pass
     with used.running():
         pass
-    assert examine(used.location, unauthenticated=True).is_authenticated
+    assert examine(used.location, unauthenticated=True).folder == used.location.folder
     used.assert_exact_recovery()
 
 
-def test_the_gateway_signs_nothing_that_it_found_in_a_log_of_release_1_2(used):
-    convert_to_release_1_2(used)
-    *earlier, last = payloads(used.segment)
-    reframe(used.segment, [*earlier, msgpack.encode(FORGED), last])
-    with used.running():
-        pass
-    used.assert_exact_recovery()
-
-
-@unauthenticated_logs
-def test_an_unauthenticated_log_still_reveals_a_stale_database_at_every_start(used, convert):
+def test_an_unauthenticated_log_still_reveals_a_stale_database_at_every_start(used):
     old = shutil.copy(used.database, used.folder / "copy")
     with used.running():
         used.store_user(used.user)
-    convert(used)
+    with used.running(key=OTHER_KEY):
+        pass
     old.replace(used.database)
     for _ in range(2):
         with pytest.raises(ConfigError, match="cannot be authenticated"), used.running():

@@ -59,7 +59,7 @@ def test_a_file_that_changes_after_the_backup_was_opened_is_not_copied(folder, b
         (lambda backup: forge(backup, {"key_fingerprint": "0"}), Problem.WRONG_KEY),
         (lambda backup: forge(backup, format=1), Problem.OLDER_RELEASE),
         (lambda backup: forge(backup, {"files": {"../../x": ""}, "key_fingerprint": "0"}), Problem.DAMAGED),
-        (lambda backup: (backup / MANIFEST).unlink(), Problem.UNAUTHENTICATED),
+        (lambda backup: (backup / MANIFEST).unlink(), Problem.DAMAGED),
     ],
     ids=["edited", "no HMAC", "another fingerprint", "an older format", "a path outside", "deleted"],
 )

@@ -9,11 +9,21 @@ import pytest
 
 from nodes.common.progress import Progress
 from nodes.core.followups import refund_of
-from orchestrator.recovery.access import AccessChoice
+from nodes.storage.gateway_tables import TableReader
+from orchestrator.recovery.manifest import open_backup
+from tests.support.backups import save_files
 from tests.support.checkout import approval, reason_of, request
 from tests.support.every_kind import new_id
-from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
-from tests.support.recovery import log_location, logging_commits, rebuild_bank, rebuild_gateway
+from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster, complete
+from tests.support.recovery import (
+    declare_in_file,
+    log_location,
+    logging_commits,
+    open_store,
+    rebuild_bank,
+    rebuild_gateway,
+    recover_files,
+)
 
 ROUNDS = 30, 120
 DECISIONS_PER_ROUND = 3
@@ -42,6 +52,7 @@ def _small_buffers():
             ):
                 if hasattr(module, constant):
                     patched.setattr(module, constant, value)
+        patched.setattr(TableReader.read_chained, "__defaults__", (SMALL_BUFFERS["RECORDS_PAGE"],))
         yield
 
 
@@ -50,6 +61,9 @@ def histories(tmp_path_factory):
     """Return a short and a long history of refunded checkouts, with a chain entry for each decision."""
     folders = [tmp_path_factory.mktemp("history") for _ in ROUNDS]
     for folder, rounds in zip(folders, ROUNDS, strict=True):
+        (cluster := InProcessCluster(folder)).stop()
+        declare_in_file(cluster.paths["gateway"], dict.fromkeys(("alice", "bob"), OPENING_MINOR))
+        save_files(cluster, folder / "backup")
         cluster = InProcessCluster(folder)
         with logging_commits(cluster.gateway.store, log_location(folder)):
             for _ in range(rounds):
@@ -67,12 +81,21 @@ def recover_bank(paths):
 
 def recover_from_log(paths):
     paths["gateway"].unlink()
-    assert rebuild_gateway(paths, log_location(paths["gateway"].parent), choice=AccessChoice.KEEP).replayed
+    assert rebuild_gateway(paths, log_location(paths["gateway"].parent)).replayed
 
 
 def recover_from_banks(paths):
     paths["gateway"].unlink()
-    assert rebuild_gateway(paths, choice=AccessChoice.REVOKE).committed
+    assert rebuild_gateway(paths).committed
+
+
+def go_back(paths):
+    root = paths["gateway"].parent
+    backups = [open_backup(root / "backup", None, unauthenticated=True)]
+    with open_store(paths["gateway"]) as store:
+        middle = complete(store.chain_head()).last_sequence // 2
+        [decision] = complete(store.read_decisions(middle - 1, middle))
+    assert recover_files(paths, log_location(root), backups=backups, to_us=decision.decided_at_us).dropped_file
 
 
 def count_peak_objects(recover, history, copy):
@@ -102,7 +125,7 @@ def count_peak_objects(recover, history, copy):
     return peak - before
 
 
-@pytest.mark.parametrize("recover", [recover_bank, recover_from_log, recover_from_banks])
+@pytest.mark.parametrize("recover", [recover_bank, recover_from_log, recover_from_banks, go_back])
 @pytest.mark.slow
 def test_a_recovery_keeps_nothing_for_each_decision(histories, tmp_path, recover):
     short, long = histories

@@ -7,12 +7,15 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
 from nodes.core import mandates
 from nodes.core.api_keys import ApiKey, KeyStatus
-from nodes.core.models import Reason
+from nodes.core.models import Kind, Reason
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.records import RegisteredFile
 from nodes.core.registry import (
+    Bank,
+    Merchant,
     ProviderIdentity,
     RegistryChange,
     StoredPassword,
@@ -23,15 +26,20 @@ from nodes.core.registry import (
     stamp,
 )
 from nodes.core.roles import Scope
+from nodes.core.validation import format_payment_id
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
+from orchestrator.cli.backup import backup
 from orchestrator.cli.recover import restore
 from tests.support.checkout import approval, charge, grant, reason_of, request
+from tests.support.every_kind import close, order, settle
 from tests.support.in_process_cluster import complete
+from tests.support.recovery import open_store, record_retirement
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import read_dropped
 from tests.support.recovery_site import site as site
 from tests.support.registry import declare
+from tests.support.user_records import WITH_BOTH
 
 pytestmark = pytest.mark.slow
 
@@ -177,6 +185,94 @@ def test_later_revocations_and_the_second_approver_stay_but_a_later_payment_file
     site.recover(to_us=MOMENT_US)
     with later(site) as nodes:
         tried = charge(nodes, revoked, 1), approval(asked), charge(nodes, kept, 1)
-        assert [reason_of(nodes.submit(order)) is Reason.NONE for order in tried] == [False, False, True]
+        assert [reason_of(nodes.submit(attempt)) is Reason.NONE for attempt in tried] == [False, False, True]
         assert complete(nodes.gateway.store.registry.newest_banks()).second_approver
         assert complete(nodes.gateway.store.read_files(0, 9)) == files[:1]
+
+
+@pytest.mark.usefixtures("paid")
+@pytest.mark.parametrize(("is_terminal", "answer"), [(False, "y"), (True, ""), (True, "y")])
+def test_only_a_yes_on_a_terminal_changes_anything(site, monkeypatch, is_terminal, answer):
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: is_terminal)
+    before, is_confirmed = site.files(), is_terminal and answer == "y"
+    arguments = [str(site.root / "backups/first"), f"--file={site.folder.config}"]
+    done = CliRunner().invoke(restore, arguments, input=f"{answer}\n")
+    assert "5 payments" in done.stderr
+    assert (done.exit_code == 0, site.files() != before) == (is_confirmed, is_confirmed)
+
+
+def test_a_retired_bank_stays_retired_unless_that_would_strand_a_debt(site):
+    with later(site) as nodes:
+        settle(nodes, close(nodes))
+        settled_at_us = nodes.now_us
+        record_retirement(nodes.gateway.store, "SBI", settled_at_us + 1, nodes.gateway.chain)
+    site.folder.config.write_text(site.folder.config.read_text() + "retired_banks: [SBI]\n")
+    site.paths["SBI"].unlink()
+    site.assert_refused("SBI", to_us=MOMENT_US)
+    for options in ({"to_us": settled_at_us}, {}):
+        assert site.recover(**options).recovered == ["gateway", "HDFC", "ICICI"]
+        with open_store(site.paths["gateway"]) as store:
+            assert complete(store.registry.newest_banks()).retired == ("SBI",)
+
+
+def test_a_bank_that_joined_later_stays_a_member_with_an_empty_ledger(site):
+    config = site.folder.config
+    config.write_text(config.read_text().replace("\nbanks:\n", "\nbanks:\n  AXIS:\n    address: localhost:7999\n"))
+    with later(site) as nodes:
+        settings = complete(nodes.gateway.store.registry.newest_banks())
+        settings = replace(settings, banks=(Bank("AXIS"), *settings.banks), at_us=nodes.now_us)
+        complete(store_registry_change(nodes.gateway.store, nodes.gateway.chain, settings))
+    assert site.recover().recovered == ["AXIS"]
+    assert site.recover(to_us=MOMENT_US).databases["AXIS"].source == "empty"
+    with site.running() as nodes:
+        assert complete(nodes.gateway.store.registry.newest_banks()).banks == settings.banks
+    assert site.recover().recovered == []
+
+
+def test_the_owner_of_an_account_that_was_frozen_later_is_locked_unless_it_was_unfrozen(site):
+    with later(site) as nodes:
+        for kind, user in ((Kind.FREEZE, "alice"), (Kind.FREEZE, "bob"), (Kind.UNFREEZE, "bob")):
+            nodes.submit(order(kind, user))
+    assert list(site.recover(to_us=MOMENT_US).step_back.locked) == ["alice"]
+    with site.running() as nodes:
+        assert [load_user(nodes, name).is_enabled for name in ("alice", "bob")] == [False, True]
+
+
+def test_the_shells_outbox_forgets_only_the_discarded_payments(site, paid):
+    outbox = Outbox(site.folder.outbox)
+    ids = [format_payment_id(decision.transaction.payment_id) for decision in paid["gateway"][-2:]]
+    kept, discarded, waiting = (
+        outbox.save("alice", PaymentOrder(payment_id, "alice@ICICI", "bob@HDFC", 7, "INR"))
+        for payment_id in (*ids, new_payment_id())
+    )
+    outbox.settle(kept, OutboxState.COMMITTED, ""), outbox.settle(discarded, OutboxState.COMMITTED, "")
+    site.recover(to_us=MOMENT_US)
+    assert [item.request for item in outbox.items("alice")] == [kept.request, waiting.request]
+    assert outbox.waiting("alice") == [waiting]
+
+
+def test_a_pruned_log_still_allows_a_step_back_and_its_undoing(site, monkeypatch):
+    monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 1)
+    monkeypatch.setattr("nodes.telemetry.archives.Archiver._compress", lambda *_: None)
+    site.lose("backups"), site.pay()
+    done = CliRunner().invoke(backup, [f"--file={site.folder.config}", "--keep=1", "-ojson"])
+    assert json.loads(done.stdout)["deleted_segments"]
+    site.pay()
+    before = site.contents()
+    with later(site) as nodes:
+        nodes.pay(7)
+    for options, expected in (({"to_us": MOMENT_US}, before), ({}, site.contents())):
+        site.recover(**options)
+        assert site.contents() == expected
+
+
+def test_a_passkey_that_was_removed_later_stays_removed_and_a_former_merchant_is_locked(site):
+    with site.running() as nodes:
+        store_user(nodes, replace(load_user(nodes, "alice"), passkeys=WITH_BOTH.passkeys, password_digest=""))
+        store_user(nodes, replace(load_user(nodes, "bob"), merchant=Merchant("Shop", ("https://shop.example",))))
+    with later(site) as nodes:
+        store_user(nodes, replace(load_user(nodes, "alice"), passkeys=WITH_BOTH.passkeys[1:]))
+        store_user(nodes, replace(load_user(nodes, "bob"), merchant=None))
+    assert list(site.recover(to_us=MOMENT_US).step_back.locked) == ["alice", "bob"]
+    with site.running() as nodes:
+        assert load_user(nodes, "alice").passkeys == WITH_BOTH.passkeys[1:]

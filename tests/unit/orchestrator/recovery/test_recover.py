@@ -18,11 +18,13 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite import SqliteDatabase, reader
+from orchestrator.cli.main import cluster
 from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.lock import cluster_lock, file_lock
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError
+from orchestrator.pki.authority import load_trusted
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity
 from orchestrator.recovery.keys import find_keys
 from orchestrator.recovery.recover import rehearse
@@ -149,7 +151,8 @@ def test_deleted_segments_are_a_gap_only_for_a_backup_that_does_not_cover_them(s
 
 
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
-def test_a_database_of_another_cluster_is_neither_used_nor_replaced(site, node):
+def test_a_database_of_another_cluster_is_neither_used_nor_replaced(site, node, monkeypatch):
+    monkeypatch.setattr("tests.support.in_process_cluster.COMMIT_LOG_KEY", bytes(32))
     other = InProcessCluster(site.root / "other")
     with logging_commits(other.gateway.store, log_location(site.root / "other")):
         other.pay(), other.stop()
@@ -358,3 +361,13 @@ def test_a_damaged_database_of_the_api_and_a_damaged_outbox_are_replaced(site):
     site.folder.outbox.write_text("garbage" * 1000)
     assert site.recover().recovered == ["outbox"]
     assert Outbox(site.folder.outbox).all_items() == []
+
+
+@pytest.mark.slow
+def test_keys_from_before_a_new_ca_authenticate_everything_but_do_not_bring_back_the_old_ca(site, tmp_path):
+    [replaced] = load_trusted(site.folder)
+    assert CliRunner().invoke(cluster, ["certs", "rotate", "--ca", f"--file={site.folder.config}"]).exit_code == 0
+    new, options = move_to_new_machine(site, tmp_path)
+    result = new.recover(**options)
+    assert (result.decisions, result.is_full_audit) == (8, False)
+    assert replaced not in load_trusted(new.folder)

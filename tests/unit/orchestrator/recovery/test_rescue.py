@@ -13,6 +13,7 @@ from orchestrator.cli.recover import recover
 from orchestrator.output.errors import CommandError
 from tests.support.checkout import reason_of
 from tests.support.databases import alter
+from tests.support.every_kind import close, settle
 from tests.support.in_process_cluster import BANKS, complete
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import read_dropped
@@ -172,3 +173,30 @@ def test_a_gateway_that_still_serves_a_bank_is_not_replaced_on_a_plain_yes(site)
     site.lose("state")
     with patch("orchestrator.recovery.roll_forward.download_ledger", side_effect=FailedPrecondition("connected")):
         site.assert_refused("--accept-loss")
+
+
+def test_a_ledger_that_was_rebuilt_after_the_log_was_shipped_still_rescues_its_payments(site):
+    shipped = shutil.copytree(site.root / "commit-log", site.root / "shipped")
+    site.suffer(HDFC="lost"), site.recover(), site.pay()
+    site.lose("commit-log", "logs"), site.suffer(gateway="lost"), shipped.rename(site.root / "commit-log")
+    assert site.recover(accept_loss=True).recovered == ["gateway", "HDFC"]
+    assert gains(site) == {"alice@ICICI": -3, "alice@SBI": -5, "bob@HDFC": 8}
+    assert site.recover().recovered == []
+
+
+def test_a_damaged_ledger_that_may_know_more_than_the_log_is_not_replaced_without_a_warning(site):
+    with unshipped(site, "HDFC", "ICICI") as nodes:
+        nodes.pay(1, payer_bank="SBI", payee_bank="SBI")
+    site.suffer(SBI="flipped")
+    site.assert_refused("SBI.*--accept-loss")
+
+
+def test_a_lost_settlement_of_payments_in_the_backup_is_rescued_and_later_backups_build_on_it(site):
+    with unshipped(site) as nodes:
+        settle(nodes, close(nodes))
+    assert site.recover(accept_loss=True).gateway.windows == {1: True}
+    site.back_up("second")
+    with site.running() as nodes:
+        nodes.pay(7), settle(nodes, close(nodes))
+    site.back_up("third")
+    assert gains(site) == {"alice@ICICI": -7, "bob@HDFC": 7}

@@ -12,7 +12,6 @@ from click.testing import CliRunner
 from orchestrator.cli.backup import backup as backup_command
 from orchestrator.ops.doctor import run_checks
 from orchestrator.output.errors import CommandError
-from orchestrator.recovery.access import AccessChoice
 from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
 from orchestrator.recovery.retention import delete_old_backups
 from tests.support.backups import back_up, pay, restore_backup
@@ -46,7 +45,7 @@ def run_backup(folder, *options):
 
 def lose_the_databases_and_recover(folder):
     shutil.rmtree(folder.state)
-    return recover_cluster(folder, RecoveryOptions(actor="eve", reason="fire", choice=AccessChoice.KEEP))
+    return recover_cluster(folder, RecoveryOptions(actor="eve", reason="fire"))
 
 
 def diagnose(folder):

@@ -57,15 +57,15 @@ def ledger(name, *entries, holds=()):
     )
 
 
-def infer(ledgers, last_sequence=0):
+def infer(ledgers):
     traces = sorted(trace_journals(ledgers), key=attrgetter("key"))
-    return rebuild_decisions(traces, last_sequence, ledgers, partial(sorted, key=attrgetter("sequence")))
+    return rebuild_decisions(traces, ledgers, partial(sorted, key=attrgetter("sequence")))
 
 
 def rebuild(sbi=(), hdfc=(), *, sbi_holds=(), hdfc_holds=()):
     found = ledger("SBI", *sbi, holds=sbi_holds), ledger("HDFC", *hdfc, holds=hdfc_holds)
-    rebuilt = infer(found, 9)
-    return replace(rebuilt, decisions=list(rebuilt.decisions))
+    rebuilt = infer(found)
+    return replace(rebuilt, decisions=[replace(decision, sequence=0) for decision in rebuilt.decisions])
 
 
 @pytest.mark.parametrize(
@@ -79,8 +79,8 @@ def rebuild(sbi=(), hdfc=(), *, sbi_holds=(), hdfc_holds=()):
 )
 def test_a_payment_posted_at_any_bank_was_committed(records):
     rebuilt = rebuild(**records)
-    assert rebuilt.decisions == [Decision(10, 3, PAYMENT, Outcome.COMMITTED, Reason.NONE, 7, 7)]
-    assert (rebuilt.unknown, rebuilt.epoch) == ([], 3)
+    assert rebuilt.decisions == [Decision(0, 3, PAYMENT, Outcome.COMMITTED, Reason.NONE, 7, 7)]
+    assert (rebuilt.unknown, rebuilt.epoch, rebuilt.one_sided) == ([], 3, 0)
 
 
 def test_a_payment_within_one_bank_is_recovered_completely():
@@ -169,7 +169,6 @@ def declined(letter, at_us, epoch=3):
 
 def read_order(**records):
     decisions = rebuild(**records).decisions
-    assert [each.sequence for each in decisions] == [*range(10, 10 + len(decisions))]
     return b"".join(each.transaction.payment_id[-1:] for each in decisions)
 
 
@@ -197,15 +196,11 @@ def test_a_hold_alone_shows_that_its_epoch_has_started():
     assert rebuild([posted("SBI")], hdfc_holds=[held("HDFC", 8)]).epoch == 8
 
 
-def test_a_missing_or_outdated_ledger_is_named():
-    with pytest.raises(RecoveryError, match=r"SBI.*HDFC"):
-        infer([ledger("SBI", posted("SBI"))])
-    message = (
-        "is posted at SBI, but HDFC has neither posted it nor placed a hold for it,"
-        " so that bank's database is an old copy"
-    )
-    with pytest.raises(RecoveryError, match=message):
-        rebuild([posted("SBI")])
+@pytest.mark.parametrize(("bank", "payee"), [("SBI", UNKNOWN_USER), ("HDFC", "bob")])
+def test_a_payment_that_one_bank_lacks_is_counted_and_its_payee_is_not_guessed(bank, payee):
+    for rebuilt in (infer([ledger(bank, posted(bank))]), rebuild(**{bank.lower(): [posted(bank)]})):
+        [decision] = rebuilt.decisions
+        assert (rebuilt.one_sided, decision.transaction) == (1, replace(PAYMENT, payee=payee))
 
 
 # -- replay -----------------------------------------------------------------------

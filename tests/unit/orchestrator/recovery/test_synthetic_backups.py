@@ -26,12 +26,12 @@ from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.ops.audit import audit_stopped
 from orchestrator.output.errors import CommandError
 from orchestrator.recovery import backup as backup_module
-from orchestrator.recovery import restore as restore_module
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.backups import (
     CONFIG,
     at_gateway,
     back_up,
+    declare_users,
     flip_a_byte,
     pay,
     read_files,
@@ -56,6 +56,7 @@ def backups(folder):
     return monday, save_as(folder, "tuesday", since="monday")
 
 
+@pytest.mark.slow
 def test_a_series_of_backups_ends_with_the_rows_of_a_backup_from_scratch(folder):
     def set_passwords(**hashes):
         passwords = {user: StoredPassword(text) for user, text in hashes.items()}
@@ -97,6 +98,7 @@ def test_a_history_of_every_kind_appended_to_a_backup_behaves_like_the_original(
     InProcessCluster(folder.state).stop()
     save_as(folder, "empty")
     history = write_history(folder.state)
+    declare_users(folder)
     backup = save_as(folder, "history", since="empty")
     pay(folder)
     restore_backup(folder, backup)
@@ -111,8 +113,7 @@ def test_an_erased_password_hash_is_not_left_in_the_free_pages_of_the_next_backu
     assert b"erased hash" not in (save_as(folder, "tuesday", since="monday") / "state/gateway.db").read_bytes()
 
 
-def test_a_backup_is_restored_without_its_predecessor_and_without_an_audit(folder, backups, tmp_path, monkeypatch):
-    monkeypatch.delattr(restore_module, "audit_copy")
+def test_a_backup_is_restored_without_its_predecessor(folder, backups, tmp_path):
     shutil.rmtree(backups[0])
     assert restore_and_audit(folder, backups[1].rename(tmp_path / "moved")) == 2
 
@@ -133,6 +134,7 @@ def test_a_damaged_previous_backup_is_reported_and_not_inherited(folder, damage,
     assert restore_and_audit(folder, folder.root / "backups/tuesday") == 1
 
 
+@pytest.mark.slow
 def test_a_backup_after_a_restore_reads_everything_and_says_why(folder, backups):
     restore_backup(folder, backups[0])
     pay(folder)
