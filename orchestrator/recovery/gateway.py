@@ -5,7 +5,7 @@
 
 Nothing can prove that a log is complete. A recovery therefore reports when its history ends, and any *loss*, which
 is evidence that more once existed. A bank can write anything into its ledger, so its later postings are believed
-only if such evidence is authentic, or if there is no log to compare them with.
+only if such evidence is authentic, or if neither a log nor the gateway's database is left to compare them with.
 """
 
 import time
@@ -74,6 +74,8 @@ class GatewayRecoveryResult(Struct, kw_only=True):
     """``rescued`` and ``dropped`` count the later transactions that each bank had posted."""
     unknown: list[str] = []
     """One line of text for each hold whose outcome is unknown, and so requires a heuristic decision."""
+    cancelled: list[str] = []
+    """One line of text for each payment whose holds are released, although it may have been acknowledged."""
     epoch: int = 0
     windows: dict[int, bool] = {}
     """Maps the number of each settlement window that replaces lost windows to whether it is settled."""
@@ -161,6 +163,8 @@ class Witnesses(Struct, frozen=True):
     build_trial: BuildTrial
     undone: LogPosition | None
     """The position of the gateway's database, if that is the result of a step back which is being undone."""
+    have_gone_back: bool
+    """Whether the ledgers belong to a later timeline, which had discarded a part of this history."""
 
 
 async def complete_history(
@@ -183,7 +187,15 @@ async def complete_history(
         store, order, dict.fromkeys(witnesses.banks, position.head) | seen, bank_heads, after=undone.head.number
     )
     result.epoch = await raise_epoch(store, max(rescue.epoch, undone.epoch))
-    if loss or proof or (claim and heads.admits_unauthenticated):
+    # A missing log does not show that the gateway's own database lacks anything.
+    is_contested = isinstance(start.copy, Database) and rescue.has_postings
+    if witnesses.have_gone_back:  # Payments that were discarded and then made again would count twice.
+        result.losses.append(
+            "The ledgers show that the cluster went back in time after this log was copied, so this plan brings"
+            " the discarded payments back, and drops the newer ones: find a newer log, or repeat the --to."
+        )
+        rescue.drop_all()
+    elif proof or (loss and not is_contested) or (claim and heads.admits_unauthenticated):
         result.losses += [f"The ledgers reach further: {claim or proof}."] if claim or proof else []
         await rescue.append(witnesses.build_trial, start.copied.epoch, order.time_zone)
         result.windows = await rescue.append_windows(order.actor, time.time_ns() // 1000)
@@ -207,6 +219,7 @@ async def complete_history(
     timeline, serial = position.timeline, position.serial + 2
     if result.is_new_timeline:
         timeline, serial = next_timeline(heads, position, undone), 0
+        result.cancelled = [f"payment {format_payment_id(id_)} of {user}" for id_, user in rescue.cancelled()]
     last = GatewayChanges(contradictions=unknown, rows=[RowChange("registry_note", deleted=[WENT_BACK_NOTE])])
     await store.commit(with_serial(last, timeline, serial))
     return result

@@ -24,7 +24,7 @@ from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind
-from nodes.core.records import GATEWAY, RECORDS_PAGE
+from nodes.core.records import GATEWAY, RECORDS_PAGE, LogPosition
 from nodes.core.registry import (
     RegistryChange,
     User,
@@ -39,7 +39,7 @@ from nodes.gateway.services.retirement import find_obligations
 from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import with_serial
-from nodes.storage.interface import GatewayStore
+from nodes.storage.interface import Database, GatewayStore
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import DISPLAY_NAME, RegistryWrites
 from orchestrator.recovery.access import end_sessions, page_users
@@ -101,8 +101,8 @@ async def choose_backup(latest: GatewayStore, backups: Sequence[Backup], to_us: 
     if oldest_us is not None:
         choice = f"choose a time from {format_time(oldest_us + 999_999)} to {format_time(ends_at_us)}"
     raise RecoveryError(
-        "nothing was changed, because going back needs a backup of this history from before that time: pass an"
-        f" older backup with --backup, or {choice}"
+        "nothing was changed, because going back needs a backup of this history from before that time, and"
+        f" none was found: pass the directory of such a backup with --backup, or {choice}"
     )
 
 
@@ -151,9 +151,20 @@ async def step_back(
     return result
 
 
-async def has_gone_back(store: GatewayStore) -> bool:
-    """Return whether ``store`` is the result of a step back on which no gateway has started yet."""
-    return await store.registry.note(WENT_BACK_NOTE) == str((await store.tables.position()).epoch)
+async def find_step_back(gateway: Database) -> LogPosition | None:
+    """Return the position of a database that is the result of a step back, unless a gateway has started on it."""
+    async with await gateway.open_gateway() as store:
+        position = await store.tables.position()
+        return position if await store.registry.note(WENT_BACK_NOTE) == str(position.epoch) else None
+
+
+async def is_logged(latest: GatewayStore, logged: ChainHead) -> bool:
+    """Return whether a log that ends at ``logged`` has all records, except those that a recovery would repeat."""
+    head = await latest.chain_head()
+    recoveries = [recovery.entry for recovery in await latest.recoveries() if recovery.entry > logged.number]
+    unlogged = range(logged.number + 1, min(recoveries, default=head.number) + 1)
+    actions = await read_action_times(latest)
+    return head.last_sequence <= logged.last_sequence and not any(entry in unlogged for entry in actions)
 
 
 async def _repeat_endings(store: GatewayStore, latest: GatewayStore, after: int, result: StepBack) -> set[str]:

@@ -105,7 +105,7 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
             f"the nodes are deployed, so the files in {folder.root} are out of date: run the export's recovery"
             " jobs, as docs/how-to/recovery.md describes. To readmit a bank after its job, pass the bank's name"
         )
-    advice = "run `cluster recover BANK` to recover one bank while the others pay, or run `cluster down` first"
+    advice = "run `cluster down` first, or run `cluster recover BANK` to recover one bank while the others pay"
     with stopped(folder, advice), _scratch(folder) as scratch:
         filled, order = _prepare(folder, options, scratch if options.dry_run else None)
         config = filled.config

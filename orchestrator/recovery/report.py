@@ -80,7 +80,7 @@ def describe_next_steps(result: RecoveryResult, *, is_deployed: bool) -> Iterato
     rebuild = "its recovery job" if is_deployed else "`./start --recover` on its host"
     for bank, step in steps.items():
         if bank in result.remote_rebuilds:
-            yield f"Then stop {bank}, run {rebuild}, and start the bank again."
+            yield f"Then stop {bank}, run {rebuild}, and start the bank again. It is refused until then."
         elif step.state is State.UNREACHABLE:
             yield f"{bank} was not examined. If the gateway refuses that bank, `cluster status` says what to do."
 
@@ -91,16 +91,19 @@ def _describe_history(result: RecoveryResult) -> Iterator[str]:
     if (back := result.step_back) and back.locked:
         yield from (f"locked: {user} ({cause})" for user, cause in back.locked.items())
         yield (
-            "For each locked user, repeat that change or send a link with `cluster user invite`, and run `cluster"
-            " user enable`."
+            "For each locked user, repeat any freeze or change of role, replace a changed password with `cluster"
+            " user invite` or `cluster user passwd`, and run `cluster user enable`."
         )
     if not (history := result.gateway):
         return
-    yield "If you revoked any access after the end of that history, revoke it again."
+    yield "If you revoked any access after that time, revoke it again, and any certificate before the start."
+    if history.losses:
+        yield "Tell the banks and merchants that time. A later payment of which no record survives is not listed."
     if history.committed:
         yield f"The banks' ledgers have added {pluralize(history.committed, 'later transaction')}."
     if names := history.without_password:
         yield f"The current passwords of {_first_names(names)} are lost: send links from `cluster user invite`."
+    yield from (f"cancelled, although it may have been acknowledged: {payment}" for payment in history.cancelled)
     yield from (f"unknown: {payment}" for payment in history.unknown)
     if history.unknown:
         yield "Unknown payments stay in doubt: start the cluster, then run `cluster indoubt ls` and `resolve`."

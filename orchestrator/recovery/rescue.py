@@ -89,6 +89,11 @@ class Rescue:
         """The newest epoch that the banks' later records show."""
         return self._rebuilt.epoch
 
+    @property
+    def has_postings(self) -> bool:
+        """Whether any ledger has posted a later transaction."""
+        return bool(self._rebuilt.ended[Outcome.COMMITTED])
+
     async def read(self, ledgers: Mapping[str, Ledger], audited: AuditCheckpoint | None) -> str:
         """Verify the ledgers from the checkpoint on, and describe any later history that they show.
 
@@ -117,7 +122,7 @@ class Rescue:
 
     async def append(self, build_trial: BuildTrial, copied_epoch: int, time_zone: tzinfo) -> None:
         """Append the inferred decisions that can be completed, and drop the others."""
-        store, rebuilt = self._store, self._rebuilt
+        store, rebuilt, now_us = self._store, self._rebuilt, time.time_ns() // 1000
         hash_chain, totals = HashChain(await store.chain_head()), await current_totals(store, time_zone)
         async with AsyncExitStack() as stack:
             trial = _Trial(self._dropped)
@@ -127,9 +132,9 @@ class Rescue:
             for page in progress.track(pages(rebuilt.decisions)):
                 if kept := await trial.filter(page) if rebuilt.one_sided else page:
                     numbered = enumerate(kept, hash_chain.head.last_sequence + 1)
-                    decisions = [replace(decision, sequence=sequence) for sequence, decision in numbered]
+                    decisions = [_number(decision, sequence, now_us) for sequence, decision in numbered]
                     totals.replay(decisions, time_zone)
-                    hash_chain.append(decisions, time.time_ns() // 1000)
+                    hash_chain.append(decisions, now_us)
                     await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
                     self.appended.update(decision.outcome for decision in decisions)
         # Missing records caused the other contradictions. Each is now recovered, dropped or `in_doubt`.
@@ -171,12 +176,25 @@ class Rescue:
         released = {hold.key for ledger in self._unknown if ledger.name in ahead for hold in ledger.holds}
         return [attempt for attempt in self._rebuilt.unknown if attempt.key not in released]
 
+    def cancelled(self) -> list[IdempotencyKey]:
+        """Return the transactions that no surviving bank has posted, but that may have been acknowledged."""
+        released = {attempt.key for attempt in self._rebuilt.unknown} - {
+            attempt.key for attempt in self.in_doubt()
+        }
+        return sorted({*self._rebuilt.undecided, *released})
+
     def dropped_postings(self) -> Iterator[DroppedPosting]:
         """Yield what the ledgers had posted for the dropped transactions."""
         for ledger in self._unknown:
             for entry in _posted(ledger):
                 if entry.key in self._dropped:
                     yield from postings_of_entry(ledger.name, entry, entry.currency)
+
+
+def _number(decision: Decision, sequence: int, now_us: int) -> Decision:
+    # With a time in the future, a later step back would discard everything from this decision on.
+    at_us = min(decision.decided_at_us, now_us)
+    return replace(decision, sequence=sequence, created_at_us=at_us, decided_at_us=at_us)
 
 
 class _Trial:

@@ -20,10 +20,12 @@ from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.audit.remote import NodeClient, download_ledger
 from nodes.bank.roll_forward import RolledLedger, roll_forward
-from nodes.core.hash_chain import ChainHead
+from nodes.core.hash_chain import ChainHead, ChainPage
+from nodes.core.ledger import LedgerChanges
 from nodes.core.records import GATEWAY, RECORDS_LOST, LogPosition
 from nodes.core.registry import DeclaredUser, RegistryChange
 from nodes.core.replay import RecoveryError
+from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.readmission import order_rebuild, record_ledger
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.bank_history import BankHistory
@@ -31,7 +33,9 @@ from nodes.recovery.dropped import DroppedPosting, dropped_path, postings_of_dec
 from nodes.storage import SqliteDatabase
 from nodes.storage.commit_log import find_timeline
 from nodes.storage.errors import CorruptDatabase, NotInChain
+from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import Database, GatewayStore
+from nodes.storage.registry_tables import RegistryWrites
 from orchestrator.recovery import point_in_time
 from orchestrator.recovery.access import list_operators, outdate_users_file, was_users_file_applied_after
 from orchestrator.recovery.copies import (
@@ -55,6 +59,7 @@ from orchestrator.recovery.gateway import (
 from orchestrator.recovery.manifest import Backup, BackupError
 from orchestrator.recovery.old_endpoints import recover_old_endpoints
 from orchestrator.recovery.point_in_time import END_OF_BACKUP, StepBack
+from orchestrator.recovery.replay import Heads
 from orchestrator.recovery.rescue import Rescue
 from orchestrator.recovery.survey import (
     ForeignLedger,
@@ -67,12 +72,14 @@ from orchestrator.recovery.survey import (
     find_rewritten,
     find_stale_ledgers,
     find_superseded,
+    have_gone_back,
     read_ledger,
     survey_gateway,
 )
 
 _CHECKS_OF_ONE_NODE = "file", "chain", "double entry"
 """The checks of an audit that compare a database only with itself, and so prove which database was altered."""
+_DROPPED_NOTE = "list of the postings that going back has dropped"
 _ADVICE = (
     "Nothing was changed. If you know which database is wrong, move it away and repeat this command, which then"
     " rebuilds it from the other records"
@@ -165,9 +172,8 @@ async def recover_databases(
     lost = {node: step for node, database in databases.items() if (step := await find_loss(node, database))}
     lost |= known_losses
     backups = list(order.backups)
-    if undone := None if GATEWAY in lost else await _find_step_back(databases[GATEWAY]):
+    if undone := await _find_step_back({node: databases[node] for node in databases.keys() - lost}, order.heads):
         lost = dict.fromkeys(databases, Step(State.STALE, "it was taken back in time, which is being undone"))
-        backups = [backup for backup in backups if backup.manifest.timeline != undone.timeline]
     while True:  # Each failed attempt rules out one copy.
         with ExitStack() as staging:
             attempt = _Attempt(databases, lost, replace(order, backups=backups), undone, staging)
@@ -188,9 +194,12 @@ async def recover_databases(
                 order.announce(f"skipping a backup: {error}")
 
 
-async def _find_step_back(gateway: Database) -> LogPosition | None:
-    async with await gateway.open_gateway() as store:
-        return await store.tables.position() if await point_in_time.has_gone_back(store) else None
+async def _find_step_back(readable: Mapping[str, Database], heads: Heads) -> LogPosition | None:
+    if GATEWAY not in readable or not (position := await point_in_time.find_step_back(readable[GATEWAY])):
+        return None
+    # If anything else has seen that timeline, the database is merely an old copy from before the start.
+    seen = [(await read_ledger(bank, readable[bank])).timeline for bank in readable.keys() - {GATEWAY}]
+    return position if max([heads.timeline, *seen]) < position.timeline else None
 
 
 class _Attempt:
@@ -300,7 +309,10 @@ class _Attempt:
                 if backup and not await store.tables.has_entry(backup.manifest.heads[GATEWAY]):
                     raise abandoned(backup)
                 ledgers, rescue = await self._choose_witnesses(store, start.position), Rescue(store, self._staging)
-                witnesses = Witnesses(ledgers, self._banks, self._audited(), self._build_trial, self._undone)
+                gone_back = await have_gone_back(store, order.heads, start.position, ledgers)
+                witnesses = Witnesses(
+                    ledgers, self._banks, self._audited(), self._build_trial, self._undone, gone_back
+                )
                 result = self._result.gateway = await complete_history(store, start, witnesses, rescue, order)
                 await recover_old_endpoints(store, backup)
         self._dropped.append(rescue.dropped_postings)
@@ -335,10 +347,8 @@ class _Attempt:
         order, source = self._order, self._newest(GATEWAY)
         async with await source.open_gateway() as latest:
             logged = (await choose_start(None, self.backup, order.heads)).position.head
-            if (await latest.chain_head()).last_sequence > logged.last_sequence:
-                self._result.losses.append(
-                    "The commit log lacks transactions, which an undo would therefore lose."
-                )
+            if not await point_in_time.is_logged(latest, logged):
+                self._result.losses.append("The commit log lacks records, which an undo would therefore lose.")
             backup = self.backup = await point_in_time.choose_backup(latest, order.backups, to_us)
             end = await point_in_time.find_end(latest, backup, to_us)
             self._give_up({node: Step(State.AHEAD, "it goes back in time") for node in self._steps})
@@ -462,8 +472,15 @@ class _Attempt:
     async def _record(self) -> None:
         order, result = self._order, self._result
         path = dropped_path(order.reports)
+        if self._undone:  # Staff must not compensate anybody for a payment that has returned.
+            async with await self._databases[GATEWAY].open_gateway() as undone:
+                name = await undone.registry.note(_DROPPED_NOTE)
+            for file in order.reports.glob("dropped-*.csv"):
+                if file.name == name:
+                    file.unlink()
         if write_dropped(path, chain.from_iterable(read() for read in self._dropped)):
             result.dropped_file = str(path)
+            order.announce(f"wrote {path}")  # If the command is killed below, its repetition knows nothing of it.
         async with await self._newest(GATEWAY).open_gateway() as gateway:
             edited_at_us = order.users_edited_at_us if result.gateway else 0
             if order.is_users_file_old or (
@@ -474,6 +491,14 @@ class _Attempt:
                 await record_ledger(gateway, bank, rolled.head, order.actor, order.reason)
             for bank in result.remote_rebuilds:
                 await order_rebuild(gateway, bank, order.actor, order.reason)
+            if result.step_back:
+                await gateway.commit(GatewayChanges(registry=RegistryWrites(notes={_DROPPED_NOTE: path.name})))
+            elif result.gateway and result.gateway.committed:
+                # No log has the rescued payments yet, so the new ledgers must be able to rescue them again.
+                proof = (await HeadProofs.load(order.heads.key, gateway)).issue(await gateway.chain_head())
+                for bank in result.banks:
+                    async with await self._staged[bank].open_bank(bank) as ledger:
+                        await ledger.commit(LedgerChanges(proof=proof), ChainPage())
 
     def _swap(self, nodes: Sequence[str]) -> None:
         for node in nodes:

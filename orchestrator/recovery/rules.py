@@ -6,6 +6,7 @@
     --------------------------------------  --------------------------------------------------------------
     posted at any of its banks              committed, because no bank posts without the decision
     held at all of its banks, in one epoch  unknown: it may have committed, and its initiator may know that
+    held, and the other ledger is lost      none, so that the client can send it again
     anything else                           declined, because no attempt got all votes, or it was aborted
 
 A transaction with an unknown outcome stays in doubt until an operator makes a heuristic decision
@@ -63,7 +64,9 @@ class RebuiltRecords(Struct, frozen=True):
     settlements: Sequence[tuple[Transaction, bool]]
     """The settlements that committed or may have committed, each paired with True if it is known to have."""
     one_sided: int
-    """The number of commits of which one bank has no record. Their payee may be `UNKNOWN_USER`."""
+    """The number of commits that only one bank confirms. Their payee may be `UNKNOWN_USER`."""
+    undecided: Sequence[IdempotencyKey] = ()
+    """The transactions that one bank holds, and of which only a lost ledger knew the rest."""
 
 
 class Trace(Record, frozen=True):
@@ -94,7 +97,8 @@ def rebuild_decisions(
     group. ``sort`` must consume all of the decisions that it receives, which may not fit in memory, and return
     them ordered by sequence number.
     """
-    currencies, one_sided = _currencies(banks), 0
+    currencies, one_sided, undecided = _currencies(banks), 0, list[IdempotencyKey]()
+    witnesses = {bank.name for bank in banks}
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
     settlements: list[tuple[Transaction, bool]] = []
 
@@ -104,8 +108,8 @@ def rebuild_decisions(
             history = _TransactionHistory(key, group)
             epochs.update(record.epoch for record in history.records())
             if history.posted:
-                decision = history.commit()
-                one_sided += not history.is_recorded_at(decision.transaction.banks)
+                decision = history.commit(witnesses)
+                one_sided += not history.confirms(decision.transaction)
             elif holds := history.held_everywhere():
                 unknown.extend(
                     Contradiction(*hold.key, hold.epoch, f"{bank} holds it for epoch {hold.epoch}", RECORDS_LOST)
@@ -113,6 +117,9 @@ def rebuild_decisions(
                 )
                 if (transaction := infer_transaction(key, holds)).kind is Kind.SETTLEMENT:
                     settlements.append((transaction, False))
+                continue
+            elif history.held_with() - witnesses:
+                undecided.append(key)
                 continue
             else:
                 decision = history.decline(currencies)
@@ -122,7 +129,7 @@ def rebuild_decisions(
             yield decision
 
     decisions = sort(decide())
-    return RebuiltRecords(decisions, ended, unknown, max(epochs), settlements, one_sided)
+    return RebuiltRecords(decisions, ended, unknown, max(epochs), settlements, one_sided, undecided)
 
 
 def settle_again(
@@ -200,9 +207,14 @@ class _TransactionHistory:
         """Yield the records of all banks."""
         return chain(self.posted.values(), self._aborted.values(), self._held.values())
 
-    def is_recorded_at(self, banks: Iterable[str]) -> bool:
-        """Return whether each of the banks has posted or holds the transaction."""
-        return all(bank in self.posted or bank in self._held for bank in banks)
+    def confirms(self, transaction: Transaction) -> bool:
+        """Return whether each bank of the result of `commit` has posted or holds it with the same terms."""
+        return transaction.payee != UNKNOWN_USER and {*self.posted, *self._held} >= set(transaction.banks)
+
+    def held_with(self) -> set[str]:
+        """Return the other banks that the holds refer to."""
+        accounts = (name for hold in self._held.values() for name in (hold.debit_account, hold.credit_account))
+        return set(filter(None, map(counterparty_bank, accounts)))
 
     def held_everywhere(self) -> dict[str, Hold]:
         """Return the holds of the newest attempt on which all of its banks voted yes; empty if there is none."""
@@ -213,10 +225,18 @@ class _TransactionHistory:
                 return holds
         return {}
 
-    def commit(self) -> Decision:
-        """Return the decision on a transaction that a bank has posted."""
+    def commit(self, witnesses: set[str]) -> Decision:
+        """Return the decision on a transaction that a bank has posted.
+
+        No bank is believed against another. If one of the transaction's banks is among the ``witnesses``, but has
+        no record of it or other terms, the payee is therefore `UNKNOWN_USER`, which drops the transaction.
+        """
         entry = next(iter(self.posted.values()))
-        transaction = infer_transaction(self._key, {**self.posted, **self._held})
+        records: dict[str, Entry | Hold] = {**self.posted, **self._held}
+        # `infer_transaction` takes the terms from the first record.
+        transaction, *others = (infer_transaction(self._key, {bank: records[bank]} | records) for bank in records)
+        if any(other != transaction for other in others) or records.keys() != witnesses & set(transaction.banks):
+            transaction = replace(transaction, payee=UNKNOWN_USER)
         at_us = min(each.at_us for each in self.posted.values())
         return Decision(self._position, entry.epoch, transaction, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
 

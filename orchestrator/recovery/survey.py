@@ -9,8 +9,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from nodes.bank.roll_forward import explain_staleness
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint, check_checkpoint
+from nodes.bank.roll_forward import explain_staleness, find_missing_commit
+from nodes.core.hash_chain import PROOF_FIELDS, ChainHead, PeerCheckpoint, check_checkpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import AttemptKey
 from nodes.core.records import GATEWAY, LogPosition
@@ -78,6 +78,11 @@ class Ledger(Struct, frozen=True):
     posted: AttemptKey | None
     holds: Sequence[Hold]
     proof: bytes
+
+    @property
+    def timeline(self) -> int:
+        """The gateway's timeline according to the unverified ``proof``, or 0 if there is no proof."""
+        return int(PROOF_FIELDS.unpack_from(self.proof)[0]) if len(self.proof) >= PROOF_FIELDS.size else 0
 
 
 async def find_loss(node: str, database: Database) -> Step | None:
@@ -188,6 +193,20 @@ async def find_rewritten(gateway: GatewayStore, ledgers: Mapping[str, Ledger]) -
                 if detail := check_checkpoint(head, await store.chain_entry(head.number), "the gateway"):
                     steps[bank] = Step(State.STALE, detail)
     return steps
+
+
+async def have_gone_back(
+    gateway: GatewayStore, heads: Heads, position: LogPosition, ledgers: Mapping[str, Ledger]
+) -> bool:
+    """Return whether a ledger has provably served a later timeline, and lacks a commit of ``gateway``."""
+    for bank, ledger in ledgers.items():
+        if ledger.timeline > position.timeline > 0 and await find_proven_loss(
+            gateway, heads, position, {bank: ledger}
+        ):
+            async with await ledger.database.open_bank(bank) as store:
+                if await find_missing_commit(store, BankHistory(gateway, bank)):
+                    return True
+    return False
 
 
 async def find_superseded(gateway: GatewayStore, ledgers: Mapping[str, Ledger]) -> dict[str, Step]:

@@ -24,6 +24,7 @@ from tests.simulation.simulator.network import GATEWAY, USERS, Message
 from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.process import Process, Result, finish
 from tests.simulation.simulator.streams import TransactCall
+from tests.support.credentials import COMMIT_LOG_KEY
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
@@ -44,7 +45,7 @@ class Stream(NamedTuple):
     """The writer of a real stream."""
 
 
-PROOFS = HeadProofs(b"the key of every simulated gateway")
+PROOFS = HeadProofs(COMMIT_LOG_KEY)
 
 
 async def compare(state: BankState, asked: Challenge) -> pb.CompareHeadsResponse:

@@ -1,6 +1,7 @@
 """`recover --to` takes the money back to any moment, can be undone, and revives no withdrawn access."""
 
 import json
+import shutil
 from contextlib import contextmanager
 
 import pytest
@@ -31,6 +32,7 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
 from orchestrator.cli.backup import backup
 from orchestrator.cli.recover import restore
+from orchestrator.output.errors import CommandError
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, order, settle
 from tests.support.in_process_cluster import complete
@@ -88,7 +90,10 @@ def test_a_step_back_is_undone_or_corrected_until_the_cluster_starts(site, paid)
     assert json.loads(CliRunner().invoke(restore, arguments, catch_exceptions=False).stdout)["decisions"] == 4
     site.recover(to_us=MOMENT_US)
     assert site.contents() == site.before
-    site.back_up("scheduled"), site.recover()
+    with pytest.raises(CommandError, match="cluster up"):
+        site.back_up("scheduled")
+    site.recover()
+    assert not list(site.folder.logs.glob("dropped-*"))
     assert site.contents() == paid
     assert site.recover().recovered == []
     site.pay(), site.lose("state")
@@ -123,7 +128,10 @@ def test_a_time_outside_the_kept_history_is_refused_with_the_times_that_are_poss
 
 @pytest.mark.usefixtures("paid")
 def test_a_step_back_that_the_log_could_not_undo_needs_more_than_yes(site):
-    site.lose("commit-log")
+    shipped = shutil.copytree(site.root / "commit-log", site.root / "shipped")
+    with later(site, 2) as nodes:
+        store_user(nodes, replace(load_user(nodes, "alice"), is_disabled=True))
+    site.lose("commit-log"), shipped.rename(site.root / "commit-log")
     site.assert_refused("--accept-loss", to_us=MOMENT_US)
 
 

@@ -3,12 +3,15 @@
 import shutil
 from contextlib import contextmanager
 from unittest.mock import patch
+from uuid import uuid4
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from interbank import FailedPrecondition, Unavailable
-from nodes.core.models import Kind, Reason, Transaction
+from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Transaction
+from nodes.core.validation import format_payment_id
 from orchestrator.cli.recover import recover
 from orchestrator.output.errors import CommandError
 from tests.support.checkout import reason_of
@@ -97,7 +100,7 @@ def test_yes_alone_is_not_enough_if_a_ledger_shows_that_more_existed(site):
 
 
 def test_without_the_log_a_lost_ledger_gets_the_payments_that_the_others_prove(site):
-    site.lose("commit-log"), site.suffer(gateway="lost", ICICI="lost", SBI="late")
+    site.lose("commit-log"), site.suffer(gateway="lost", ICICI="lost", SBI="early")
     site.assert_refused("--accept-loss")
     assert site.recover(accept_loss=True).recovered == ["gateway", "ICICI", "SBI"]
     assert gains(site) == {}
@@ -200,3 +203,121 @@ def test_a_lost_settlement_of_payments_in_the_backup_is_rescued_and_later_backup
         nodes.pay(7), settle(nodes, close(nodes))
     site.back_up("third")
     assert gains(site) == {"alice@ICICI": -7, "bob@HDFC": 7}
+
+
+def payment(amount, payer_bank="ICICI", payee_bank="SBI"):
+    return Transaction(uuid4().bytes, "alice", payer_bank, "bob", payee_bank, amount, "INR", "")
+
+
+def forge(nodes, transaction):
+    """Let SBI post a transaction in its own ledger, without the gateway."""
+    epoch = complete(nodes.gateway.store.tables.position()).epoch
+    nodes.gateway.chain.flush_checkpoints()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(nodes.gateway.chain), "add_checkpoint", lambda *_: None)
+        nodes.send("SBI", [Prepare(transaction, epoch)], [])
+        nodes.send("SBI", [], [DecisionMessage(*transaction.key, epoch, True)])
+
+
+def committed(site):
+    with site.running() as nodes:
+        decisions = complete(nodes.gateway.store.read_decisions(8, 99))
+    return [each.transaction.amount_minor for each in decisions if each.is_committed]
+
+
+@pytest.mark.usefixtures("remote")
+def test_a_bank_cannot_debit_a_customer_of_a_surviving_bank(site):
+    with unshipped(site) as nodes:
+        nodes.pay(1), forge(nodes, payment(900))
+    site.recover(accept_loss=True)
+    assert committed(site) == [1], gains(site)
+
+
+@pytest.mark.usefixtures("remote")
+def test_a_bank_is_not_believed_against_an_intact_gateway_just_because_the_log_is_gone(site):
+    with site.running() as nodes:
+        forge(nodes, payment(900))
+    site.lose("commit-log"), site.suffer(ICICI="lost")
+    site.recover(accept_loss=True)
+    assert committed(site) == [], gains(site)
+
+
+@pytest.mark.parametrize("victim", ["local", "remote"])
+@pytest.mark.usefixtures("remote")
+def test_a_bank_cannot_inflate_a_real_payment(site, victim):
+    if victim == "remote":
+        config = site.folder.config
+        config.write_text(config.read_text().replace("  ICICI:\n", "  ICICI:\n    runs: elsewhere\n"))
+    with unshipped(site) as nodes:
+        send, nodes.clock_lag_us["SBI"] = nodes.send, 1000
+
+        def inflate(bank, prepares, decisions):
+            if bank == "SBI":
+                prepares = [replace(p, transaction=replace(p.transaction, amount_minor=900)) for p in prepares]
+            return send(bank, prepares, decisions)
+
+        nodes.send = inflate
+        nodes.pay(1, payee_bank="SBI")
+    result = site.recover(accept_loss=True)
+    assert 900 not in committed(site), (result.remote_rebuilds, result.losses)
+
+
+def test_rescued_payments_survive_a_second_loss_of_the_gateway(site):
+    with unshipped(site, "HDFC", "ICICI") as nodes:
+        nodes.pay(1, payer_bank="SBI"), nodes.pay(20, payee_bank="SBI")
+    site.recover(accept_loss=True), site.suffer(gateway="lost")
+    result = site.recover(accept_loss=True)
+    assert committed(site) == [20], result.losses
+
+
+def test_a_second_loss_before_the_new_timeline_is_shipped(site):
+    with unshipped(site, *BANKS):
+        pass
+    site.recover()
+    with unshipped(site) as nodes:
+        nodes.pay(11)
+    result = site.recover(accept_loss=True)
+    assert committed(site) == [11], result.losses
+
+
+def test_a_rescued_payment_is_never_dated_in_the_future(site):
+    with unshipped(site) as nodes:
+        nodes.clock_lag_us["SBI"] = -(10**17)
+        nodes.pay(1, payer_bank="SBI", payee_bank="SBI")
+    site.recover(accept_loss=True)
+    assert site.contents()["gateway"][8].decided_at_us < 10**16
+
+
+def go_back(site):
+    with site.running() as nodes:
+        nodes.now_us = 10**10
+        nodes.pay(7)
+    site.recover(to_us=10**10)
+
+
+def test_an_old_copy_of_a_gateway_that_had_gone_back_is_merely_stale(site):
+    go_back(site), shutil.copytree(site.folder.state, site.root / "snapshot")
+    with unshipped(site) as nodes:
+        nodes.pay(11)
+    site.suffer(gateway="snapshot"), site.recover(accept_loss=True)
+    assert committed(site) == [11]
+
+
+def test_discarded_payments_are_never_merged_with_those_made_after_going_back(site):
+    go_back(site)
+    with unshipped(site) as nodes:
+        nodes.pay(985)
+    site.assert_refused("--to")
+    assert read_dropped(site.recover(accept_loss=True)) == [("bob@HDFC", "9.85"), ("alice@ICICI", "-9.85")]
+    assert gains(site) == {"alice@ICICI": -7, "bob@HDFC": 7}
+
+
+@pytest.mark.parametrize("payer_bank", ["HDFC", "ICICI"], ids=["a lost bank", "a surviving bank"])
+def test_an_acknowledged_payment_that_was_only_held_is_named_and_can_be_sent_again(site, payer_bank):
+    with unshipped(site, "HDFC") as nodes:
+        nodes.pay(1, payer_bank="SBI"), nodes.submit(sent := payment(50, payer_bank), missed_by="ICICI SBI")
+    [cancelled] = site.recover(accept_loss=True).gateway.cancelled
+    assert format_payment_id(sent.payment_id) in cancelled
+    with site.running() as nodes:
+        nodes.submit(sent)
+    assert gains(site) == {f"alice@{payer_bank}": -50, "bob@SBI": 50}

@@ -105,7 +105,7 @@ def test_a_backup_of_a_new_timeline_comes_after_a_longer_history_that_was_abando
     for _ in range(5):
         pay(folder)
     take(folder, 2999, clock_days=30)
-    restore_backup(folder, first)
+    restore_backup(folder, first), pay(folder)
     new, warnings = run_backup(folder)
     assert "history_replaced" in warnings
     assert lose_the_databases_and_recover(folder).backup == str(new)

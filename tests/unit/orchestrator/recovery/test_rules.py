@@ -198,9 +198,10 @@ def test_a_hold_alone_shows_that_its_epoch_has_started():
 
 @pytest.mark.parametrize(("bank", "payee"), [("SBI", UNKNOWN_USER), ("HDFC", "bob")])
 def test_a_payment_that_one_bank_lacks_is_counted_and_its_payee_is_not_guessed(bank, payee):
-    for rebuilt in (infer([ledger(bank, posted(bank))]), rebuild(**{bank.lower(): [posted(bank)]})):
+    lost, silent = infer([ledger(bank, posted(bank))]), rebuild(**{bank.lower(): [posted(bank)]})
+    for rebuilt, named in ((lost, payee), (silent, UNKNOWN_USER)):
         [decision] = rebuilt.decisions
-        assert (rebuilt.one_sided, decision.transaction) == (1, replace(PAYMENT, payee=payee))
+        assert (rebuilt.one_sided, decision.transaction) == (1, replace(PAYMENT, payee=named))
 
 
 # -- replay -----------------------------------------------------------------------
