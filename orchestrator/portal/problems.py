@@ -28,6 +28,7 @@ _BY_REASON = {
     "LAST_PASSKEY": N_("This is your only passkey. Add another passkey before you remove it"),
     "TOO_MANY_PASSKEYS": N_("You cannot add more passkeys. Remove one first"),
     "TOO_MANY_API_KEYS": N_("You cannot create more API keys. Revoke one first"),
+    "TOO_MANY_ENDPOINTS": N_("You cannot add more endpoints. Delete one first"),
     "ENDPOINT_UNTRUSTED": N_(
         "This endpoint was created before your account was secured. Delete it, and add it again"
     ),
