@@ -39,7 +39,8 @@ def caller(monkeypatch):
 def query_of(registry=None, **results):
     """Return an engine's ``query``, on a store whose methods have these results, with the registry of another."""
     store = Mock(**{name: AsyncMock(return_value=result) for name, result in results.items()})
-    store.registry = (registry or make_gateway_store()).registry
+    real = registry or make_gateway_store()
+    store.registry, store.tables = real.registry, real.tables
     return lambda function: function(SimpleNamespace(store=store))
 
 

@@ -72,7 +72,7 @@ async def test_a_divergence_names_the_stale_node_the_evidence_and_the_remedy(sta
     error = await DivergenceCheck().check(state, "HDFC", CHALLENGE, response(**changes))
     assert error.startswith("HDFC claims" if node == "gateway" else "HDFC's database is stale")
     assert evidence in error
-    assert f"`cluster recover {'' if node == 'gateway' else 'HDFC '}--reason WHY`" in error
+    assert f"`cluster recover{'' if node == 'gateway' else ' HDFC'}`" in error
 
 
 async def test_a_bank_cannot_confirm_a_guessed_key_by_claiming_to_have_posted_it(state):

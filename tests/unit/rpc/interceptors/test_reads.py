@@ -206,5 +206,6 @@ def test_every_method_of_the_gateway_that_is_named_as_a_read_takes_turns_and_no_
         add(Mock(), services)
     methods = load_access_rules(services.names)
     named = set(filter(re.compile(r".*/(Get|List|Search|Read(?!mit)|Find|Watch|Trace|Match)").match, methods))
-    assert {method.rpartition("/")[2] for method in named if not is_read(method)} == {"GetDecisions"}  # of a bank
+    # A bank calls the first, and the second can suspend an endpoint.
+    assert {method.rpartition("/")[2] for method in named if not is_read(method)} == {"GetDecisions", "ListEndpoints"}
     assert not any(is_read(f"/interbank.v1.PaymentService/{name}") for name in ("Pay", "PayMany", "Logout"))
