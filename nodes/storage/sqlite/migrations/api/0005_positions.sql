@@ -1,5 +1,5 @@
 -- The gateway now stores the endpoints. Those of release 2.0 wait here until it has imported them, and
--- registration.total stays above 0 until then.
+-- a row of registration stays above 0 until then. PostgreSQL would refuse to update a new table that is published.
 CREATE TABLE old_endpoint (
     id text PRIMARY KEY, "user" text NOT NULL, url text NOT NULL, secret text NOT NULL, cursor text NOT NULL,
     created_at double precision NOT NULL, description text NOT NULL, event_types text NOT NULL,
@@ -7,7 +7,7 @@ CREATE TABLE old_endpoint (
     disabled_reason text NOT NULL, "grant" bytea
 );
 INSERT INTO old_endpoint SELECT * FROM endpoint;
-UPDATE registration SET total = total + (SELECT count(*) FROM endpoint);
+INSERT INTO registration SELECT count(*) FROM endpoint;
 
 -- What remains of an endpoint is the position up to which its events have been enqueued.
 DROP INDEX endpoint_by_user;
