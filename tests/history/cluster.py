@@ -55,6 +55,7 @@ class HistoryCluster(RunningCluster):
             target = postgres.create_database(f"history_{store}")
             set_database(self.folder, store, target.url, target.password_file)
         self.run("recover", "--yes")
+        (self.folder / "state/api.db").unlink()  # The API starts on an empty database.
         assert not list(self.folder.glob("state/*.db"))
 
     def lose_database(self, store: str) -> None:

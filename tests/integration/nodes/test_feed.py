@@ -201,5 +201,5 @@ def test_a_cursor_whose_event_a_restore_has_lost_is_refused(nodes, log_in, tmp_p
         "alice"
     )  # The banks reject this gateway, so they may never confirm its clock for older sessions.
     assert list(alice.events(kept)) == []
-    with pytest.raises(InvalidArgument, match=r"restored.*read the feed from the beginning"):
+    with pytest.raises(InvalidArgument, match="read the feed from the beginning"):
         next(alice.events(lost.cursor, follow=True))

@@ -207,5 +207,8 @@ def test_every_method_of_the_gateway_that_is_named_as_a_read_takes_turns_and_no_
     methods = load_access_rules(services.names)
     named = set(filter(re.compile(r".*/(Get|List|Search|Read(?!mit)|Find|Watch|Trace|Match)").match, methods))
     # A bank calls the first, and the second can suspend an endpoint.
-    assert {method.rpartition("/")[2] for method in named if not is_read(method)} == {"GetDecisions", "ListEndpoints"}
+    assert {method.rpartition("/")[2] for method in named if not is_read(method)} == {
+        "GetDecisions",
+        "ListEndpoints",
+    }
     assert not any(is_read(f"/interbank.v1.PaymentService/{name}") for name in ("Pay", "PayMany", "Logout"))
