@@ -114,11 +114,6 @@ async def explain_staleness(store: BankStore, history: BankHistory) -> str:
     ):
         return error
     # The gateway stores a checkpoint only every few seconds, so a ledger that matches it can still lack commits.
-    return await find_missing_commit(store, history)
-
-
-async def find_missing_commit(store: BankStore, history: BankHistory) -> str:
-    """Describe a commit that a ledger has not posted and does not hold, or return an empty string."""
     async for page in history.decisions(await complete_until(store, history)):
         if lacking := await _lacking(store, page):
             payment_id, initiator = lacking[0]

@@ -192,7 +192,7 @@ async def complete_history(
     if witnesses.have_gone_back:  # Payments that were discarded and then made again would count twice.
         result.losses.append(
             "The ledgers show that the cluster went back in time after this log was copied, so this plan brings"
-            " the discarded payments back, and drops the newer ones: find a newer log, or repeat the --to."
+            " the discarded payments back, and drops the newer ones. Only a newer log or backup can keep those."
         )
         rescue.drop_all()
     elif proof or (loss and not is_contested) or (claim and heads.admits_unauthenticated):

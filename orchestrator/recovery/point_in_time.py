@@ -147,7 +147,8 @@ async def step_back(
     await _keep_settings(store, latest, order.actor)
     await end_sessions(store, order.actor)
     note = RegistryWrites(notes={WENT_BACK_NOTE: str((await store.tables.position()).epoch)})
-    await store.commit(with_serial(GatewayChanges(registry=note), next_timeline(order.heads, position), 0))
+    timeline = next_timeline(order.heads, position, goes_back=True)
+    await store.commit(with_serial(GatewayChanges(registry=note), timeline, 0))
     return result
 
 

@@ -133,13 +133,14 @@ def _read_all_heads(locations: Sequence[LogLocation], key: bytes | None) -> dict
     return {path: head for location in locations for path, head in read_heads(location, key).items()}
 
 
-def next_timeline(heads: Heads, *positions: LogPosition) -> int:
+def next_timeline(heads: Heads, *positions: LogPosition, goes_back: bool = False) -> int:
     """Return the number for a new timeline.
 
-    The number is based on the current time, so that it is also higher than the timelines on other hosts.
+    The number is based on the current time, so that it is also higher than the timelines on other hosts. It is
+    odd only if the timeline ``goes_back`` in time, so every proof that the gateway issues on it attests to that.
     """
     known = heads.timeline, heads.last_begun, *(position.timeline for position in positions)
-    return 1 + max(time.time_ns() // 1000, *known)
+    return 2 * (max(time.time_ns() // 1000, *known) // 2 + 1) + goes_back
 
 
 # -- the logs -------------------------------------------------------------------

@@ -384,7 +384,9 @@ class _Attempt:
             if (state in (State.UNREACHABLE, State.DAMAGED) and history and history.is_new_timeline) or (
                 state is State.DAMAGED and bank in self._order.remote_banks
             ):
-                self._result.losses.append(f"The ledger of {bank} was not used, and may contain later payments.")
+                self._result.losses.append(
+                    f"The ledger of {bank} was not used, and may contain or disprove later payments."
+                )
             # After a loss, an unread ledger may contain a dropped payment that its handshake would not reveal.
             if state is State.CURRENT or (state is State.UNREACHABLE and not (history and history.losses)):
                 await self._keep(bank)

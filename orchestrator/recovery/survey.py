@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from nodes.bank.roll_forward import explain_staleness, find_missing_commit
+from nodes.bank.roll_forward import explain_staleness
 from nodes.core.hash_chain import PROOF_FIELDS, ChainHead, PeerCheckpoint, check_checkpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import AttemptKey
@@ -198,15 +198,10 @@ async def find_rewritten(gateway: GatewayStore, ledgers: Mapping[str, Ledger]) -
 async def have_gone_back(
     gateway: GatewayStore, heads: Heads, position: LogPosition, ledgers: Mapping[str, Ledger]
 ) -> bool:
-    """Return whether a ledger has provably served a later timeline, and lacks a commit of ``gateway``."""
-    for bank, ledger in ledgers.items():
-        if ledger.timeline > position.timeline > 0 and await find_proven_loss(
-            gateway, heads, position, {bank: ledger}
-        ):
-            async with await ledger.database.open_bank(bank) as store:
-                if await find_missing_commit(store, BankHistory(gateway, bank)):
-                    return True
-    return False
+    """Return whether a ledger has provably served a later timeline that went back (`replay.next_timeline`)."""
+    later = {bank: ledger for bank, ledger in ledgers.items() if ledger.timeline > position.timeline > 0}
+    gone_back = {bank: ledger for bank, ledger in later.items() if ledger.timeline % 2}
+    return bool(await find_proven_loss(gateway, heads, position, gone_back))
 
 
 async def find_superseded(gateway: GatewayStore, ledgers: Mapping[str, Ledger]) -> dict[str, Step]:

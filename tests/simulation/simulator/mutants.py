@@ -840,7 +840,7 @@ MUTANTS = [
     Mutant("reveals memos to a bank", history_queries, "_disclose", 'memo=""', "memo=transaction.memo"),
     Mutant("serves a history while the bank's payments are in flight", bank_registration, "_answer_absent_bank", "bank in pending.banks", "False"),
     Mutant("rolls a ledger forward without a checkpoint of the gateway", roll_forward, "roll_forward", "state.chain.flush_checkpoints()", "pass"),
-    Mutant("takes a copy without the newest commit for current", roll_forward, "find_missing_commit", "await _lacking(store, page)", "[]"),
+    Mutant("takes a copy without the newest commit for current", roll_forward, "explain_staleness", "await _lacking(store, page)", "[]"),
     Mutant("does not name a bank that a snapshot lacks", SnapshotBarrier, "send_barrier", "if bank not in self._responses", "if False"),
     Mutant("does not name a bank that is too slow for a snapshot", SnapshotBarrier, "_leave_out", "self.absent[bank] = reason", "pass"),
     Mutant("leaves every pending bank out of a snapshot when one disconnects", SnapshotBarrier, "bank_disconnected", "self._leave_out(bank, ", "self.skip_pending("),

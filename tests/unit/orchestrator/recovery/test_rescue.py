@@ -303,11 +303,29 @@ def test_an_old_copy_of_a_gateway_that_had_gone_back_is_merely_stale(site):
     assert committed(site) == [11]
 
 
+def test_a_step_back_is_noticed_even_if_the_survivor_had_no_discarded_payment(site):
+    go_back(site)
+    with unshipped(site, "HDFC", "ICICI") as nodes:
+        nodes.pay(8, payee_bank="SBI")
+    assert read_dropped(site.recover(accept_loss=True)) == [("bob@SBI", "0.08")]
+
+
+@pytest.mark.usefixtures("remote")
+def test_one_bank_cannot_fake_a_step_back(site):
+    with unshipped(site, "HDFC", "ICICI"):
+        pass
+    site.recover(accept_loss=True), site.suffer(SBI="late")
+    with unshipped(site) as nodes:
+        nodes.pay(11), forge(nodes, payment(1, "SBI", "SBI"))
+    site.recover(accept_loss=True)
+    assert 11 in committed(site)
+
+
 def test_discarded_payments_are_never_merged_with_those_made_after_going_back(site):
     go_back(site)
     with unshipped(site) as nodes:
         nodes.pay(985)
-    site.assert_refused("--to")
+    site.assert_refused("--accept-loss")
     assert read_dropped(site.recover(accept_loss=True)) == [("bob@HDFC", "9.85"), ("alice@ICICI", "-9.85")]
     assert gains(site) == {"alice@ICICI": -7, "bob@HDFC": 7}
 
