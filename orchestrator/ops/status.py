@@ -113,14 +113,14 @@ def exit_code(nodes: Nodes) -> int:
 def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
     """Return the exit code as `exit_code` does, but ignore conditions that are normal just after a start.
 
-    Replicas and banks on other hosts may be started later. After a recovery, or after an upgrade of a cluster with
-    a long history, the gateway already serves while it rewrites its logs. A bank that has only just connected to
-    the gateway has not had time to resolve the transactions that were in doubt when it stopped, or to take part
-    in a balance check.
+    Replicas and banks on other hosts may be started later, and such a bank can rebuild its ledger only once the
+    gateway runs. After a recovery, or after an upgrade of a cluster with a long history, the gateway already
+    serves while it rewrites its logs. A bank that has only just connected to the gateway has not had time to
+    resolve the transactions that were in doubt when it stopped, or to take part in a balance check.
     """
 
     def is_expected(warning: NodeWarning) -> bool:
-        if warning.code is WarningCode.ACCOUNTS_PENDING:
+        if warning.code in (WarningCode.ACCOUNTS_PENDING, WarningCode.DATABASE_DIVERGED):
             return warning.subject in remote_banks
         return warning.code in (WarningCode.COMMIT_LOG_BEHIND, WarningCode.TRANSACTION_LOG_BEHIND)
 

@@ -65,7 +65,7 @@ def dropped(path):
 
 
 def start_and_rebuild_sbi(cluster, host):
-    cluster.run("up", expect=None)
+    cluster.run("up")
     assert not is_ready(cluster)
     host.stop()
     host.recover()

@@ -406,8 +406,10 @@ def test_every_warning_fails_status_and_all_but_a_log_that_is_behind_fail_a_star
     )
 
 
-@pytest.mark.parametrize(("warning", "code"), [("accounts_pending", 0), ("account_refused", 16)])
-def test_a_start_does_not_wait_for_a_remote_bank_to_open_its_accounts(warning, code):
+@pytest.mark.parametrize(
+    ("warning", "code"), [("accounts_pending", 0), ("database_diverged", 0), ("account_refused", 16)]
+)
+def test_a_start_does_not_wait_for_a_remote_bank_to_open_its_accounts_or_to_rebuild(warning, code):
     assert exit_code_of_start([node("gateway", **warned(warning, "SBI"))], ["SBI"]) == code
 
 
