@@ -52,7 +52,7 @@ def start_gateway(site):
 
 
 @pytest.mark.parametrize("also_lost", [[], ["backups"]], ids=["a backup", "the log alone"])
-def test_the_job_is_exact_and_a_repetition_replaces_nothing(lost, also_lost):
+def test_the_job_recovers_every_record_and_a_repetition_replaces_nothing(lost, also_lost):
     lost.lose(*also_lost)
     assert not run_job(lost)
     assert not run_job(lost)

@@ -31,6 +31,7 @@ from tests.support.backups import at_gateway, back_up, flip_a_byte
 from tests.support.backups import folder as folder
 from tests.support.commit_logs import Logged
 from tests.support.credentials import COMMIT_LOG_KEY as KEY
+from tests.support.fsyncs import recording_fsyncs
 from tests.support.in_process_cluster import OPENING_MINOR, complete
 from tests.support.recovery import declare_in_file, log_location
 
@@ -244,3 +245,14 @@ def test_the_leader_and_a_follower_obey_the_horizon_of_a_backup_on_another_host(
             assert (run_both(), cluster.warnings()) == ([0, 0], [])
         announce(end.timeline, end.head.number + 1, end.timeline)
         assert run_both() == [end.head.number] * 2
+
+
+def test_a_followers_second_head_file_survives_a_power_failure(cluster, tmp_path):
+    location = log_location(tmp_path / "replica")
+    location.logs.mkdir(parents=True, exist_ok=True)
+    with cluster.running() as nodes, closing(CommitLog(location, KEY)) as replica:
+        tables = nodes.gateway.store.tables
+        with recording_fsyncs(location.logs) as synced:
+            complete(replica.follow(SimpleNamespace(tables=tables, durable_position=tables.position)))
+    [head] = location.logs.iterdir()
+    assert (head.name, head.stat().st_size) in synced
