@@ -21,6 +21,8 @@ from msgspec.msgpack import decode, encode
 from nodes.audit.checks import check_journal
 from nodes.audit.matching import actual_posting, expected_posting
 from nodes.bank.roll_forward import RolledLedger, explain_staleness, roll_forward
+from nodes.bank_history.dropped import dropped_path, postings_of_entry, write_dropped
+from nodes.bank_history.reader import BankHistory
 from nodes.common.errors import ConfigError
 from nodes.common.failpoints import failpoint
 from nodes.core.hash_chain import ChainPage, check_checkpoint
@@ -28,8 +30,6 @@ from nodes.core.ledger import Entry, LedgerChanges
 from nodes.core.models import Outcome
 from nodes.core.records import GATEWAY, RECORDS_PAGE, is_rebuild_order
 from nodes.core.replay import RecoveryError
-from nodes.recovery.bank_history import BankHistory
-from nodes.recovery.dropped import dropped_path, postings_of_entry, write_dropped
 from nodes.storage import Grouping, SqliteDatabase
 from nodes.storage.copy import clone_node
 from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase, DatabaseInUse

@@ -25,6 +25,7 @@ from msgspec import Struct
 
 from interbank.money import format_money
 from nodes.bank.batch import BankState, Received, commit, load_state, open_accounts, process_batch
+from nodes.bank_history.reader import BankHistory
 from nodes.common.failpoints import failpoint
 from nodes.core.hash_chain import ChainHead, check_checkpoint
 from nodes.core.kinds import ACCOUNT_OPERATIONS
@@ -35,7 +36,6 @@ from nodes.core.participant import Participant
 from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_PAGE, is_rebuild_order
 from nodes.core.replay import RecoveryError, replay
 from nodes.core.validation import format_payment_id
-from nodes.recovery.bank_history import BankHistory
 from nodes.storage.copy import pages
 from nodes.storage.interface import BankStore
 

@@ -6,12 +6,12 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from nodes.audit.checkpoint import AuditCheckpoint
+from nodes.bank_history import queries as queries
+from nodes.bank_history.queries import DECISIONS_PAGE, LOOKUPS_PAGE, HistoryPage, HistoryQuery
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.models import AttemptKey, Decision, DecisionMessage
 from nodes.core.records import CHAIN_PAGE, GATEWAY, RECORDS_PAGE
-from nodes.recovery import history_queries as queries
-from nodes.recovery.history_queries import DECISIONS_PAGE, LOOKUPS_PAGE, HistoryPage, HistoryQuery
 from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayStore
 

@@ -22,6 +22,7 @@ from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import check_journal
 from nodes.audit.reconcile import summarize_findings
 from nodes.bank.batch import BankState, commit, load_state
+from nodes.bank_history.dropped import DroppedPosting, postings_of_entry
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import HashChain, PeerCheckpoint
 from nodes.core.ledger import Entry, Hold
@@ -48,7 +49,6 @@ from nodes.core.settlement import Window, Windows
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
-from nodes.recovery.dropped import DroppedPosting, postings_of_entry
 from nodes.storage import Grouping
 from nodes.storage.copy import current_totals, pages
 from nodes.storage.errors import NotInChain

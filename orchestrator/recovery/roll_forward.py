@@ -20,6 +20,8 @@ from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
 from nodes.audit.remote import NodeClient, download_ledger
 from nodes.bank.roll_forward import RolledLedger, roll_forward
+from nodes.bank_history.dropped import DroppedPosting, dropped_path, postings_of_decision, write_dropped
+from nodes.bank_history.reader import BankHistory
 from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.core.records import GATEWAY, RECORDS_LOST, LogPosition
@@ -28,8 +30,6 @@ from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.readmission import order_rebuild, record_ledger
 from nodes.gateway.logs.commit_log import CommitLog
-from nodes.recovery.bank_history import BankHistory
-from nodes.recovery.dropped import DroppedPosting, dropped_path, postings_of_decision, write_dropped
 from nodes.storage import SqliteDatabase
 from nodes.storage.commit_log import find_timeline
 from nodes.storage.errors import CorruptDatabase, NotInChain

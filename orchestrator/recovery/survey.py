@@ -10,6 +10,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from nodes.bank.roll_forward import explain_staleness
+from nodes.bank_history.reader import BankHistory
 from nodes.core.hash_chain import PROOF_FIELDS, ChainHead, PeerCheckpoint, check_checkpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import AttemptKey
@@ -18,7 +19,6 @@ from nodes.core.replay import RecoveryError
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint, has_committed
 from nodes.gateway.banks.head_proofs import HeadProofs
-from nodes.recovery.bank_history import BankHistory
 from nodes.storage.commit_log import Fault
 from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase
 from nodes.storage.interface import Database, GatewayStore

@@ -116,7 +116,7 @@ class ReadHistoryRequest(google.protobuf.message.Message):
 
     QUERY_FIELD_NUMBER: builtins.int
     query: builtins.bytes
-    """One of the queries in `nodes.recovery.history_queries`, encoded as MessagePack. Required."""
+    """One of the queries in `nodes.bank_history.queries`, encoded as MessagePack. Required."""
     def __init__(
         self,
         *,

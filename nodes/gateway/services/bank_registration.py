@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from interbank.names import is_address
 from interbank.v1 import registry_pb2 as pb
 from interbank.v1 import registry_pb2_grpc
+from nodes.bank_history.queries import FindOutcomes, HistoryPage, HistoryQuery, ReadHead
 from nodes.common.failpoints import failpoint
 from nodes.core.validation import INQUIRY_MAX, ProtocolError, validate_keys
 from nodes.gateway.banks.membership import Membership
@@ -19,7 +20,6 @@ from nodes.gateway.codecs.payments import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.bank_dialer import BankDialer
 from nodes.gateway.registry.live import LiveRegistry
-from nodes.recovery.history_queries import FindOutcomes, HistoryPage, HistoryQuery, ReadHead
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import PermissionDenied, Unavailable, invalid_fields
 from nodes.telemetry.audit_log import AuditLog

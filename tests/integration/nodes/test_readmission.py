@@ -7,7 +7,7 @@ import pytest
 from interbank import ClientError, Unavailable
 from interbank.v1 import payment_pb2 as pb
 from nodes.bank.roll_forward import roll_forward
-from nodes.recovery.bank_history import BankHistory
+from nodes.bank_history.reader import BankHistory
 from nodes.storage import database_at
 from orchestrator.config.ports import reserve_port
 from tests.support.running_nodes import RunningNodes, read_lines

@@ -15,14 +15,14 @@ from msgspec import msgpack
 from interbank.v1 import registry_pb2
 from nodes.bank import recover, roll_forward
 from nodes.bank.batch import BankState, load_state
+from nodes.bank_history import reader as bank_history
+from nodes.bank_history.queries import HistoryPage, HistoryQuery
 from nodes.core.models import AttemptKey
 from nodes.core.settlement import clearing_of
 from nodes.gateway.banks import handshake, readmission
 from nodes.gateway.banks.readmission import BankBusy, LedgerDiffers, LedgerSummary
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.services.bank_registration import BankRegistrationService
-from nodes.recovery import bank_history
-from nodes.recovery.history_queries import HistoryPage, HistoryQuery
 from nodes.rpc.errors import Unavailable
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk

@@ -22,6 +22,7 @@ from nodes.bank import service as bank_service
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
 from nodes.bank.snapshot import AccountsSnapshot
+from nodes.bank_history import queries as history_queries
 from nodes.common.clock import Clock
 from nodes.core import (
     consent,
@@ -59,7 +60,6 @@ from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.stream import BankStream
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services import bank_registration
-from nodes.recovery import history_queries
 from nodes.storage import gateway_rows
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite import history_index, tables

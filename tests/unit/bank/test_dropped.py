@@ -7,14 +7,14 @@ from uuid import UUID
 import pytest
 
 from interbank.names import transaction_id_from_key
-from nodes.core.models import Kind
-from nodes.recovery.dropped import (
+from nodes.bank_history.dropped import (
     DroppedPosting,
     dropped_path,
     postings_of_decision,
     postings_of_entry,
     write_dropped,
 )
+from nodes.core.models import Kind
 from tests.support.checkout import write_checkout_history
 from tests.support.every_kind import write_history
 from tests.support.in_process_cluster import BANKS, complete

@@ -8,11 +8,11 @@ import pytest
 from msgspec import msgpack
 
 from nodes.bank.recover import recover_ledger
+from nodes.bank_history.queries import HistoryPage, HistoryQuery, ReadAccounts
+from nodes.bank_history.reader import BankHistory
 from nodes.common.errors import ConfigError
 from nodes.core.models import DecisionMessage
 from nodes.gateway.banks.readmission import order_rebuild
-from nodes.recovery.bank_history import BankHistory
-from nodes.recovery.history_queries import HistoryPage, HistoryQuery, ReadAccounts
 from nodes.storage import database_at
 from nodes.storage.errors import DatabaseInUse
 from tests.support.checkout import write_checkout_history

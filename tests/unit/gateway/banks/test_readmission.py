@@ -9,6 +9,7 @@ from msgspec import json, to_builtins
 
 from nodes.bank.batch import load_state
 from nodes.bank.roll_forward import roll_forward
+from nodes.bank_history.reader import BankHistory
 from nodes.core.coordinator import Request
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import BY_OPERATOR, THE_BANK, AttemptKey, Consent, Kind, Transaction
@@ -27,7 +28,6 @@ from nodes.gateway.banks.readmission import (
     sum_openings,
 )
 from nodes.gateway.batch import Begin, close_window
-from nodes.recovery.bank_history import BankHistory
 from nodes.storage import database_at
 from nodes.storage.copy import current_totals
 from nodes.wire.codec import head_from_proto, head_to_proto

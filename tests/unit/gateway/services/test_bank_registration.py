@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from interbank.names import Identity, PeerKind
 from interbank.v1 import registry_pb2 as pb
+from nodes.bank_history import queries as queries
 from nodes.core.coordinator import Request
 from nodes.core.models import UNKNOWN_USER, AttemptKey, Reason, Transaction
 from nodes.gateway.services.bank_registration import BankRegistrationService
-from nodes.recovery import history_queries as queries
 from nodes.rpc.context import Caller, set_caller
 from nodes.rpc.errors import InvalidArgument, PermissionDenied, Unavailable
 from nodes.wire.codec import key_to_proto

@@ -12,6 +12,7 @@ from interbank import Unavailable
 from interbank.v1.bank_pb2 import ReconcileResponse
 from nodes.bank.batch import load_state
 from nodes.bank.recover import recover_ledger
+from nodes.bank_history.reader import BankHistory
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Reason
@@ -19,7 +20,6 @@ from nodes.core.outbox import Outbox
 from nodes.core.participant import Participant
 from nodes.core.replay import RecoveryError
 from nodes.core.validation import ProtocolError
-from nodes.recovery.bank_history import BankHistory
 from nodes.storage import database_at
 from nodes.wire.validation import validate_reconciliation
 from orchestrator.config.cluster_yaml import load_config

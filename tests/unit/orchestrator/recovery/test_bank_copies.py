@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.bank.roll_forward import complete_until, explain_staleness, roll_forward
+from nodes.bank_history.reader import BankHistory
 from nodes.core.models import DecisionMessage, Outcome
-from nodes.recovery.bank_history import BankHistory
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from orchestrator.ops.audit import CheckpointMismatch, audit_files
 from tests.support.backups import save_files
@@ -51,7 +51,7 @@ def test_a_copy_from_before_any_batch_rolls_forward_to_the_original(tmp_path, mo
         return send(cluster, bank, *messages)
 
     monkeypatch.setattr(InProcessCluster, "send", copy_and_send)
-    monkeypatch.setattr("nodes.recovery.bank_history.RECORDS_PAGE", 7)
+    monkeypatch.setattr("nodes.bank_history.reader.RECORDS_PAGE", 7)
     write(tmp_path)
     declare_in_file(tmp_path / "gateway.db", OPENING)
     assert next(numbers) > 20

@@ -47,7 +47,7 @@ def _small_buffers():
         for name, module in list(sys.modules.items()):
             for constant, value in (
                 SMALL_BUFFERS.items()
-                if name.startswith(("nodes.bank", "nodes.recovery", "nodes.storage", "orchestrator.recovery"))
+                if name.startswith(("nodes.bank", "nodes.bank_history", "nodes.storage", "orchestrator.recovery"))
                 else ()
             ):
                 if hasattr(module, constant):
