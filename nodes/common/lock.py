@@ -14,7 +14,7 @@ from pathlib import Path
 
 from nodes.common.platform import process_start
 from orchestrator.output.errors import CommandError, errors_with_path
-from orchestrator.waiting import Deadline
+from nodes.common.waiting import Deadline
 
 
 class LockHeld(CommandError):

@@ -19,8 +19,8 @@ from interbank.names import match_name
 from nodes.common.platform import peer_credentials, short_socket_path
 from orchestrator.config.paths import CONSOLE, WEB
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.node_status import NodeStatus
-from orchestrator.waiting import CHECK_INTERVAL_S, TIMEOUT_S, Deadline
+from nodes.control.node_status import NodeStatus
+from nodes.common.waiting import CHECK_INTERVAL_S, TIMEOUT_S, Deadline
 
 Message = dict[str, Any]
 Nodes = Sequence[NodeStatus]

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, NotRequired, Self, TypedDict
 
 from nodes.common.warning_codes import NodeWarning, WarningCode
-from orchestrator.output.codes import ReasonCode
+from nodes.control.codes import ReasonCode
 
 if TYPE_CHECKING:
     from orchestrator.supervisor.plan import NodeSpec

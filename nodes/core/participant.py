@@ -32,7 +32,7 @@ YES vote, so a commit cannot fail.
 A bank checks each follow-up, such as a refund (`nodes.core.followups`), against its own journal, even though the
 gateway has already checked it.
 
-tests/unit/core/test_participant.py tests the table row by row.
+tests/unit/nodes/core/test_participant.py tests the table row by row.
 """
 
 from collections.abc import Collection, Mapping

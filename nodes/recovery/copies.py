@@ -22,7 +22,7 @@ from nodes.storage.copy import copy_node, read_node
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import RECENT_COMMIT, UNCHAINED
 from nodes.storage.interface import Database
-from orchestrator.recovery.manifest import Backup
+from nodes.recovery.manifest import Backup
 
 Copy = Backup | Database | None
 """A backup, the node's own database, or None for an empty database."""

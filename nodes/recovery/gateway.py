@@ -1,7 +1,7 @@
 """Rolls a copy of the gateway's database forward from its commit log and, if the log ends early, from the ledgers.
 
 `choose_start` picks the copy that reaches furthest together with a log, `replay_history` replays that log, and
-`complete_history` adds what the ledgers prove (`orchestrator.recovery.rescue`), and records the recovery.
+`complete_history` adds what the ledgers prove (`nodes.recovery.rescue`), and records the recovery.
 
 Nothing can prove that a log is complete. A recovery therefore reports when its history ends, and any *loss*, which
 is evidence that more once existed. A bank can write anything into its ledger, so its later postings are believed
@@ -28,18 +28,18 @@ from nodes.storage.commit_log import Fault
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Database, GatewayStore
-from orchestrator.recovery.access import end_sessions
-from orchestrator.recovery.copies import Copy
-from orchestrator.recovery.manifest import Backup
-from orchestrator.recovery.replay import (
+from nodes.recovery.access import end_sessions
+from nodes.recovery.copies import Copy
+from nodes.recovery.manifest import Backup
+from nodes.recovery.replay import (
     Heads,
     TrustedLog,
     next_timeline,
     raise_epoch,
     replay_log,
 )
-from orchestrator.recovery.rescue import BuildTrial, Rescue
-from orchestrator.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
+from nodes.recovery.rescue import BuildTrial, Rescue
+from nodes.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
 
 WENT_BACK_NOTE = "went back in epoch"
 """The registry note that marks a step back in time. A start of the gateway raises the epoch, and so voids it."""

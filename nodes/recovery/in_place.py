@@ -32,17 +32,17 @@ from nodes.security.trust_record import TrustRecord
 from nodes.storage import STORE_FAILURES, SqliteDatabase, database_at
 from nodes.storage.errors import CorruptDatabase
 from nodes.storage.interface import Database
-from orchestrator.config.lock import file_lock, is_held
-from orchestrator.ops.admin_client import AdminClient
+from nodes.common.lock import file_lock, is_held
+from orchestrator.admin.client import AdminClient
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.revocation import encode_revocations
-from orchestrator.recovery.keys import Keys, read_trust_records
-from orchestrator.recovery.manifest import Backup
-from orchestrator.recovery.moving import set_aside
-from orchestrator.recovery.recover import RecoveryOptions
-from orchestrator.recovery.replay import Heads
-from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
-from orchestrator.recovery.survey import State, Step
+from orchestrator.backup.keys import Keys, read_trust_records
+from nodes.recovery.manifest import Backup
+from orchestrator.backup.moving import set_aside
+from orchestrator.backup.recover_cluster import RecoveryOptions
+from nodes.recovery.replay import Heads
+from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
+from nodes.recovery.survey import State, Step
 
 _EXPORT_AGAIN = "run `cluster export` again, deliver the files, and repeat this job"
 

@@ -30,7 +30,7 @@ from nodes.core.records import GATEWAY
 from nodes.security.hmac_keys import fingerprint
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import API, MANIFEST, ClusterFolder
-from orchestrator.ops.audit import Contents
+from orchestrator.admin.audit import Contents
 from orchestrator.output.errors import CommandError, errors_with_path
 
 OUTBOX = "outbox"

@@ -2,8 +2,8 @@
 
 from nodes.storage.interface import API, GatewayStore
 from nodes.storage.webhooks import import_old_endpoints
-from orchestrator.recovery.copies import extracted
-from orchestrator.recovery.manifest import Backup
+from nodes.recovery.copies import extracted
+from nodes.recovery.manifest import Backup
 
 
 async def recover_old_endpoints(gateway: GatewayStore, backup: Backup | None) -> None:

@@ -42,16 +42,16 @@ from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Database, GatewayStore
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import DISPLAY_NAME, RegistryWrites
-from orchestrator.recovery.access import end_sessions, page_users
-from orchestrator.recovery.gateway import (
+from nodes.recovery.access import end_sessions, page_users
+from nodes.recovery.gateway import (
     WENT_BACK_NOTE,
     GatewayRecovery,
     read_action_times,
     read_time,
     record_gateway,
 )
-from orchestrator.recovery.manifest import Backup
-from orchestrator.recovery.replay import next_timeline, raise_epoch
+from nodes.recovery.manifest import Backup
+from nodes.recovery.replay import next_timeline, raise_epoch
 
 END_OF_BACKUP = -1
 """The target of a step back to the last record of the newest backup, in place of a time."""

@@ -1,6 +1,6 @@
 """Rescues the transactions that the surviving ledgers have recorded after the end of the commit log.
 
-`orchestrator.recovery.rules` infers the decisions. If a ledger was lost too, some of them cannot be completed: the
+`nodes.recovery.rules` infers the decisions. If a ledger was lost too, some of them cannot be completed: the
 payer's bank does not record the payee at another bank, and the payment that funded a payer may be lost. Those
 transactions are *dropped*, together with every later one that depends on them. A recovery never guesses whose
 money it is, and never creates money.
@@ -55,15 +55,15 @@ from nodes.storage.errors import NotInChain
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.interface import Database, GatewayStore
 from nodes.wire.validation import validate_ledger_records
-from orchestrator.recovery.copies import AlteredDatabase
-from orchestrator.recovery.rules import (
+from nodes.recovery.copies import AlteredDatabase
+from nodes.recovery.rules import (
     RebuiltRecords,
     rebuild_decisions,
     recover_windows,
     settle_again,
     trace_journals,
 )
-from orchestrator.recovery.survey import Ledger
+from nodes.recovery.survey import Ledger
 
 BuildTrial = Callable[[GatewayStore], Awaitable[Mapping[str, tuple[Database, bool]]]]
 """Returns a temporary ledger of each bank at the end of a history, and whether the bank has its own ledger."""

@@ -36,9 +36,9 @@ from nodes.storage.errors import CorruptDatabase, NotInChain
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import Database, GatewayStore
 from nodes.storage.registry_tables import RegistryWrites
-from orchestrator.recovery import point_in_time
-from orchestrator.recovery.access import list_operators, outdate_users_file, was_users_file_applied_after
-from orchestrator.recovery.copies import (
+from nodes.recovery import point_in_time
+from nodes.recovery.access import list_operators, outdate_users_file, was_users_file_applied_after
+from nodes.recovery.copies import (
     OWN,
     AlteredDatabase,
     Copy,
@@ -48,7 +48,7 @@ from orchestrator.recovery.copies import (
     stage_copy,
     stage_move,
 )
-from orchestrator.recovery.gateway import (
+from nodes.recovery.gateway import (
     GatewayRecovery,
     GatewayRecoveryResult,
     Witnesses,
@@ -56,12 +56,12 @@ from orchestrator.recovery.gateway import (
     complete_history,
     replay_history,
 )
-from orchestrator.recovery.manifest import Backup, BackupError
-from orchestrator.recovery.old_endpoints import recover_old_endpoints
-from orchestrator.recovery.point_in_time import END_OF_BACKUP, StepBack
-from orchestrator.recovery.replay import Heads
-from orchestrator.recovery.rescue import Rescue
-from orchestrator.recovery.survey import (
+from nodes.recovery.manifest import Backup, BackupError
+from nodes.recovery.old_endpoints import recover_old_endpoints
+from nodes.recovery.point_in_time import END_OF_BACKUP, StepBack
+from nodes.recovery.replay import Heads
+from nodes.recovery.rescue import Rescue
+from nodes.recovery.survey import (
     ForeignLedger,
     Ledger,
     State,

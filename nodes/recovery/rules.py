@@ -11,7 +11,7 @@
 
 A transaction with an unknown outcome stays in doubt until an operator makes a heuristic decision
 (`nodes.core.heuristic`), and cannot be started again with the same ID. A commit that only one of its two banks has
-recorded may be impossible to complete (`orchestrator.recovery.rescue`). Memos and the times of votes are lost. A
+recorded may be impossible to complete (`nodes.recovery.rescue`). Memos and the times of votes are lost. A
 decline that never reached a bank is lost too, so that transaction is attempted again if the client resends it. For
 lost settlement windows, `recover_windows` restores enough to prevent a debt from being settled twice.
 

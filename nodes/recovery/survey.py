@@ -22,9 +22,9 @@ from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.storage.commit_log import Fault
 from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase
 from nodes.storage.interface import Database, GatewayStore
-from orchestrator.recovery.copies import EMPTY, OWN, UnusableBackup, read_checkpoint
-from orchestrator.recovery.manifest import Backup
-from orchestrator.recovery.replay import Heads, TrustedLog, examine_logs
+from nodes.recovery.copies import EMPTY, OWN, UnusableBackup, read_checkpoint
+from nodes.recovery.manifest import Backup
+from nodes.recovery.replay import Heads, TrustedLog, examine_logs
 
 
 class State(StrEnum):

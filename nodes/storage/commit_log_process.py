@@ -25,7 +25,7 @@ import psutil
 from nodes.common.hung_disk import HUNG_AFTER_S, DiskHung
 from nodes.common.location import LogLocation
 from nodes.common.platform import set_parent_death_signal
-from nodes.gateway.logs.commit_log_files import LogFiles
+from nodes.storage.commit_log_files import LogFiles
 
 P = ParamSpec("P")
 T = TypeVar("T")

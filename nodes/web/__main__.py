@@ -1,9 +1,9 @@
-"""The entry point for ``python -m orchestrator.console``."""
+"""The entry point for ``python -m nodes.web.staff``."""
 
 from nodes.common.startup import enable_stack_dump, quick_imports
 
 enable_stack_dump()
 with quick_imports():
-    from orchestrator.console.main import main
+    from nodes.web.main import main
 
 main()

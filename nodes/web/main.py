@@ -17,7 +17,7 @@ from nodes.common.startup import quick_imports
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebOptions, WebServer, web_options
 from orchestrator.config.cluster_yaml import IDLE_TIMEOUT_DEFAULT_S, ClusterConfig, load_config
-from orchestrator.portal.app import serve_customers
+from nodes.web.customers.app import serve_customers
 
 _Serve = Callable[[ClusterConfig, WebServer, Gateway, float, asyncio.Event], Awaitable[None]]
 
@@ -72,7 +72,7 @@ def main(**values: Any) -> None:
 def _import_staff_console() -> _Serve:
     """Import the code that controls the supervisor, which a console for customers must never load."""
     with quick_imports():
-        from orchestrator.console.staff import serve_everyone
+        from nodes.web.staff.app import serve_everyone
     return serve_everyone
 
 

@@ -25,13 +25,13 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.safeguards import require_choices
 from orchestrator.config.users import parse_declared, refuse_demo_passwords
 from orchestrator.config.users_json import read_users_file
-from orchestrator.ops.admin_client import AdminClient, connect_gateway, connect_member
-from orchestrator.ops.providers import declare_provider
+from orchestrator.admin.client import AdminClient, connect_gateway, connect_member
+from orchestrator.admin.providers import declare_provider
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout, fetch_nodes, wait_for_nodes
+from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, fetch_nodes, wait_for_nodes
 from orchestrator.supervisor.example_ledger import link_new_accounts
 from orchestrator.supervisor.planner import bank_addresses
-from orchestrator.waiting import Deadline, backoff_s
+from nodes.common.waiting import Deadline, backoff_s
 
 _PAGE_USERS, _PAGE_BYTES = 500, 100_000
 _PAUSE_RANGE_S = 0.05, 1.0

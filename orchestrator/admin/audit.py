@@ -31,18 +31,18 @@ from nodes.core.validation import format_payment_id, parse_payment_id
 from nodes.storage import database_at
 from nodes.storage.errors import NotInChain
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
-from orchestrator.config.lock import cluster_read_lock
+from nodes.common.lock import cluster_read_lock
 from orchestrator.config.paths import MANIFEST
-from orchestrator.ops.admin_client import connect_bank, connect_gateway
-from orchestrator.ops.audit_commit_log import audit_commit_logs
-from orchestrator.ops.checked_files import read_checked, write_checked
-from orchestrator.ops.drift import check_drift
-from orchestrator.ops.reconcile import audit_own_ledger
-from orchestrator.ops.status import describe_nodes, is_down
+from orchestrator.admin.client import connect_bank, connect_gateway
+from orchestrator.admin.audit_commit_log import audit_commit_logs
+from orchestrator.admin.checked_files import read_checked, write_checked
+from orchestrator.admin.drift import check_drift
+from orchestrator.admin.reconcile import audit_own_ledger
+from orchestrator.admin.status import describe_nodes, is_down
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import pluralize
 from orchestrator.output.local_time import to_local
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.config.links import GATEWAY
 from orchestrator.supervisor import postgres
 
 _ATTEMPTS = 3

@@ -20,9 +20,9 @@ from interbank.v1 import certificate_pb2 as pb
 from nodes.security.proofs import PROOF_HEADER, call_statement, prove, verify_proof
 from nodes.security.revocation_list import SignedList
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from orchestrator.ops.deployment import web_url
+from orchestrator.admin.deployment import web_url
 from orchestrator.pki.x509 import certificate_pem
-from orchestrator.proxy.addresses import split_address
+from orchestrator.config.links import split_address
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["CertificateService"]
 _DEADLINES = Deadlines()

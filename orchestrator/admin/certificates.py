@@ -22,8 +22,8 @@ from interbank.names import Identity
 from interbank.tls import CertificateError, certificate_identity, is_issued_by, load_revocations
 from nodes.security.revocation_list import SignedList, verify_list
 from orchestrator.config.cluster_yaml import ClusterConfig, Member, delivery_hint, export_hint
-from orchestrator.ops.admin_client import connect_member, load_operator_tls
-from orchestrator.ops.certificate_client import CallFailed, CertificateClient, Unreachable
+from orchestrator.admin.client import connect_member, load_operator_tls
+from orchestrator.admin.certificate_client import CallFailed, CertificateClient, Unreachable
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.certificates import (
@@ -49,8 +49,8 @@ from orchestrator.pki.rotation import (
 )
 from orchestrator.pki.signing_requests import public_key_of, read_request
 from orchestrator.pki.x509 import KeyPair, diagnose_validity, get_extension, serial_of, valid_from
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.waiting import Deadline
+from orchestrator.config.links import GATEWAY
+from nodes.common.waiting import Deadline
 
 
 class Process(NamedTuple):

@@ -7,10 +7,10 @@ from interbank.tls import Tls
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import WEB
-from orchestrator.ops.admin_client import load_operator_tls
-from orchestrator.supervisor.control import Nodes
+from orchestrator.admin.client import load_operator_tls
+from nodes.control.client import Nodes
 from orchestrator.supervisor.health_check import check_once
-from orchestrator.supervisor.node_status import Health, NodeStatus
+from nodes.control.node_status import Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec
 
 

@@ -28,9 +28,9 @@ from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Outcome, Reason
 from nodes.core.records import GATEWAY
 from nodes.telemetry.archives import list_files, list_files_near, list_logs, read_lines
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.ops.admin_client import NO_RESPONSE, connect_gateway, query_banks
-from orchestrator.ops.logs import LogFilter, LogLine, read_last
-from orchestrator.output.codes import EventCode, ReasonCode
+from orchestrator.admin.client import NO_RESPONSE, connect_gateway, query_banks
+from orchestrator.admin.logs import LogFilter, LogLine, read_last
+from nodes.control.codes import EventCode, ReasonCode
 from orchestrator.output.errors import CommandError
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED

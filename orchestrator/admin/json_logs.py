@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from nodes.telemetry.log_stream import write_all
-from orchestrator.ops.logs import LogFilter, LogFollower, LogLine
+from orchestrator.admin.logs import LogFilter, LogFollower, LogLine
 from orchestrator.supervisor.daemon import EventListener
 from orchestrator.supervisor.events import SupervisorEvent
 

@@ -10,9 +10,9 @@ from prometheus_client.registry import Collector
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.telemetry.monitoring import METRICS, Sample, SampleCollector, status_samples
 from orchestrator.config.paths import WEB, ClusterFolder
-from orchestrator.ops.status import describe_nodes, find_warnings
-from orchestrator.supervisor.control import Nodes, SupervisorTimeout
-from orchestrator.supervisor.node_status import NodeStatus
+from orchestrator.admin.status import describe_nodes, find_warnings
+from nodes.control.client import Nodes, SupervisorTimeout
+from nodes.control.node_status import NodeStatus
 
 _METRICS = METRICS | {
     "supervisor_responding": "0 if the supervisor is running but does not respond, otherwise 1.",

@@ -15,7 +15,7 @@ from interbank.v1.bank_pb2 import ReconcileResponse
 from nodes.audit.reconcile import Finding
 from nodes.core.own_ledger import BACKLOG_AGE_MAX_US
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.ops.admin_client import AdminClient, connect_bank
+from orchestrator.admin.client import AdminClient, connect_bank
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import pluralize

@@ -13,12 +13,12 @@ import click
 from interbank.money import format_amount
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.paths import WEB, ClusterFolder
-from orchestrator.output.codes import ReasonCode
+from nodes.control.codes import ReasonCode
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.output.formats import pluralize
-from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, is_leader
-from orchestrator.supervisor.node_status import Counters, Health, NodeStatus, OwnLedgerCounters
+from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, is_leader
+from nodes.control.node_status import Counters, Health, NodeStatus, OwnLedgerCounters
 
 GATEWAY_DOWN = 1
 BANK_DOWN = 2
@@ -55,7 +55,7 @@ def describe_nodes(folder: ClusterFolder) -> Nodes:
     """
     if folder.read_deployment():
         from orchestrator.config.cluster_yaml import load_config
-        from orchestrator.ops.deployment import probe_nodes
+        from orchestrator.admin.deployment import probe_nodes
 
         return probe_nodes(load_config(folder.config))
     try:

@@ -21,13 +21,13 @@ from nodes.core.merchants import MerchantNames, takes_new_name
 from nodes.core.registry import RegistryError
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.lock import cluster_lock
+from nodes.common.lock import cluster_lock
 from orchestrator.config.users import read_users, refuse_demo_passwords
 from orchestrator.config.users_json import parse_users, read_users_file
-from orchestrator.ops.admin_client import connect_gateway
+from orchestrator.admin.client import connect_gateway
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.control import is_responding
-from orchestrator.waiting import Deadline
+from nodes.control.client import is_responding
+from nodes.common.waiting import Deadline
 
 _LOCK_TIMEOUT_S = 60.0
 INVITED = "invited"

@@ -17,14 +17,14 @@ from orchestrator.pki.certificates import list_leaves
 from orchestrator.pki.key_file import RELATIVE, Files, is_saved, list_credential_files
 from orchestrator.pki.revocation import encode_revocations, known_revocations
 from orchestrator.pki.x509 import certificate_pem, load_certificates
-from orchestrator.recovery.keys import (
+from orchestrator.backup.keys import (
     Keys,
     install_hmac_keys,
     learn_logged_revocations,
     read_trust_records,
     update_certificates,
 )
-from orchestrator.recovery.manifest import Backup
+from nodes.recovery.manifest import Backup
 
 _WITH_CONFIGURATION = b"with the configuration\n"
 """Written to `ClusterFolder.restoring`, to tell a repeated command that the users file came from a backup."""

@@ -17,12 +17,12 @@ from pathlib import Path
 from tempfile import gettempdir, mkdtemp
 
 from nodes.common.platform import fsync, fsync_directory
-from orchestrator.config.lock import file_lock, is_held
+from nodes.common.lock import file_lock, is_held
 from orchestrator.config.paths import MANIFEST
-from orchestrator.ops.doctor import DISK_FULL
-from orchestrator.output.codes import BackupWarning
+from orchestrator.admin.doctor import DISK_FULL
+from nodes.control.codes import BackupWarning
 from orchestrator.output.errors import CommandError
-from orchestrator.recovery.manifest import Backup, create_private
+from nodes.recovery.manifest import Backup, create_private
 
 _PREFIX, _SUFFIX = ".cluster-backup-", ".part"
 _LOCK = "lock"

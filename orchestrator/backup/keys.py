@@ -27,8 +27,8 @@ from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.key_file import RELATIVE, Files, read_key_file
 from orchestrator.pki.revocation import known_revocations, write_revocations
 from orchestrator.pki.x509 import load_certificate, valid_from
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.recovery.replay import Heads
+from orchestrator.config.links import GATEWAY
+from nodes.recovery.replay import Heads
 
 
 @dataclass(frozen=True, repr=False)

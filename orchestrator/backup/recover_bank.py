@@ -20,17 +20,17 @@ from nodes.storage import database_at
 from nodes.storage.errors import CorruptDatabase
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.paths import POSTGRES
-from orchestrator.ops.admin_client import AdminClient, connect_gateway, query_banks
+from orchestrator.admin.client import AdminClient, connect_gateway, query_banks
 from orchestrator.output.errors import CommandError
-from orchestrator.recovery.keys import find_keys
-from orchestrator.recovery.manifest import BackupError, find_backups
-from orchestrator.recovery.moving import find_former_files, mark_database, retire_file
-from orchestrator.recovery.recover import RecoveryOptions
-from orchestrator.supervisor.control import fetch_nodes, is_responding
+from orchestrator.backup.keys import find_keys
+from nodes.recovery.manifest import BackupError, find_backups
+from orchestrator.backup.moving import find_former_files, mark_database, retire_file
+from orchestrator.backup.recover_cluster import RecoveryOptions
+from nodes.control.client import fetch_nodes, is_responding
 from orchestrator.supervisor.maintenance import KeepStopped, bank_stopped, wait_for_bank
 from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.process import Lifeline, child_environment
-from orchestrator.waiting import Deadline
+from nodes.common.waiting import Deadline
 
 _STDERR_FD = 2
 

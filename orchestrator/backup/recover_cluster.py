@@ -22,18 +22,18 @@ from nodes.core.replay import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.lock import cluster_lock, is_held
+from nodes.common.lock import cluster_lock, is_held
 from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.config.users import read_users
-from orchestrator.ops.admin_client import connect_bank
+from orchestrator.admin.client import connect_bank
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
-from orchestrator.recovery.clients import forget_dropped, recover_outbox
-from orchestrator.recovery.configuration import Filled, fill_directory
-from orchestrator.recovery.keys import Keys, find_keys, find_lost_revocations
-from orchestrator.recovery.manifest import OUTBOX, Backup, find_backups
-from orchestrator.recovery.moving import find_former_files, retire_file
-from orchestrator.recovery.replay import Heads
-from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
+from orchestrator.backup.outbox import forget_dropped, recover_outbox
+from orchestrator.backup.configuration import Filled, fill_directory
+from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
+from nodes.recovery.manifest import OUTBOX, Backup, find_backups
+from orchestrator.backup.moving import find_former_files, retire_file
+from nodes.recovery.replay import Heads
+from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
 

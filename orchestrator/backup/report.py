@@ -5,10 +5,10 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 
 from orchestrator.output.formats import pluralize
-from orchestrator.recovery.manifest import OUTBOX
-from orchestrator.recovery.point_in_time import format_time
-from orchestrator.recovery.roll_forward import RecoveryResult
-from orchestrator.recovery.survey import State
+from nodes.recovery.manifest import OUTBOX
+from nodes.recovery.point_in_time import format_time
+from nodes.recovery.roll_forward import RecoveryResult
+from nodes.recovery.survey import State
 
 _NAMES_SHOWN = 20
 _UNITS_S = {"day": 86_400, "hour": 3600, "minute": 60}

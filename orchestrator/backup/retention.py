@@ -15,19 +15,19 @@ from msgspec import Struct
 
 from nodes.common.hung_disk import within_timeout
 from nodes.core.records import GATEWAY, LogPosition
-from nodes.gateway.logs.commit_log_files import LogFiles
-from nodes.gateway.logs.commit_log_process import ProcessCaller
+from nodes.storage.commit_log_files import LogFiles
+from nodes.storage.commit_log_process import ProcessCaller
 from nodes.storage.commit_log import list_timelines
 from nodes.storage.log_retention import Horizon
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops.disks import find_missing_mount
-from orchestrator.ops.users import is_running
+from orchestrator.admin.disks import find_missing_mount
+from orchestrator.admin.users import is_running
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_size, pluralize
 from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
-from orchestrator.recovery.destination import discard
-from orchestrator.recovery.manifest import Backup, Problem, find_backups, open_backup
+from orchestrator.backup.destination import discard
+from nodes.recovery.manifest import Backup, Problem, find_backups, open_backup
 from orchestrator.supervisor.preflight import own_commit_logs
 
 _NAME_PATTERN = "????-??-??T??-??-??Z"

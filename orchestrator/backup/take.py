@@ -39,10 +39,10 @@ from nodes.storage.interface import Database
 from nodes.storage.log_retention import Horizon
 from nodes.storage.webhooks import import_old_endpoints
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.lock import cluster_read_lock
+from nodes.common.lock import cluster_read_lock
 from orchestrator.config.paths import API, ClusterFolder
-from orchestrator.ops.admin_client import connect_gateway
-from orchestrator.ops.audit import (
+from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.audit import (
     CheckpointMismatch,
     audit_files,
     locate_banks,
@@ -51,16 +51,16 @@ from orchestrator.ops.audit import (
     read_running,
     read_stopped,
 )
-from orchestrator.output.codes import BackupWarning
+from nodes.control.codes import BackupWarning
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
 from orchestrator.pki.hmac_keys import require_backup_key
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.recovery.configuration import copy_configuration
-from orchestrator.recovery.destination import Destination
-from orchestrator.recovery.manifest import Backup, BackupError, Problem, find_backups, write_manifest
-from orchestrator.recovery.point_in_time import find_step_back
+from orchestrator.config.links import GATEWAY
+from orchestrator.backup.configuration import copy_configuration
+from orchestrator.backup.destination import Destination
+from nodes.recovery.manifest import Backup, BackupError, Problem, find_backups, write_manifest
+from nodes.recovery.point_in_time import find_step_back
 from orchestrator.supervisor import postgres
-from orchestrator.supervisor.control import is_responding
+from nodes.control.client import is_responding
 
 NAME_FORMAT = "%Y-%m-%dT%H-%M-%SZ"
 """The default name of a backup, which is its time in UTC."""

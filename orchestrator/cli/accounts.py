@@ -65,7 +65,7 @@ def account_ls(*, bank: str, user: str, status: str | None, output: str, folder:
     """
     from nodes.core.ledger import AccountStatus
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.admin_client import connect_gateway
+    from orchestrator.admin.client import connect_gateway
 
     with connect_gateway(load_config(folder.config)) as gateway:
         listed = gateway.list_accounts(bank=bank, user=user, status=status and AccountStatus[status.upper()])
@@ -111,7 +111,7 @@ def _add_change(name: str, kind: Kind, summary: str, details: str, example: str)
         from interbank.v1.account_pb2 import ChangeAccountRequest
         from interbank.v1.payment_pb2 import TransactionKind
         from orchestrator.config.cluster_yaml import load_config
-        from orchestrator.ops.admin_client import connect_gateway
+        from orchestrator.admin.client import connect_gateway
 
         config = load_config(folder.config)
         try:
@@ -203,7 +203,7 @@ def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **
     """
     from interbank.v1.account_pb2 import VoidAuthorizationRequest
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.admin_client import connect_gateway
+    from orchestrator.admin.client import connect_gateway
 
     try:
         found_id, key = split_name(name)

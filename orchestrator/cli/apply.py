@@ -68,8 +68,8 @@ def apply(
     from interbank.errors import SnapshotExpired
     from nodes.common.process import exit_with_parent
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.apply import apply_declarations, wait_for_gateway
-    from orchestrator.ops.first_start import apply_first_start
+    from orchestrator.admin.apply import apply_declarations, wait_for_gateway
+    from orchestrator.deploy.first_start import apply_first_start
 
     if backups and dry_run:
         raise click.UsageError("--first-start and --dry-run cannot be combined")

@@ -23,7 +23,7 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import Progress, render_table
 from orchestrator.output.errors import FAILED, OK, CommandError
-from orchestrator.waiting import TIMEOUT_S
+from nodes.common.waiting import TIMEOUT_S
 
 _LOADS_HERE = ("one", "unary", "callers", "batch")
 """The loads that need only a user with two accounts."""
@@ -178,8 +178,8 @@ def bench(
       cluster bench --report bench
       CLUSTER_PASSWORD=alice123 cluster bench --here --load one
     """
-    from orchestrator.chaos import bench as benchmark
-    from orchestrator.chaos.harness.cluster import ClusterHandle
+    from orchestrator.lab.bench import run as benchmark
+    from orchestrator.lab.harness.cluster import ClusterHandle
 
     names = names or (_LOADS_HERE if here else _LOADS_ON_POSTGRES if replicas else _LOADS)
     if replicas and (here or set(names) - set(_LOADS_ON_POSTGRES)):
@@ -258,11 +258,11 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
       cluster demo
     """
     from interbank import ClientError
-    from orchestrator.chaos.demo import Demo, choose_accounts
-    from orchestrator.chaos.harness.cluster import ClusterHandle
+    from orchestrator.lab.demo import Demo, choose_accounts
+    from orchestrator.lab.harness.cluster import ClusterHandle
     from orchestrator.config.safeguards import require_safeguards
-    from orchestrator.ops.status import exit_code, print_status
-    from orchestrator.supervisor.control import all_ready
+    from orchestrator.admin.status import exit_code, print_status
+    from nodes.control.client import all_ready
     from orchestrator.supervisor.preflight import require_databases
     from orchestrator.supervisor.up import bring_up
 

@@ -34,8 +34,8 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import FAILED, OK, CommandError
 from orchestrator.output.formats import pluralize
-from orchestrator.proxy.faults import ANY, SHIFT_UNITS_S, FaultKind
-from orchestrator.supervisor.control import (
+from nodes.control.faults import ANY, SHIFT_UNITS_S, FaultKind
+from nodes.control.client import (
     RESPONSE_TIMEOUT_S,
     SupervisorNotRunning,
     fetch_nodes,
@@ -46,8 +46,8 @@ from orchestrator.supervisor.control import (
 )
 
 if TYPE_CHECKING:
-    from orchestrator.chaos.nemesis import Schedule
-    from orchestrator.chaos.run import RunResult
+    from orchestrator.lab.chaos.nemesis import Schedule
+    from orchestrator.lab.chaos.run import RunResult
 
 _SHIFT_MAX_DAYS = 3650
 
@@ -435,7 +435,7 @@ def points(*, pattern: str, output: str) -> None:
       cluster chaos points
       cluster chaos points --match "bank.*" -o wide
     """
-    from orchestrator.chaos.failpoints import match_failpoints
+    from orchestrator.lab.chaos.failpoints import match_failpoints
 
     matches = match_failpoints([pattern])
     if output == "json":
@@ -519,8 +519,8 @@ def crash(
       cluster chaos crash HDFC --at bank.hold.before-commit --action full
       cluster chaos crash SBI --at bank.vote.before-send --action sleep --sleep 5s --hit 3
     """
-    from orchestrator.chaos.failpoints import Crash, get_failpoint, inject_crash, validate_crash
-    from orchestrator.chaos.harness.cluster import ClusterHandle
+    from orchestrator.lab.chaos.failpoints import Crash, get_failpoint, inject_crash, validate_crash
+    from orchestrator.lab.harness.cluster import ClusterHandle
 
     cluster, point = ClusterHandle(folder), get_failpoint(name)
     node = match_name(node, {*point.processes(cluster.config), *cluster.config.listen_addresses})
@@ -642,9 +642,9 @@ def run(
     """
     from tempfile import mkdtemp
 
-    from orchestrator.chaos.harness.cluster import ClusterHandle, TempCluster
-    from orchestrator.chaos.nemesis import KINDS, UNSUPPORTED_KINDS, Schedule, validate_kind
-    from orchestrator.chaos.run import BANKS, cluster_spec, run_chaos, validate_existing
+    from orchestrator.lab.harness.cluster import ClusterHandle, TempCluster
+    from orchestrator.lab.chaos.nemesis import KINDS, UNSUPPORTED_KINDS, Schedule, validate_kind
+    from orchestrator.lab.chaos.run import BANKS, cluster_spec, run_chaos, validate_existing
     from orchestrator.output.errors import sigterm_as_ctrl_c
 
     if here and replicated:

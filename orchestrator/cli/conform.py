@@ -51,7 +51,7 @@ def conform(*, path: Path, init: bool, only: tuple[str, ...], junit: Path | None
       cluster conform kit --junit results.xml
       cluster conform kit --only repeat
     """
-    from orchestrator.conform import settings
+    from orchestrator.lab.conform import settings
 
     if init:
         settings.create_folder(path)
@@ -60,8 +60,8 @@ def conform(*, path: Path, init: bool, only: tuple[str, ...], junit: Path | None
         print_result(output, message, settings=str(file))
         return OK
 
-    from orchestrator.conform import report, run
-    from orchestrator.conform.target import open_target
+    from orchestrator.lab.conform import report, run
+    from orchestrator.lab.conform.target import open_target
 
     names = [each.name for each in run.CASES]
     if unknown := [name for name in only if name not in names]:

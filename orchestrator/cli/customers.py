@@ -25,7 +25,7 @@ from orchestrator.output.errors import CommandError
 
 if TYPE_CHECKING:
     from interbank.v1.customer_pb2 import Customer
-    from orchestrator.ops.customers import CustomerClient
+    from orchestrator.admin.customers import CustomerClient
 
 _ROUNDED_NUMBER = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+")
 """How Excel saves a number of twelve or more digits."""
@@ -226,7 +226,7 @@ def customer_remove(*, name: str, reason: str, output: str, **options: Any) -> N
 
 def _connect(*, folder: Path, bank: str | None, gateway: str | None) -> "CustomerClient":
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.customers import CustomerClient, load_bank_tls
+    from orchestrator.admin.customers import CustomerClient, load_bank_tls
 
     paths = ClusterFolder(folder.absolute())
     tls = load_bank_tls(paths, bank)

@@ -181,7 +181,7 @@ def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: Clu
       cluster export operator && cd operator && cluster status
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.export import export_operator
+    from orchestrator.deploy.remote_host import export_operator
 
     target = target or Path("operator")
     export_operator(load_config(folder.config), target, with_ca_key=with_ca_key)
@@ -208,7 +208,7 @@ def _deploy(
 ) -> None:
     from orchestrator.config.passkey_hosts import record_passkey_hosts
     from orchestrator.deploy.processes import list_omissions
-    from orchestrator.ops.export import mark_deployed
+    from orchestrator.deploy.remote_host import mark_deployed
 
     config = _load_exportable(folder)
     notes = write(config, target) or []
@@ -249,8 +249,8 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
       cluster export SBI && scp -rp SBI sbi.example.org:
       cluster export bank SBI /mnt/sbi
     """
-    from orchestrator.ops.export import export_bank
-    from orchestrator.ops.firewall import FIREWALL_SCRIPT, needs_firewall
+    from orchestrator.deploy.remote_host import export_bank
+    from orchestrator.deploy.firewall import FIREWALL_SCRIPT, needs_firewall
 
     config = _load_exportable(folder)
     remote = {member.name: member for member in config.remote_members}

@@ -8,14 +8,14 @@ from tempfile import TemporaryDirectory
 
 from orchestrator.cli.main import main
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import OVERRIDES
+from orchestrator.config.links import OVERRIDES
 
 
 def run(files: Path) -> None:
     """Run the command in ``sys.argv``, and exit."""
     OVERRIDES.update(json.loads((files / "addresses.json").read_bytes()))
     if sys.argv[1:] == ["relay"]:
-        from orchestrator.ops.relay import serve_relay
+        from orchestrator.deploy.pod_relay import serve_relay
 
         serve_relay(OVERRIDES, sys.stdin.buffer, sys.stdout.buffer)
         os._exit(0)  # A thread may hold the lock of stdout.

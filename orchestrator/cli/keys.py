@@ -41,7 +41,7 @@ def save(*, target: Path, output: str, folder: ClusterFolder) -> None:
       cluster keys save /media/usb/keys.tar.gz
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.config.lock import cluster_lock
+    from nodes.common.lock import cluster_lock
     from orchestrator.config.paths import require_certificates
     from orchestrator.pki.key_file import save_keys
 
@@ -73,8 +73,8 @@ def rotate(*, output: str, folder: ClusterFolder) -> None:
     """
     from orchestrator.config.cluster_yaml import delivery_hint, export_hint, load_config
     from orchestrator.pki.hmac_keys import write_hmac_key
-    from orchestrator.proxy.addresses import GATEWAY
-    from orchestrator.recovery.recover import stopped
+    from orchestrator.config.links import GATEWAY
+    from orchestrator.backup.recover_cluster import stopped
     from orchestrator.supervisor.preflight import explain_missing_databases
 
     config = load_config(folder.config)

@@ -110,7 +110,7 @@ def audit(
     from interbank import ClientError
     from nodes.storage.errors import DamagedPage
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.audit import (
+    from orchestrator.admin.audit import (
         audit_running,
         audit_stopped,
         audit_with_checkpoint,
@@ -197,7 +197,7 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
       cluster payment ls --of alice -n 1000
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.payments import WITHOUT_PAYER, fetch_latest, read_latest
+    from orchestrator.admin.payments import WITHOUT_PAYER, fetch_latest, read_latest
 
     is_deployed = folder.read_deployment()
     payments = (
@@ -257,7 +257,7 @@ def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
 
     from interbank.models import errors_naming
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.admin_client import connect_gateway
+    from orchestrator.admin.client import connect_gateway
 
     with errors_naming(name, "ID"), connect_gateway(load_config(folder.config)) as gateway:
         response = gateway.show_payment(id_from_name(name))
@@ -271,7 +271,7 @@ def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
 def _describe_trace(trace: "PaymentTrace") -> list[str]:
     from interbank.v1.bank_pb2 import TransactionState
     from nodes.core.kinds import GATEWAY_ONLY
-    from orchestrator.ops.explain import describe_outcome, describe_transaction
+    from orchestrator.admin.explain import describe_outcome, describe_transaction
 
     paid = trace.payment
     requested, decided = (_timestamp(each.ToMicroseconds()) for each in (paid.created_at, paid.decided_at))
@@ -309,7 +309,7 @@ def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
     """
     from interbank.models import errors_naming
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.explain import conclude, describe_transaction, gather_evidence, make_timeline
+    from orchestrator.admin.explain import conclude, describe_transaction, gather_evidence, make_timeline
 
     payment_uuid = UUID(split_transaction_id(id_from_name(name))[0])
     with errors_naming(name, "ID"):
@@ -358,7 +358,7 @@ def indoubt_ls(*, output: str, folder: ClusterFolder) -> None:
       cluster indoubt ls -o json | jq '.in_doubt[], .errors'
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.in_doubt import list_in_doubt
+    from orchestrator.admin.in_doubt import list_in_doubt
 
     transactions, errors = list_in_doubt(load_config(folder.config))
     if output == "json":
@@ -394,7 +394,7 @@ def indoubt_retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder)
       cluster indoubt retry HDFC
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.in_doubt import retry_in_doubt
+    from orchestrator.admin.in_doubt import retry_in_doubt
 
     counts, errors = retry_in_doubt(load_config(folder.config), banks)
     for bank, (asked, answered) in counts.items():
@@ -441,7 +441,7 @@ def indoubt_resolve(
       cluster indoubt resolve HDFC txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU --abort --reason "restored"
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.in_doubt import resolve_in_doubt
+    from orchestrator.admin.in_doubt import resolve_in_doubt
 
     if commit is None:
         # With `required`, click would mention only --commit.

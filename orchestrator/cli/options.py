@@ -159,8 +159,8 @@ def reach_pods(ctx: click.Context, folder: ClusterFolder) -> ClusterFolder:
     """Route all calls through the operator's pod if the cluster runs on Kubernetes. Returns ``folder``."""
     if not (deployment := folder.read_deployment()) or not deployment.namespace:
         return folder
-    from orchestrator.ops.relay import open_relay
-    from orchestrator.proxy.addresses import OVERRIDES
+    from orchestrator.deploy.pod_relay import open_relay
+    from orchestrator.config.links import OVERRIDES
 
     try:
         OVERRIDES.update(ctx.with_resource(open_relay(deployment.namespace)))

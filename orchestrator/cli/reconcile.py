@@ -59,9 +59,9 @@ def reconcile(
       cluster reconcile COOP --correct --reason "restored Monday's backup"
     """
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops import reconcile as ops
-    from orchestrator.ops.admin_client import connect_bank
-    from orchestrator.ops.audit import require_known_banks
+    from orchestrator.admin import reconcile as ops
+    from orchestrator.admin.client import connect_bank
+    from orchestrator.admin.audit import require_known_banks
 
     if correct != bool(reason):
         raise click.UsageError("--correct and --reason must be used together")

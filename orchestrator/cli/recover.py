@@ -27,15 +27,15 @@ from orchestrator.output.console import print_result
 from orchestrator.output.errors import CommandError
 
 if TYPE_CHECKING:
-    from orchestrator.recovery.recover import RecoveryOptions
-    from orchestrator.recovery.roll_forward import RecoveryResult
+    from orchestrator.backup.recover_cluster import RecoveryOptions
+    from nodes.recovery.roll_forward import RecoveryResult
 
 _BACKUP_DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
 
 
 def _parse_time(text: str) -> int:
     """Return a time or an age as a Unix time in microseconds. Raises ValueError."""
-    from orchestrator.ops.logs import parse_time
+    from orchestrator.admin.logs import parse_time
 
     return max(0, (parse_time(text) - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1))
 
@@ -123,7 +123,7 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
       cluster recover HDFC
       cluster recover --rehearse --keys cluster.keys
     """
-    from orchestrator.recovery.recover import recover_cluster, rehearse
+    from orchestrator.backup.recover_cluster import recover_cluster, rehearse
 
     options = read_options(values | {"yes": values["yes"] or is_rehearsal})
     if (bank or is_rehearsal) and (options.dry_run or options.to_us is not None):
@@ -156,7 +156,7 @@ def restore(**values: Any) -> None:
     Examples:
       cluster restore backups/2026-12-01T03-00-00Z
     """
-    from orchestrator.recovery.point_in_time import END_OF_BACKUP
+    from nodes.recovery.point_in_time import END_OF_BACKUP
 
     assert recover.callback is not None
     recover.callback(bank=None, is_rehearsal=False, to_us=END_OF_BACKUP, **values)
@@ -165,7 +165,7 @@ def restore(**values: Any) -> None:
 def read_options(values: dict[str, Any]) -> "RecoveryOptions":
     """Convert the values of the command-line options. Raises `click.UsageError`."""
     from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
-    from orchestrator.recovery.recover import RecoveryOptions
+    from orchestrator.backup.recover_cluster import RecoveryOptions
 
     if not is_valid_justification(values["reason"]):
         raise click.UsageError(f"--reason must be one line of 1 to {JUSTIFICATION_MAX} characters")
@@ -189,7 +189,7 @@ def _announce(line: str) -> None:
 
 
 def _confirm(plan: "RecoveryResult", *, yes: bool, accepts_loss: bool) -> None:
-    from orchestrator.recovery.report import describe_end, describe_plan
+    from orchestrator.backup.report import describe_end, describe_plan
 
     for line in describe_plan(plan):
         _announce(line)
@@ -215,7 +215,7 @@ def print_recovery(
     """Print what a recovery has done, and what the operator must still do."""
     from msgspec import to_builtins
 
-    from orchestrator.recovery.report import describe_next_steps, summarize
+    from orchestrator.backup.report import describe_next_steps, summarize
 
     lines = list(summarize(result, dry_run=dry_run, is_rehearsal=is_rehearsal))
     lines += () if dry_run or is_rehearsal else describe_next_steps(result, is_deployed=is_deployed)
@@ -227,7 +227,7 @@ def _recover_bank(
     ctx: click.Context, folder: ClusterFolder, bank: str, options: "RecoveryOptions", output: str
 ) -> None:
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.recovery.online import recover_bank
+    from orchestrator.backup.recover_bank import recover_bank
 
     config = load_config(folder.config)
     if bank not in config.banks:

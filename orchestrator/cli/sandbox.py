@@ -98,7 +98,7 @@ def up(*, origins: tuple[str, ...], owner_pid: int | None, lifetime_s: float, ou
       cluster sandbox up
       cluster sandbox up --origin http://localhost:3000 --owner-pid $$
     """
-    from orchestrator.chaos.sandbox import start_sandbox
+    from orchestrator.lab.sandbox import start_sandbox
     from orchestrator.output.errors import sigterm_as_ctrl_c
 
     with sigterm_as_ctrl_c():
@@ -128,7 +128,7 @@ def approve(*, link: str, account: str, output: str, folder: ClusterFolder) -> N
       cluster sandbox approve http://localhost:24637/pay/7r6PZceb
       cluster sandbox approve --account bob@HDFC http://localhost:24637/pay/7r6PZceb
     """
-    from orchestrator.chaos.sandbox import approve_link
+    from orchestrator.lab.sandbox import approve_link
     from orchestrator.shell.rendering import json_fields
 
     _print_fields(output, json_fields(approve_link(folder, link, account)))
@@ -147,7 +147,7 @@ def down(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster sandbox down --file /tmp/cluster-sandbox-k2f8/cluster.yaml
     """
-    from orchestrator.chaos.sandbox import remove_sandbox
+    from orchestrator.lab.sandbox import remove_sandbox
 
     remove_sandbox(folder)
     _print_fields(output, {"removed": str(folder.root)})

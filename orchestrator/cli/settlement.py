@@ -14,7 +14,7 @@ from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE, CommandError
 
 if TYPE_CHECKING:
     from interbank.v1.settlement_pb2 import Window, WindowBalance
-    from orchestrator.ops.admin_client import AdminClient
+    from orchestrator.admin.client import AdminClient
 
 _NUMBER = click.IntRange(1, sys.maxsize)
 
@@ -59,7 +59,7 @@ def positions(*, output: str, folder: ClusterFolder) -> None:
     """
     from nodes.core.settlement import check_positions
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.settlement import current_settlement
+    from orchestrator.admin.settlement import current_settlement
 
     result = current_settlement(load_config(folder.config))
     click.echo(
@@ -93,7 +93,7 @@ def ls(*, count: int, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster settlement ls -n 100
     """
-    from orchestrator.ops.settlement import describe_windows, summary_to_json
+    from orchestrator.admin.settlement import describe_windows, summary_to_json
 
     with _connect(folder) as gateway:
         windows = list(islice(gateway.list_windows(), count))
@@ -196,7 +196,7 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
     Examples:
       cluster settlement settle 7 --reference "RTGS 2026-12-18/4711"
     """
-    from orchestrator.ops.settlement import describe_debt
+    from orchestrator.admin.settlement import describe_debt
 
     with _connect(folder) as gateway:
         response = gateway.settle_window(number, reference, actor)
@@ -213,13 +213,13 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
 
 def _connect(folder: ClusterFolder) -> "AdminClient":
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.ops.admin_client import connect_gateway
+    from orchestrator.admin.client import connect_gateway
 
     return connect_gateway(load_config(folder.config))
 
 
 def _print(window: "Window", output: str, balances: "Sequence[WindowBalance]" = (), **fields: object) -> None:
-    from orchestrator.ops.settlement import describe_balances, describe_report, report_to_json
+    from orchestrator.admin.settlement import describe_balances, describe_report, report_to_json
 
     if output == "json":
         click.echo(json.dumps(report_to_json(window, balances) | fields))

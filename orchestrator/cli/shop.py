@@ -65,7 +65,7 @@ def shop(*, port: int, output: str, folder: ClusterFolder) -> None:
     import base64
 
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.example.launcher import MERCHANT, check_cluster, create_secrets
+    from orchestrator.lab.examples.launcher import MERCHANT, check_cluster, create_secrets
 
     config, origin, staff_token = load_config(folder.config), f"http://127.0.0.1:{port}", secrets.token_urlsafe()
     account = check_cluster(config, origin)

@@ -70,7 +70,7 @@ from orchestrator.config.paths import (
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import parse_duration
-from orchestrator.proxy.addresses import GATEWAY, OVERRIDES, Link, list_routes, split_address
+from orchestrator.config.links import GATEWAY, OVERRIDES, Link, list_routes, split_address
 
 URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 """The parameters of a PostgreSQL URL whose values are paths."""

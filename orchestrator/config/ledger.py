@@ -154,7 +154,7 @@ class LedgerConfig(BaseModel):
 class ExampleLedgerConfig(LedgerConfig):
     """The settings for ``ledger: example``, a plain table in a PostgreSQL server that the supervisor runs."""
 
-    connector: str = "orchestrator.example.plain_ledger:PlainLedger"
+    connector: str = "orchestrator.lab.examples.plain_ledger:PlainLedger"
 
 
 def parse_ledger(value: object) -> object:

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from interbank.names import is_bank_name
-from orchestrator.config.lock import is_held
+from nodes.common.lock import is_held
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.config.links import GATEWAY
 
 CONFIG_NAME = "cluster.yaml"
 PROXY = "proxy"

@@ -3,7 +3,7 @@
 import re
 
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
-from orchestrator.ops.firewall import needs_firewall
+from orchestrator.deploy.firewall import needs_firewall
 from orchestrator.output.errors import CommandError
 
 NOT_SUPERVISED = {

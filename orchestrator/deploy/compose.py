@@ -36,9 +36,9 @@ from orchestrator.deploy.processes import (
 )
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.deploy.systemd import renewal_timer
-from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
+from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import GATEWAY, split_address
+from orchestrator.config.links import GATEWAY, split_address
 
 _BACKUP_KEY = PurePosixPath("/etc/interbank-recovery/backup.key")
 _INSTALL_FIREWALL = "install-firewall"

@@ -17,7 +17,7 @@ from orchestrator.deploy.processes import (
     relocate,
     replace_nodes,
 )
-from orchestrator.proxy.addresses import GATEWAY, split_address
+from orchestrator.config.links import GATEWAY, split_address
 
 GRPC_PORT = 50052
 MONITORING_PORT = 9464

@@ -15,11 +15,11 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import direct_name, expected_server_name, load_revocations
 from interbank.v1 import api_key_pb2, checkout_pb2, feed_pb2, file_pb2, payment_pb2
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.lock import cluster_lock
+from nodes.common.lock import cluster_lock
 from orchestrator.config.paths import PROXY
 from orchestrator.deploy.processes import prepare_sources, render, write_export
 from orchestrator.pki.certificates import ensure_proxy_certificate
-from orchestrator.proxy.addresses import GATEWAY, split_address
+from orchestrator.config.links import GATEWAY, split_address
 
 _SERVICES = (
     payment_pb2.DESCRIPTOR.services_by_name["PaymentService"],

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import CONSOLE
-from orchestrator.proxy.addresses import GATEWAY, split_address
+from orchestrator.config.links import GATEWAY, split_address
 
 FIREWALL_SCRIPT = "firewall"
 

@@ -15,11 +15,11 @@ from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import MANIFEST
-from orchestrator.ops.admin_client import connect_member
-from orchestrator.ops.apply import Applied, apply_declarations
+from orchestrator.admin.client import connect_member
+from orchestrator.admin.apply import Applied, apply_declarations
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.waiting import backoff_s
+from orchestrator.config.links import GATEWAY
+from nodes.common.waiting import backoff_s
 
 _MARKER = ".applied"
 _EMPTY = {WarningCode.NOT_APPLIED, WarningCode.DATABASE_DIVERGED}

@@ -20,8 +20,8 @@ from orchestrator.deploy.containers import (
 from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS, operator_files
 from orchestrator.deploy.processes import BACKUPS_PATH, Files, Process, describe_process, render, write_export
 from orchestrator.deploy.recovery import recovery_arguments
-from orchestrator.ops.firewall import list_callers
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.deploy.firewall import list_callers
+from orchestrator.config.links import GATEWAY
 
 _BACKUP_KEY = PurePosixPath("/etc/interbank-backups/backup.key")
 

@@ -21,7 +21,7 @@ from threading import Lock, Thread
 from typing import IO
 
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import split_address
+from orchestrator.config.links import split_address
 
 _HEADER = struct.Struct("!II")
 _CONNECT_TIMEOUT_S = 5.0

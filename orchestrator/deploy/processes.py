@@ -30,14 +30,14 @@ from orchestrator.config.cluster_yaml import (
     ReplicaConfig,
 )
 from orchestrator.config.files import atomic_write
-from orchestrator.config.lock import cluster_lock
+from nodes.common.lock import cluster_lock
 from orchestrator.config.paths import API, COMMIT_LOG, CONSOLE, WEB
 from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
-from orchestrator.ops.export import require_private
+from orchestrator.deploy.remote_host import require_private
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import require_hmac_key
-from orchestrator.proxy.addresses import GATEWAY, split_address
+from orchestrator.config.links import GATEWAY, split_address
 from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.up import refresh
 

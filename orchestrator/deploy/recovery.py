@@ -3,7 +3,7 @@
 from pathlib import PurePosixPath
 
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.config.links import GATEWAY
 
 
 def recovery_arguments(

@@ -27,10 +27,10 @@ from orchestrator.deploy.processes import (
     write_export,
 )
 from orchestrator.deploy.recovery import recovery_arguments
-from orchestrator.ops.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
+from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.hmac_keys import require_hmac_key
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.config.links import GATEWAY
 from orchestrator.supervisor.planner import renewal_command
 from orchestrator.supervisor.process import module_command
 

@@ -1,4 +1,4 @@
-"""Fault injection and benchmarks on real clusters, all built on `orchestrator.chaos.harness`.
+"""Fault injection and benchmarks on real clusters, all built on `orchestrator.lab.harness`.
 
 run          `cluster chaos run`: the `nemesis` injects a seeded schedule of faults under load
 failpoints   `cluster chaos crash`: the registry of failpoints, and the injection of a crash at a failpoint

@@ -32,16 +32,16 @@ from interbank.names import transaction_id_from_key
 from interbank.v1.operator_pb2 import GetStatusResponse, OwnLedgerStatus
 from nodes.core.roles import Role
 from nodes.core.settlement import check_positions, sum_paid_in
-from orchestrator.chaos.harness.checker import snapshot_positions
-from orchestrator.chaos.harness.cluster import ClusterHandle
-from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.lab.harness.checker import snapshot_positions
+from orchestrator.lab.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.workload import COMMITTED
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.users import read_example_balances, read_users
-from orchestrator.ops.admin_client import connect_bank
+from orchestrator.admin.client import connect_bank
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.control import describe_unready, stream_command
-from orchestrator.waiting import TIMEOUT_S
+from orchestrator.config.links import GATEWAY
+from nodes.control.client import describe_unready, stream_command
+from nodes.common.waiting import TIMEOUT_S
 
 _AMOUNT_MINOR = 10_000
 

@@ -1,4 +1,4 @@
-"""The proxy process, ``python -m orchestrator.proxy.relay``, which forwards TCP connections and applies faults.
+"""The proxy process, ``python -m orchestrator.lab.fault_proxy``, which forwards TCP connections and applies faults.
 
 Each direction of a connection forwards bytes immediately while no fault affects it. Otherwise it queues the
 packets in order, and forwards each packet when it is due. The end of the stream is queued behind the packets, so
@@ -22,8 +22,8 @@ from typing import cast
 
 import click
 
-from orchestrator.proxy.addresses import Link, split_address
-from orchestrator.proxy.faults import HEALTHY, Fault, Impairment, combine
+from orchestrator.config.links import Link, split_address
+from nodes.control.faults import HEALTHY, Fault, Impairment, combine
 
 _MAX_QUEUED_BYTES = 1024 * 1024
 _NO_LINGER = struct.pack("ii", 1, 0)

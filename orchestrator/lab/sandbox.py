@@ -22,7 +22,7 @@ import psutil
 
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
-from orchestrator.supervisor.control import require_nodes
+from nodes.control.client import require_nodes
 from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.process import child_environment, module_command
 
@@ -77,7 +77,7 @@ def remove_sandbox(folder: ClusterFolder) -> None:
 
 def _act_as(user: str, folder: ClusterFolder, act: Callable[["Client"], _Result]) -> _Result:
     """Log in as a demo user and act. Repeat both while the gateway restarts, or the machine is too busy for it."""
-    from orchestrator.chaos.harness.cluster import ClusterHandle
+    from orchestrator.lab.harness.cluster import ClusterHandle
 
     cluster = ClusterHandle(folder, f"{user}123")
 
@@ -136,7 +136,7 @@ def _start_keeper(root: Path, lifetime_s: float, owner_pid: int | None) -> int:
 
 
 def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> dict[str, object]:
-    from orchestrator.chaos.harness.cluster import ClusterHandle
+    from orchestrator.lab.harness.cluster import ClusterHandle
 
     cluster = ClusterHandle(folder, lifeline_fd=lifeline_fd)
     cluster.up()  # this does not wait for the API and the console

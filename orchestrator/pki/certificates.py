@@ -70,7 +70,7 @@ from orchestrator.pki.x509 import (
     valid_from,
     write_pair,
 )
-from orchestrator.proxy.addresses import GATEWAY, split_address
+from orchestrator.config.links import GATEWAY, split_address
 
 LEAF_LIFETIME = timedelta(days=365)
 RENEWAL_WINDOW = timedelta(days=30)

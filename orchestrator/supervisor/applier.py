@@ -7,7 +7,7 @@ import asyncio
 
 from nodes.common.file_watch import FileVersions, file_versions
 from nodes.common.polling import until_tick_s
-from orchestrator.output.codes import EventCode
+from nodes.control.codes import EventCode
 from orchestrator.output.errors import OK, OUTCOME_UNKNOWN
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan

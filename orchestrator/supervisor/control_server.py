@@ -14,7 +14,7 @@ from pathlib import Path
 
 from nodes.common.platform import peer_credentials, short_socket_path
 from orchestrator.output.errors import CommandError
-from orchestrator.supervisor.control import Message
+from nodes.control.client import Message
 
 Responses = AsyncGenerator[Message, None]
 

@@ -12,18 +12,18 @@ from pathlib import Path
 import psutil
 
 from nodes.common.failpoints import failpoint
-from orchestrator.config.lock import is_held, owner_pid
+from nodes.common.lock import is_held, owner_pid
 from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.control import (
+from orchestrator.config.links import GATEWAY
+from nodes.control.client import (
     Nodes,
     SupervisorNotRunning,
     SupervisorTimeout,
     read_nodes,
     stream_command,
 )
-from orchestrator.waiting import Deadline, poll
+from nodes.common.waiting import Deadline, poll
 
 _RESPONSE_TIMEOUT_S = 3.0
 

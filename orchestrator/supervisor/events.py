@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from nodes.common.failpoints import failpoint
-from orchestrator.output.codes import EventCode, ReasonCode
+from nodes.control.codes import EventCode, ReasonCode
 from orchestrator.output.formats import format_time
 
 SupervisorEvent = dict[str, str]

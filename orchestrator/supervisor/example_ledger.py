@@ -17,7 +17,7 @@ from orchestrator.config.paths import ExampleLedger
 from orchestrator.config.ports import bind_error, reserve_port
 from orchestrator.config.users import read_example_balances
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import split_address
+from orchestrator.config.links import split_address
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.planner import postgres_command
 from orchestrator.supervisor.process import module_command
@@ -76,7 +76,7 @@ def _link_accounts(config: ClusterConfig, bank: str, *, is_running: bool) -> Non
     order = json.dumps({"dsn": json.loads(ledger.options.read_bytes())["dsn"], "balances_minor": new})
     serve, log = postgres_command(ledger.data, ledger.address), config.folder.logs / f"{ledger.name}.stderr"
     with nullcontext() if is_running else postgres.serving(serve, ledger.data, log):
-        command = module_command("orchestrator.example.institution")
+        command = module_command("orchestrator.lab.examples.institution")
         done = subprocess.run(command, input=order, capture_output=True, text=True, check=False)  # noqa: S603
     if done.returncode:
         raise CommandError(

@@ -13,9 +13,9 @@ from dataclasses import asdict
 from typing import NamedTuple
 
 from orchestrator.config.files import atomic_write
-from orchestrator.output.codes import EventCode
-from orchestrator.proxy.faults import ANY, Fault, FaultKind
-from orchestrator.supervisor.control import Message
+from nodes.control.codes import EventCode
+from nodes.control.faults import ANY, Fault, FaultKind
+from nodes.control.client import Message
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import HelperProcess

@@ -45,9 +45,9 @@ from nodes.common.polling import until_tick_s
 from nodes.common.tasks import cancel_all
 from nodes.common.warning_codes import read_warnings
 from nodes.security.tls import diagnose_certificate, reload_server_tls
-from orchestrator.proxy.addresses import split_address
-from orchestrator.supervisor.control import Message
-from orchestrator.waiting import backoff_s
+from orchestrator.config.links import split_address
+from nodes.control.client import Message
+from nodes.common.waiting import backoff_s
 
 _STARTUP_INTERVAL_PER_NODE_S = 0.0125
 """The shortest interval between the checks of a starting node, for each node in the cluster."""

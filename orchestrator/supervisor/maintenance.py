@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from dataclasses import asdict
 
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
-from orchestrator.config.lock import file_lock
+from nodes.common.lock import file_lock
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
-from orchestrator.supervisor.control import (
+from nodes.control.client import (
     PROGRAM_CHANGED,
     Nodes,
     fetch_nodes,

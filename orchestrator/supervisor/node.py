@@ -20,13 +20,13 @@ from nodes.common.failpoints import failpoint
 from nodes.common.platform import uptime_s
 from nodes.common.polling import until_tick_s
 from nodes.common.startup import STACK_SIGNAL
-from orchestrator.output.codes import EventCode, ReasonCode
+from nodes.control.codes import EventCode, ReasonCode
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
 from orchestrator.supervisor.activity import Activity
-from orchestrator.supervisor.control import Message
+from nodes.control.client import Message
 from orchestrator.supervisor.events import RecordEvent
-from orchestrator.supervisor.node_status import Health, NodeStatus
+from nodes.control.node_status import Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.postmaster import read_state
 from orchestrator.supervisor.process import ChildProcess, HelperProcess, Postmaster, ProcessUsage, trim_output

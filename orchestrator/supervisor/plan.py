@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.proxy.addresses import Link
+from orchestrator.config.links import Link
 from orchestrator.supervisor.restart_policy import RestartPolicy
 
 

@@ -31,11 +31,11 @@ from orchestrator.config.files import atomic_write
 from orchestrator.config.paths import POSTGRES
 from orchestrator.output.errors import CommandError
 from orchestrator.pki import x509
-from orchestrator.supervisor.control import is_responding
+from nodes.control.client import is_responding
 from orchestrator.supervisor.planner import postgres_command
 from orchestrator.supervisor.postmaster import find_programs, read_state
 from orchestrator.supervisor.process import module_command, open_output
-from orchestrator.waiting import backoff_s
+from nodes.common.waiting import backoff_s
 
 _CERTIFICATE_LIFETIME = timedelta(days=100 * 365)
 """The lifetime is long because the certificate is never renewed. Its key never leaves the data directory."""

@@ -44,7 +44,7 @@ from enum import Enum, StrEnum
 from typing import NamedTuple, TypeAlias
 
 from nodes.common.startup import STACK_SIGNAL
-from orchestrator.output.codes import ReasonCode
+from nodes.control.codes import ReasonCode
 
 _BUSY_FACTOR = 12
 """A busy node may stay unresponsive this many times longer than an idle one."""

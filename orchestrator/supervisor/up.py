@@ -19,7 +19,7 @@ from nodes.common.failpoints import failpoint
 from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.files import atomic_write
-from orchestrator.config.lock import cluster_lock, is_held, owner_pid
+from nodes.common.lock import cluster_lock, is_held, owner_pid
 from orchestrator.config.passkey_hosts import record_passkey_hosts
 from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
@@ -35,9 +35,9 @@ from orchestrator.pki.certificates import (
     require_local_keys,
     review_hmac_keys,
 )
-from orchestrator.proxy.addresses import GATEWAY, split_address
+from orchestrator.config.links import GATEWAY, split_address
 from orchestrator.supervisor.activity import Activity, read_cpu
-from orchestrator.supervisor.control import (
+from nodes.control.client import (
     PROGRAM_CHANGED,
     Nodes,
     SupervisorTimeout,
@@ -52,7 +52,7 @@ from orchestrator.supervisor.control import (
 )
 from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.example_ledger import ensure_example_ledgers
-from orchestrator.supervisor.node_status import NodeStatus
+from nodes.control.node_status import NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.planner import addable_banks, cluster_settings, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
@@ -63,7 +63,7 @@ from orchestrator.supervisor.preflight import (
     restrict_access,
 )
 from orchestrator.supervisor.process import child_environment, module_command, open_output
-from orchestrator.waiting import backoff_s
+from nodes.common.waiting import backoff_s
 
 _DAEMON_START_TIMEOUT_S = 15.0
 _PORT_RELEASE_TIMEOUT_S = 1.5

@@ -15,9 +15,9 @@ import uvloop
 
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.ports import reserve_port
-from orchestrator.proxy.addresses import GATEWAY, Link, split_address
-from orchestrator.proxy.faults import ANY, Fault, FaultKind
-from orchestrator.proxy.relay import Relay
+from orchestrator.config.links import GATEWAY, Link, split_address
+from nodes.control.faults import ANY, Fault, FaultKind
+from orchestrator.lab.fault_proxy import Relay
 from orchestrator.supervisor import planner
 
 _PROBES = 15

@@ -20,7 +20,7 @@ from interbank.money import PAYMENT_MAX
 from interbank.names import is_payment_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from orchestrator.chaos.harness.workload import CURRENCY
+from orchestrator.lab.harness.workload import CURRENCY
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.postgres_2pc import Aborted, Banks, Coordinator, Transfer
 from tests.benchmarks.services import SESSION_LIFETIME, Context

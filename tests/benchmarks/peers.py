@@ -11,8 +11,8 @@ from typing import NamedTuple
 import click
 import uvloop
 
-from orchestrator.chaos.bench import BenchLoad, bench_cluster, describe_machine
-from orchestrator.chaos.harness.generator import CallStyle
+from orchestrator.lab.bench.run import BenchLoad, bench_cluster, describe_machine
+from orchestrator.lab.bench.generator import CallStyle
 from orchestrator.output.errors import CommandError
 from tests.benchmarks.chart import draw_chart
 from tests.benchmarks.decision_log import DecisionLog

@@ -23,8 +23,8 @@ import asyncpg
 import msgspec
 from uuid_utils import uuid7
 
-from orchestrator.chaos.harness.generator import GeneratorConfig, Samples, arrive_randomly
-from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.lab.bench.generator import GeneratorConfig, Samples, arrive_randomly
+from orchestrator.lab.harness.workload import COMMITTED
 from orchestrator.output.errors import CommandError
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.postgres_servers import Server

@@ -17,7 +17,7 @@ import asyncpg
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.postmaster import find_programs
-from orchestrator.waiting import Deadline
+from nodes.common.waiting import Deadline
 
 _USER = "postgres"
 

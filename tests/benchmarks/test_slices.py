@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from orchestrator.chaos.harness.generator import Samples
+from orchestrator.lab.bench.generator import Samples
 from orchestrator.output.errors import CommandError
 from tests.benchmarks.slices import Slice, System, alternate, median_ratio
 

@@ -1,4 +1,4 @@
-"""The long tests of crash recovery on real clusters, built on `orchestrator.chaos.harness`.
+"""The long tests of crash recovery on real clusters, built on `orchestrator.lab.harness`.
 
 balances     what the receipts and a teller's log say that the accounts must have
 matrix       ``make matrix``: a crash at every failpoint

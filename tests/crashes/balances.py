@@ -14,8 +14,8 @@ from typing import Any
 import psycopg
 
 from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED
-from orchestrator.chaos.harness.cluster import ClusterHandle
-from orchestrator.chaos.harness.workload import COMMITTED, History, Transaction, Worker
+from orchestrator.lab.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.workload import COMMITTED, History, Transaction, Worker
 
 Database = psycopg.Connection[Any]
 

@@ -15,11 +15,11 @@ from interbank.names import format_transaction_id
 from nodes.core.models import Outcome
 from nodes.core.validation import format_payment_id
 from nodes.storage import database_at
-from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import COMMIT_LOG
-from orchestrator.ops.admin_client import connect_bank
-from orchestrator.ops.in_doubt import resolve_in_doubt
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.admin.client import connect_bank
+from orchestrator.admin.in_doubt import resolve_in_doubt
+from orchestrator.config.links import GATEWAY
 from orchestrator.supervisor import postgres
 from tests.crashes.recovery_load import Receipt
 

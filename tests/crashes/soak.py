@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 import click
 
-from orchestrator.chaos.harness.cluster import TempCluster
-from orchestrator.chaos.harness.report import percentile
-from orchestrator.chaos.nemesis import Schedule
-from orchestrator.chaos.run import BANKS, cluster_spec, run_chaos
+from orchestrator.lab.harness.cluster import TempCluster
+from orchestrator.lab.harness.report import percentile
+from orchestrator.lab.chaos.nemesis import Schedule
+from orchestrator.lab.chaos.run import BANKS, cluster_spec, run_chaos
 from orchestrator.output.errors import FAILED, OK
 
 _KINDS = ("kill", "kill", "kill", "kill", "kill-all", "kill-supervisor", "kill-client")
@@ -28,7 +28,7 @@ _ON_DISK = Path("/var/tmp")
 
 
 class Round(NamedTuple):
-    """The result of a round; see `orchestrator.chaos.run.RunStats`."""
+    """The result of a round; see `orchestrator.lab.chaos.run.RunStats`."""
 
     seed: int
     is_passed: bool

@@ -14,9 +14,9 @@ from nodes.bank.batch import Received, load_state, process_batch
 from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage
-from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.supervisor.control import send_command
+from nodes.control.client import send_command
 from tests.support.failpoints import held_at
 from tests.support.in_process_cluster import complete
 from tests.support.load import Load

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from orchestrator.chaos.failpoints import FAILPOINTS, Crash, Scenario, get_failpoint, match_failpoints
+from orchestrator.lab.chaos.failpoints import FAILPOINTS, Crash, Scenario, get_failpoint, match_failpoints
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 from tests.crashes import matrix
@@ -91,7 +91,7 @@ def test_a_case_fails_if_its_failpoint_is_not_reached_or_its_node_keeps_running(
     )
     cluster.connect = cluster.control = cluster.restore_service = cluster.deadline = do_nothing
     cluster.poll = lambda probe: probe()
-    monkeypatch.setattr("orchestrator.chaos.failpoints.fired_at_s", lambda _: fired_at_s)
+    monkeypatch.setattr("orchestrator.lab.chaos.failpoints.fired_at_s", lambda _: fired_at_s)
     monkeypatch.setattr(matrix, "poll", cluster.poll)
     monkeypatch.setattr(matrix, "_EXIT_GRACE_S", 0)
     monkeypatch.setattr(matrix.Workload, "start", do_nothing)

@@ -10,8 +10,8 @@ from interbank.v1.account_pb2 import ChangeAccountRequest
 from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.files import atomic_write
-from orchestrator.ops.admin_client import connect_gateway
-from orchestrator.waiting import poll
+from orchestrator.admin.client import connect_gateway
+from nodes.common.waiting import poll
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 

@@ -355,6 +355,6 @@ def test_a_console_for_customers_serves_its_pages_without_chaos_supervisor_or_pk
         assert client.get("/chaos", headers={"accept": "text/html"}).status_code == 404
         assert client.post("/users/shop/api-keys/1/revoke").status_code == 404
     loaded = (tmp_path / "modules").read_text().split()
-    assert "orchestrator.portal.approval" in loaded
+    assert "nodes.web.customers.approval" in loaded
     forbidden = re.compile(r"orchestrator\.(chaos|supervisor|pki|proxy\.(faults|relay)|console\.(?!main$))")
     assert list(filter(forbidden.match, loaded)) == []

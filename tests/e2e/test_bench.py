@@ -34,7 +34,7 @@ def test_a_load_is_measured_and_passes_its_audit(cluster, tmp_path):
         assert all(process["rss_bytes"] > 10_000_000 for process in by_name.values())
         assert by_name["gateway"]["fsyncs"] > 0
     # The payments of a message share fsyncs at any speed. Single payments do so only if they arrive close
-    # together, which a busy machine prevents; tests/unit/gateway/test_engine.py covers those.
+    # together, which a busy machine prevents; tests/unit/nodes/gateway/test_engine.py covers those.
     batched = document["loads"][-1]
     assert batched["processes"][0]["fsyncs"] < batched["payments"]
     assert not list(tmp_path.iterdir())

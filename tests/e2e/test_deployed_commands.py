@@ -13,7 +13,7 @@ from orchestrator.config.paths import MANIFEST, Deployment
 from orchestrator.config.ports import reserve_port
 from orchestrator.deploy.operator_files import operator_files
 from orchestrator.deploy.processes import write_export
-from orchestrator.ops.export import mark_deployed
+from orchestrator.deploy.remote_host import mark_deployed
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import require_signing_ca
 from tests.support.deployed import Deployed

@@ -60,7 +60,7 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     (tmp_path / "payments/.venv").symlink_to(sys.prefix)
     if "--own-ledger" in commands:  # The bank's tutorial also uses these parts of a checkout.
         require_postgres()
-        (tmp_path / "payments/connectors").symlink_to(ROOT / "connectors")
+        (tmp_path / "payments/integrations/ledgers").symlink_to(ROOT / "integrations/ledgers")
     is_web = re.search(r"localhost:(5443|5080)", page.read_text()) is not None
     with RunningCluster(tmp_path / "payments", is_web=is_web) as cluster:
         config = cluster.folder / "cluster.yaml"  # as a reader has it

@@ -7,7 +7,7 @@ import pytest
 
 from interbank import AsyncClient, ClientClosed, MandateTerms, PaymentOrder
 from interbank.testing import Cluster, ClusterError
-from orchestrator.chaos.sandbox import approve_link
+from orchestrator.lab.sandbox import approve_link
 from orchestrator.config.paths import ClusterFolder
 from tests.support.running_cluster import ROOT
 

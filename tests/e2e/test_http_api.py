@@ -20,7 +20,7 @@ from pycamt.parser import Camt053Parser
 import interbank
 from interbank.names import payment_id_from_key
 from interbank.tls import TlsFiles
-from orchestrator.waiting import poll
+from nodes.common.waiting import poll
 from tests.support.credentials import Authority
 from tests.support.http_api import certificate_of, log_in, post, tls_context
 from tests.support.payment_files import csv_file, pain001_file

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from interbank import MandateTerms, Outbox, PaymentOrder, Unavailable, new_payment_id
 from orchestrator.cli.main import cluster as cluster_command
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.ops.payments import fetch_latest
+from orchestrator.admin.payments import fetch_latest
 from orchestrator.output.errors import CommandError
 from orchestrator.shell.session import connect
 from tests.support.databases import alter
@@ -249,7 +249,7 @@ def test_an_operator_is_demoted_and_the_audit_log_says_who_did_that_and_why(clus
 
 
 def test_a_users_mandates_and_keys_are_listed_and_securing_reports_what_has_ended(cluster, operate, monkeypatch):
-    monkeypatch.setattr("orchestrator.ops.admin_client._MANDATES_PAGE", 1)
+    monkeypatch.setattr("orchestrator.admin.client._MANDATES_PAGE", 1)
     terms, mandates = MandateTerms(per_charge_minor=200, per_period_minor=900, period="month"), set()
     with cluster.client("shop") as shop, cluster.client("bob") as bob:
         for _ in range(2):

@@ -15,8 +15,8 @@ from playwright.sync_api import expect
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops.admin_client import connect_bank
-from orchestrator.ops.status import leaders
+from orchestrator.admin.client import connect_bank
+from orchestrator.admin.status import leaders
 from tests.support.browser import assert_accessible
 from tests.support.failpoints import held_at
 from tests.support.own_ledger import wait_for_outbox

@@ -33,11 +33,11 @@ from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from nodes.http_server.statements import read_parts
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
-from orchestrator.console.staff import ALL_SCREENS
-from orchestrator.ops.admin_client import connect_gateway
-from orchestrator.ops.apply import apply_declarations
-from orchestrator.portal.app import create_app
-from orchestrator.portal.cookie_jar import flow_cookie_name
+from nodes.web.staff.app import ALL_SCREENS
+from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.apply import apply_declarations
+from nodes.web.customers.app import create_app
+from nodes.web.customers.cookie_jar import flow_cookie_name
 from tests.support.authenticator import Authenticator
 from tests.support.fake_provider import fake_provider
 from tests.support.pages import HOSTILE, Visitor, activate, open_link, read_events, serve_console
@@ -736,7 +736,7 @@ def test_a_transfer_leaves_the_chosen_account_and_repeats_only_a_recent_payment_
     paid = next(client.history())
     for age_s, warnings in ((590, 1), (610, 0)):
         clock = Mock(now_s=Mock(return_value=paid.decided_at.timestamp() + age_s))
-        monkeypatch.setattr("orchestrator.portal.transfer.clock", clock)
+        monkeypatch.setattr("nodes.web.customers.transfer.clock", clock)
         assert len(reload(again).select(".duplicate")) == warnings
 
 
@@ -1059,14 +1059,14 @@ def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster
     for memo in memos:
         cluster.alice.send(PaymentOrder.create("alice@ICICI", account, "1", "INR", memo=memo))
     exported = [f"'{memo}" for memo in memos]
-    monkeypatch.setattr("orchestrator.console.payments._EXPORT_PAGE_SIZE", 10)
+    monkeypatch.setattr("nodes.web.staff.payments._EXPORT_PAGE_SIZE", 10)
     page = visit("eve").get("/payments", q=account, kind="payment")
     assert page.texts(".memo") + page.follow("[rel=next]").texts(".memo") == memos[::-1]
     rows = read_csv(page.follow("[href*=export]"))[::-1]
     assert [(row["payer"], row["payee"], row["amount"], row["memo"]) for row in rows] == [
         ("alice@ICICI", account, "1.00", memo) for memo in exported
     ]
-    monkeypatch.setattr("orchestrator.console.payments._EXPORT_PAGES_MAX", 2)
+    monkeypatch.setattr("nodes.web.staff.payments._EXPORT_PAGES_MAX", 2)
     assert "-truncated.csv" in page.follow("[href*=export]").headers["content-disposition"]
 
     days = {"first": rows[0]["time"][:10], "last": rows[-1]["time"][:10]}
@@ -1115,7 +1115,7 @@ def test_searches_and_exports_use_the_days_of_the_clusters_time_zone(cluster, vi
             rows = read_csv(visit("eve").get(f"/payments/export?end_to_end_id=B-6&{days}"))
             assert [row["time"] for row in rows] == [local.isoformat(timespec="seconds")] * count
     now = datetime.fromisoformat("2026-03-14T12:00Z")
-    monkeypatch.setattr("orchestrator.portal.account.clock", Mock(now_s=now.timestamp))
+    monkeypatch.setattr("nodes.web.customers.account.clock", Mock(now_s=now.timestamp))
     fields = visit("alice").get("/account/statement").select("[type=date]")
     assert [field.value for field in fields] == ["2026-03-01", "2026-03-15"]
 
@@ -1131,8 +1131,8 @@ def test_a_long_statement_is_shortened_only_on_the_page_and_covers_the_chosen_ac
     name, client, owner = trader
     for memo in ("first", "second", "third"):
         client.pay(f"{name}@ICICI", f"{name}@HDFC", "1", "INR", memo=memo)
-    monkeypatch.setattr("orchestrator.portal.account.read_parts", read_small_parts)
-    monkeypatch.setattr("orchestrator.portal.account._STATEMENT_ROWS_MAX", 2)
+    monkeypatch.setattr("nodes.web.customers.account.read_parts", read_small_parts)
+    monkeypatch.setattr("nodes.web.customers.account._STATEMENT_ROWS_MAX", 2)
     get = partial(owner.get, "/account/statement", first=next(client.history()).decided_at.date() - timedelta(1))
     page = get()
     assert (len(page.select(".memo")), page.texts("td strong")) == (4, ["₹23.00", "₹97.00"])
@@ -1257,7 +1257,7 @@ def test_a_webhook_secret_needs_the_password_and_only_its_owner_controls_the_end
     assert not visit("bob").get(f"{path}/attempts").select("tr")
     with monkeypatch.context() as patch:
         patch.setattr(
-            "orchestrator.portal.webhooks.request_api", api := Mock(side_effect=NotStarted("api.internal"))
+            "nodes.web.customers.webhooks.request_api", api := Mock(side_effect=NotStarted("api.internal"))
         )
         unknown = rotation.submit()
         assert (unknown.status, len(unknown.select(".notice.amber"))) == (503, 1)
@@ -1577,7 +1577,7 @@ def test_an_operator_who_disables_themselves_is_logged_out_at_once(cluster):
 def test_the_second_page_of_a_list_continues_the_first(visit, monkeypatch, module, path, cells):
     visit("dave")  # With the logins of eve and the two clients, the audit log then fills two pages.
     rows = visit("eve").get(path).texts(cells)
-    monkeypatch.setattr(f"orchestrator.console.{module}._PAGE_SIZE", 2)
+    monkeypatch.setattr(f"nodes.web.staff.{module}._PAGE_SIZE", 2)
     first = visit("eve").get(path)
     assert [first.texts(cells), first.follow("[rel=next], [href*='after=']").texts(cells)] == [rows[:2], rows[2:4]]
 

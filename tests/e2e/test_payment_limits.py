@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from interbank import PaymentOrder
-from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
+from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
 from tests.support.statuses import warning_codes
 from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
 

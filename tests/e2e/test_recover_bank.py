@@ -9,7 +9,7 @@ from threading import Event
 import pytest
 
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.supervisor.control import send_command
+from nodes.control.client import send_command
 from tests.support.cluster_files import set_database
 from tests.support.failpoints import held_at
 from tests.support.running_cluster import RunningCluster

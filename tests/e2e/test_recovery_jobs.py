@@ -20,8 +20,8 @@ from orchestrator.config.paths import Deployment
 from orchestrator.config.ports import reserve_port
 from orchestrator.deploy.processes import describe_process, prepare_sources, relocate, write_export
 from orchestrator.deploy.recovery import recovery_arguments
-from orchestrator.ops.admin_client import connect_member
-from orchestrator.ops.export import mark_deployed
+from orchestrator.admin.client import connect_member
+from orchestrator.deploy.remote_host import mark_deployed
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until

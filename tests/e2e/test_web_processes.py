@@ -11,7 +11,7 @@ import pytest
 
 from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.ops.status import NEEDS_ATTENTION
+from orchestrator.admin.status import NEEDS_ATTENTION
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
 from tests.support.running_cluster import DEADLINE_S, RunningCluster

@@ -5,9 +5,9 @@ from contextlib import closing
 import pytest
 
 from interbank import OutcomeUnknown
-from orchestrator.chaos.harness import kinds
-from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
-from orchestrator.chaos.harness.workload import COMMITTED, History
+from orchestrator.lab.harness import kinds
+from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
+from orchestrator.lab.harness.workload import COMMITTED, History
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 

@@ -7,7 +7,7 @@ from google.rpc.status_pb2 import Status
 
 from interbank.v1.passkey_pb2 import PasskeyChallenge
 from nodes.rpc.errors import STATUS_KEY
-from orchestrator.chaos.harness.authenticator import PRESENT, Authenticator
+from orchestrator.lab.harness.authenticator import PRESENT, Authenticator
 
 __all__ = ["PRESENT", "Authenticator", "read_challenge"]
 

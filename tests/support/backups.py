@@ -9,15 +9,15 @@ from msgspec.structs import replace
 from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops.audit import read_stopped
+from orchestrator.admin.audit import read_stopped
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
-from orchestrator.recovery import backup as backup_module
-from orchestrator.recovery.backup import audit_copy, take_backup
-from orchestrator.recovery.manifest import write_manifest
-from orchestrator.recovery.point_in_time import END_OF_BACKUP
-from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
+from orchestrator.backup import take as backup_module
+from orchestrator.backup.take import audit_copy, take_backup
+from nodes.recovery.manifest import write_manifest
+from nodes.recovery.point_in_time import END_OF_BACKUP
+from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import declare_in_file

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import yaml
 
-from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.cluster_yaml import role_name
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.process import module_command

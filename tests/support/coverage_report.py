@@ -16,8 +16,8 @@ _ROOT = Path(__file__).parents[2]
 _OUTPUT = _ROOT / "build/coverage"
 _PACKAGES = (
     "client/interbank",
-    "integrations/django-payments/payments_interbank",
-    "integrations/http-client/interbank_http",
+    "integrations/shops/django-payments/payments_interbank",
+    "integrations/shops/http-client/interbank_http",
     "nodes",
     "orchestrator",
 )

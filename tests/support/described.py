@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from orchestrator.supervisor.node_status import NodeStatus
+from nodes.control.node_status import NodeStatus
 
 
 def node(name: str = "HDFC", **fields: Any) -> NodeStatus:

@@ -11,7 +11,7 @@ from typing import Self
 
 import psutil
 
-from orchestrator.config.lock import owner_pid
+from nodes.common.lock import owner_pid
 from orchestrator.config.paths import ClusterFolder
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs, skip_for_lack_of

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import psutil
 
-from orchestrator.config.lock import owner_pid
+from nodes.common.lock import owner_pid
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.supervisor.control import fetch_nodes, is_responding, require_nodes, send_command
+from nodes.control.client import fetch_nodes, is_responding, require_nodes, send_command
 from orchestrator.supervisor.down import stop_cluster
-from orchestrator.supervisor.node_status import NodeStatus
+from nodes.control.node_status import NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.timing import wait_until

@@ -13,8 +13,8 @@ from dataclasses import replace
 from itertools import count
 
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SETTLEMENT, SUSPENSE, UNAPPLIED, Account, Answer, Posting
-from orchestrator.conform.settings import Accounts
-from orchestrator.conform.target import Target
+from orchestrator.lab.conform.settings import Accounts
+from orchestrator.lab.conform.target import Target
 from tests.support.memory_ledger import MemoryLedger
 
 FAULTS = defaultdict(list)

@@ -8,7 +8,7 @@ import sys
 
 from tenacity import Retrying, wait_fixed
 
-from orchestrator.waiting import Deadline, communicate
+from nodes.common.waiting import Deadline, communicate
 from tests.support.running_cluster import DEADLINE_S, environment, forked_command
 
 VARIABLE = re.compile(

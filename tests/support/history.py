@@ -1,4 +1,4 @@
-"""The declarations that `orchestrator.chaos.preload` needs, for tests that start no cluster from them."""
+"""The declarations that `orchestrator.lab.bench.preload` needs, for tests that start no cluster from them."""
 
 import json
 from collections.abc import Mapping

@@ -1,6 +1,6 @@
 """A short notation for the faults of the proxy."""
 
-from orchestrator.proxy.faults import Fault, FaultKind
+from nodes.control.faults import Fault, FaultKind
 
 
 def fault(text, **amounts):

@@ -20,9 +20,9 @@ from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_change import store_registry_change
-from orchestrator.recovery.gateway import GatewayRecoveryResult
-from orchestrator.recovery.replay import Heads
-from orchestrator.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
+from nodes.recovery.gateway import GatewayRecoveryResult
+from nodes.recovery.replay import Heads
+from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, complete
 from tests.support.registry import declare, seed_registry

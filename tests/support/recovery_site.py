@@ -18,9 +18,9 @@ from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
-from orchestrator.recovery.backup import take_backup
-from orchestrator.recovery.keys import find_keys
-from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
+from orchestrator.backup.take import take_backup
+from orchestrator.backup.keys import find_keys
+from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import log_location, logging_commits, open_store, refuse_losses

@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from interbank import Client
 from interbank.testing import write_ledger
-from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.ports import reserve_port
 from orchestrator.output.errors import CommandError

@@ -31,8 +31,8 @@ from nodes.core.registry import Bank
 from nodes.core.roles import Role
 from nodes.storage import database_at
 from orchestrator.config.ports import reserve_port
-from orchestrator.ops.admin_client import AdminClient
-from orchestrator.waiting import poll
+from orchestrator.admin.client import AdminClient
+from nodes.common.waiting import poll
 from tests.support.credentials import Authority, make_token_key
 from tests.support.registry import ACTOR, banks_request, declare, seed_registry, users_request
 from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from orchestrator.waiting import Deadline, poll
+from nodes.common.waiting import Deadline, poll
 
 PAYMENT_TIMEOUT_S = 10
 """Makes every deadline five times as long as its default. A test that waits for a timeout sets a shorter one."""

@@ -21,7 +21,7 @@ from nodes.gateway.registry.opening import AccountOpener
 from nodes.http_api.election import Election
 from nodes.replica.node import Node
 from nodes.telemetry.disk import DiskMonitor
-from orchestrator.output.codes import BackupWarning, EventCode, ReasonCode
+from nodes.control.codes import BackupWarning, EventCode, ReasonCode
 from tests.support.statuses import codes_from
 
 

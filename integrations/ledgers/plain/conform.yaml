@@ -1,7 +1,7 @@
 # The settings with which `cluster conform` tests the example ledger, which keeps its accounts in one PostgreSQL
 # table. See ../README.md.
 ledger:
-  connector: orchestrator.example.plain_ledger:PlainLedger
+  connector: orchestrator.lab.examples.plain_ledger:PlainLedger
   options: {dsn: "application_name=conform", currency: INR} # the PG* variables select the database
 currency: INR
 accounts: {first: alice, second: bob, closed: carol, unlinked: treasury}

@@ -44,12 +44,12 @@ from interbank.v1 import feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
 from nodes.http_server.statements import download, read_parts
-from orchestrator.portal.amounts import read_amount
-from orchestrator.portal.pages import live, page, receipt, redirect, render
-from orchestrator.portal.problems import localize
-from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
-from orchestrator.portal.state import Console, CurrentConsole
-from orchestrator.portal.transfer import UnseenDuplicate, lead_to_confirmation, repeat_checks
+from nodes.web.customers.amounts import read_amount
+from nodes.web.customers.pages import live, page, receipt, redirect, render
+from nodes.web.customers.problems import localize
+from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.customers.state import Console, CurrentConsole
+from nodes.web.customers.transfer import UnseenDuplicate, lead_to_confirmation, repeat_checks
 
 Day = Annotated[
     Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,

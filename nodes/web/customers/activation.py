@@ -19,11 +19,11 @@ from nodes.core.passkeys import passkey_host
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
-from orchestrator.portal.i18n import _
-from orchestrator.portal.pages import page
-from orchestrator.portal.problems import TRANSLATED, FormError, localize
-from orchestrator.portal.sessions import call_as_visitor, source_address
-from orchestrator.portal.state import Console, CurrentConsole
+from nodes.web.customers.i18n import _
+from nodes.web.customers.pages import page
+from nodes.web.customers.problems import TRANSLATED, FormError, localize
+from nodes.web.customers.sessions import call_as_visitor, source_address
+from nodes.web.customers.state import Console, CurrentConsole
 
 _Header = Annotated[str, Header()]
 

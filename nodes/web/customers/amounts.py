@@ -10,8 +10,8 @@ from babel.numbers import get_decimal_symbol
 
 from interbank.money import EXPONENTS, format_amount, parse_amount
 from interbank.sanitize import quote
-from orchestrator.portal.i18n import _, current_locale
-from orchestrator.portal.problems import FormError
+from nodes.web.customers.i18n import _, current_locale
+from nodes.web.customers.problems import FormError
 
 _NUMBER = re.compile(r"[0-9](?:.{0,60}[0-9])?")
 _AMBIGUOUS = re.compile(r"[1-9][0-9]*([.,])[0-9]{3}")

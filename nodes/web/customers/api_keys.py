@@ -9,12 +9,12 @@ from pydantic import BaseModel, Field, SecretStr
 from interbank import ApiKey, ClientError, NewApiKey, Unauthenticated
 from interbank.api_keys import creation_request
 from interbank.v1 import api_key_pb2 as pb
-from orchestrator.portal.amounts import read_amount
-from orchestrator.portal.i18n import _
-from orchestrator.portal.pages import load_page, page, receipt
-from orchestrator.portal.problems import FormError, localize
-from orchestrator.portal.sessions import CurrentSession, requires_role_for
-from orchestrator.portal.state import CurrentConsole
+from nodes.web.customers.amounts import read_amount
+from nodes.web.customers.i18n import _
+from nodes.web.customers.pages import load_page, page, receipt
+from nodes.web.customers.problems import FormError, localize
+from nodes.web.customers.sessions import CurrentSession, requires_role_for
+from nodes.web.customers.state import CurrentConsole
 
 router = APIRouter(prefix="/account/api-keys")
 

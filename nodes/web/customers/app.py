@@ -13,7 +13,7 @@ from nodes.http_server.server import WebServer
 from nodes.rpc.errors import PASSKEY_FIELD
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.output.html import STATIC_FOLDER
-from orchestrator.portal import (
+from nodes.web.customers import (
     account,
     activation,
     api_keys,
@@ -29,12 +29,12 @@ from orchestrator.portal import (
     transfer,
     webhooks,
 )
-from orchestrator.portal.cookies import APPROVAL_PATH
-from orchestrator.portal.i18n import with_negotiated_locale
-from orchestrator.portal.pages import load_templates, respond_with_error
-from orchestrator.portal.problems import localize
-from orchestrator.portal.state import Console
-from orchestrator.portal.trimming import with_trimmed_fields
+from nodes.web.customers.cookies import APPROVAL_PATH
+from nodes.web.customers.i18n import with_negotiated_locale
+from nodes.web.customers.pages import load_templates, respond_with_error
+from nodes.web.customers.problems import localize
+from nodes.web.customers.state import Console
+from nodes.web.customers.trimming import with_trimmed_fields
 
 
 class Screens(NamedTuple):
@@ -46,7 +46,7 @@ class Screens(NamedTuple):
 
 
 CUSTOMER_SCREENS = Screens(
-    "orchestrator.portal",
+    "nodes.web.customers",
     [
         screen.router
         for screen in (

@@ -1,7 +1,7 @@
 """The approval page, on which a payer sees and approves a payment request.
 
 Pressing the button does not call the gateway. It stores an attempt with a new idempotency key in a cookie
-(`orchestrator.portal.attempts`), and redirects back to the page. The page then sends that attempt to the gateway
+(`nodes.web.customers.attempts`), and redirects back to the page. The page then sends that attempt to the gateway
 until it has an outcome. A reload, the back button and a second tab therefore all continue the same attempt. The
 gateway guarantees that at most one approval of a request commits, and does not rely on this module for that.
 
@@ -34,12 +34,12 @@ from nodes.http_server.gateway import PasskeyPrompt, cancel_on_disconnect
 from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.rpc.fair_queue import FairQueue
-from orchestrator.portal import attempts
-from orchestrator.portal.cookies import APPROVAL_PATH, has_timed_out
-from orchestrator.portal.demo_users import working_demo_users
-from orchestrator.portal.i18n import N_, _
-from orchestrator.portal.pages import page, redirect
-from orchestrator.portal.sessions import (
+from nodes.web.customers import attempts
+from nodes.web.customers.cookies import APPROVAL_PATH, has_timed_out
+from nodes.web.customers.demo_users import working_demo_users
+from nodes.web.customers.i18n import N_, _
+from nodes.web.customers.pages import page, redirect
+from nodes.web.customers.sessions import (
     CurrentSession,
     Session,
     call_as_visitor,
@@ -50,7 +50,7 @@ from orchestrator.portal.sessions import (
     requires_role_for,
     wait_in,
 )
-from orchestrator.portal.state import Console, CurrentConsole
+from nodes.web.customers.state import Console, CurrentConsole
 
 _Link = Annotated[str, Path(pattern="^[A-Za-z0-9_-]{43}$")]
 _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN

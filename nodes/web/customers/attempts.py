@@ -11,8 +11,8 @@ from typing import NamedTuple
 from fastapi import Request, Response
 
 from nodes.security.tokens import LIFETIME_S_MAX
-from orchestrator.portal import cookie_jar
-from orchestrator.portal.sessions import Session
+from nodes.web.customers import cookie_jar
+from nodes.web.customers.sessions import Session
 
 
 class Attempt(NamedTuple):

@@ -1,6 +1,6 @@
 """The screens for a customer's mandates, and for a merchant's payment requests and charges.
 
-As in `orchestrator.portal.account`, each form contains its idempotency key, so it is safe to submit it again.
+As in `nodes.web.customers.account`, each form contains its idempotency key, so it is safe to submit it again.
 """
 
 from contextlib import suppress
@@ -16,11 +16,11 @@ from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S
 from orchestrator.output.mandates import PERIODS
-from orchestrator.portal.amounts import read_amount
-from orchestrator.portal.pages import load_page, page, receipt, redirect
-from orchestrator.portal.problems import localize
-from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
-from orchestrator.portal.state import Console, CurrentConsole
+from nodes.web.customers.amounts import read_amount
+from nodes.web.customers.pages import load_page, page, receipt, redirect
+from nodes.web.customers.problems import localize
+from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.customers.state import Console, CurrentConsole
 
 router = APIRouter(prefix="/account")
 

@@ -32,7 +32,7 @@ from interbank.v1.certificate_pb2 import Proof
 from nodes.common.clock import clock
 from nodes.security.proofs import prove, verify_proof
 from nodes.security.tokens import LIFETIME_S_MAX
-from orchestrator.portal import cookie_jar
+from nodes.web.customers import cookie_jar
 
 APPROVAL_PATH = "/pay/"
 

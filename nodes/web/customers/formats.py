@@ -10,7 +10,7 @@ from babel import dates, numbers
 
 from interbank import money
 from orchestrator.output import mandates
-from orchestrator.portal.i18n import ENGLISH, N_, _, current_locale, pgettext
+from nodes.web.customers.i18n import ENGLISH, N_, _, current_locale, pgettext
 
 TERMS = frozenset({
     # Roles

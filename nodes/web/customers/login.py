@@ -6,14 +6,14 @@ from fastapi import APIRouter, Form, Request, Response
 
 from interbank import ClientError, NotFound, Rejected, Unauthenticated
 from interbank.v1.payment_pb2 import LoginRequest
-from orchestrator.portal import approval
-from orchestrator.portal.cookies import APPROVAL_PATH
-from orchestrator.portal.i18n import _
-from orchestrator.portal.pages import redirect
-from orchestrator.portal.problems import localize
-from orchestrator.portal.sessions import login_page, start_session
-from orchestrator.portal.state import Console, CurrentConsole
-from orchestrator.portal.targets import APPROVAL_PAGE, allowed_target
+from nodes.web.customers import approval
+from nodes.web.customers.cookies import APPROVAL_PATH
+from nodes.web.customers.i18n import _
+from nodes.web.customers.pages import redirect
+from nodes.web.customers.problems import localize
+from nodes.web.customers.sessions import login_page, start_session
+from nodes.web.customers.state import Console, CurrentConsole
+from nodes.web.customers.targets import APPROVAL_PAGE, allowed_target
 
 _Field = Annotated[str, Form()]
 

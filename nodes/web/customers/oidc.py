@@ -26,18 +26,18 @@ from interbank.deadlines import deadlines
 from interbank.v1 import oidc_pb2 as pb
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S
 from nodes.rpc.context import FORWARDED_FOR_KEY
-from orchestrator.portal import cookie_jar
-from orchestrator.portal.i18n import _
-from orchestrator.portal.login import show_failure
-from orchestrator.portal.pages import page, redirect
-from orchestrator.portal.problems import TRANSLATED
-from orchestrator.portal.sessions import (
+from nodes.web.customers import cookie_jar
+from nodes.web.customers.i18n import _
+from nodes.web.customers.login import show_failure
+from nodes.web.customers.pages import page, redirect
+from nodes.web.customers.problems import TRANSLATED
+from nodes.web.customers.sessions import (
     adopt_session,
     login_scope,
     source_address,
 )
-from orchestrator.portal.state import Console, CurrentConsole
-from orchestrator.portal.targets import APPROVAL_PAGE, allowed_target
+from nodes.web.customers.state import Console, CurrentConsole
+from nodes.web.customers.targets import APPROVAL_PAGE, allowed_target
 
 _Provider = Annotated[str, Path(pattern="^[A-Za-z0-9-]{1,32}$")]
 _COOKIE_LIFETIME_S = 6 * TICKET_LIFETIME_S

@@ -13,17 +13,17 @@ from interbank import ClientError, Rejected, ResourceExhausted, Unauthenticated
 from interbank.v1 import passkey_pb2 as pb
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem
-from orchestrator.portal.i18n import _
-from orchestrator.portal.pages import load_page
-from orchestrator.portal.problems import localize
-from orchestrator.portal.sessions import (
+from nodes.web.customers.i18n import _
+from nodes.web.customers.pages import load_page
+from nodes.web.customers.problems import localize
+from nodes.web.customers.sessions import (
     CurrentSession,
     adopt_session,
     call_as_visitor,
     login_scope,
 )
-from orchestrator.portal.state import CurrentConsole
-from orchestrator.portal.targets import allowed_target
+from nodes.web.customers.state import CurrentConsole
+from nodes.web.customers.targets import allowed_target
 
 _Header = Annotated[str, Header()]
 _Field = Annotated[str, Form()]

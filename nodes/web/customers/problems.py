@@ -9,7 +9,7 @@ import re
 from interbank import InvalidArgument
 from interbank.models import describe_reason
 from nodes.http_server.problems import Problem, to_problem
-from orchestrator.portal.i18n import N_, _, current_locale
+from nodes.web.customers.i18n import N_, _, current_locale
 
 TRANSLATED = "TRANSLATED"
 """The reason of an error that the portal has raised itself, with a message in the customer's language."""

@@ -18,10 +18,10 @@ from interbank.models import Balances, Page, new_payment_id
 from interbank.v1 import checkout_pb2, feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
-from orchestrator.portal.checkout import NewRequest, answer_with_error
-from orchestrator.portal.pages import live, load_page, page, render
-from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
-from orchestrator.portal.state import Console, CurrentConsole
+from nodes.web.customers.checkout import NewRequest, answer_with_error
+from nodes.web.customers.pages import live, load_page, page, render
+from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.customers.state import Console, CurrentConsole
 
 _SALES = pb.PaymentFilter(
     kinds=[pb.TRANSACTION_KIND_PAYMENT, pb.TRANSACTION_KIND_CAPTURE], outcome=pb.OUTCOME_COMMITTED

@@ -7,11 +7,11 @@ from fastapi import APIRouter, Form, Request, Response
 from interbank import ApiKey, Unauthenticated
 from interbank.v1 import api_key_pb2, checkout_pb2, passkey_pb2
 from interbank.v1 import payment_pb2 as pb
-from orchestrator.portal.i18n import _
-from orchestrator.portal.pages import load_page, page
-from orchestrator.portal.problems import FormError
-from orchestrator.portal.sessions import CurrentSession, Session, start_session
-from orchestrator.portal.state import Console, CurrentConsole
+from nodes.web.customers.i18n import _
+from nodes.web.customers.pages import load_page, page
+from nodes.web.customers.problems import FormError
+from nodes.web.customers.sessions import CurrentSession, Session, start_session
+from nodes.web.customers.state import Console, CurrentConsole
 
 _Field = Annotated[str, Form(min_length=1)]
 

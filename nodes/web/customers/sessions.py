@@ -47,12 +47,12 @@ from nodes.http_server.problems import Problem, invalid_request
 from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
 from nodes.rpc.fair_queue import Busy, FairQueue
 from nodes.rpc.interceptors.access_control import load_access_rules
-from orchestrator.portal import cookies
-from orchestrator.portal.demo_users import working_demo_users
-from orchestrator.portal.i18n import ENGLISH, current_locale
-from orchestrator.portal.pages import page, redirect
-from orchestrator.portal.state import Console, CurrentConsole
-from orchestrator.portal.targets import allowed_target
+from nodes.web.customers import cookies
+from nodes.web.customers.demo_users import working_demo_users
+from nodes.web.customers.i18n import ENGLISH, current_locale
+from nodes.web.customers.pages import page, redirect
+from nodes.web.customers.state import Console, CurrentConsole
+from nodes.web.customers.targets import allowed_target
 
 _CONFIRM_INTERVAL_S = 2.0
 _CONFIRM_TIMEOUT_S = 1.0

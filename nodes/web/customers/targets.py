@@ -8,7 +8,7 @@ would change are allowed.
 
 import re
 
-from orchestrator.portal.cookies import APPROVAL_PATH
+from nodes.web.customers.cookies import APPROVAL_PATH
 
 PAGES = (
     "/",

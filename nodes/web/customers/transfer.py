@@ -29,12 +29,12 @@ from interbank.models import (
 from interbank.names import transaction_id_from_key
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
-from orchestrator.portal.amounts import read_amount
-from orchestrator.portal.i18n import _
-from orchestrator.portal.pages import load_page, page, redirect
-from orchestrator.portal.problems import FormError, localize
-from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
-from orchestrator.portal.state import Console, CurrentConsole
+from nodes.web.customers.amounts import read_amount
+from nodes.web.customers.i18n import _
+from nodes.web.customers.pages import load_page, page, redirect
+from nodes.web.customers.problems import FormError, localize
+from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.customers.state import Console, CurrentConsole
 
 _DUPLICATE_WINDOW_S = 600
 """For this long after a payment, the confirmation warns before the same amount goes to the same payee."""

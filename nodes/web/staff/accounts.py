@@ -26,9 +26,9 @@ from interbank.names import fold_bank, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1.payment_pb2 import AccountStatus, TransactionKind
 from nodes.http_server.problems import to_problem
-from orchestrator.portal.pages import page, receipt
-from orchestrator.portal.sessions import CurrentSession, requires_role_for
-from orchestrator.portal.state import CurrentConsole
+from nodes.web.customers.pages import page, receipt
+from nodes.web.customers.sessions import CurrentSession, requires_role_for
+from nodes.web.customers.state import CurrentConsole
 
 _PAGE_SIZE = 50
 

@@ -7,7 +7,7 @@ from nodes.common.tasks import first_to_end
 from nodes.http_server.gateway import Gateway, Proposed
 from nodes.http_server.server import WebServer
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.console import (
+from nodes.web.staff import (
     accounts,
     audit_log,
     chaos,
@@ -18,15 +18,15 @@ from orchestrator.console import (
     settlement,
     users,
 )
-from orchestrator.console.demo_load import DemoLoad
-from orchestrator.console.monitor import Monitor
-from orchestrator.console.state import StaffConsole
-from orchestrator.portal.app import CUSTOMER_SCREENS, Screens, create_app
-from orchestrator.portal.demo_users import read_demo_users
-from orchestrator.proxy.addresses import GATEWAY
+from nodes.web.staff.demo_load import DemoLoad
+from nodes.web.staff.monitor import Monitor
+from nodes.web.staff.state import StaffConsole
+from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
+from nodes.web.customers.demo_users import read_demo_users
+from orchestrator.config.links import GATEWAY
 
 _STAFF_SCREENS = Screens(
-    "orchestrator.console",
+    "nodes.web.staff",
     [
         screen.router
         for screen in (overview, chaos, accounts, users, settlement, payments, in_doubt, proposals, audit_log)

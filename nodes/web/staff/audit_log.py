@@ -17,9 +17,9 @@ from pydantic import BaseModel, BeforeValidator
 from interbank import InvalidArgument, OutcomeUnknown, Unavailable
 from interbank.deadlines import deadlines
 from interbank.v1 import operator_pb2 as pb
-from orchestrator.console.state import CurrentStaffConsole
-from orchestrator.portal.pages import page
-from orchestrator.portal.sessions import CurrentSession
+from nodes.web.staff.state import CurrentStaffConsole
+from nodes.web.customers.pages import page
+from nodes.web.customers.sessions import CurrentSession
 
 _PAGE_SIZE = 50
 

@@ -15,15 +15,15 @@ from fastapi import APIRouter, Form, Request, Response
 
 from interbank.v1.operator_pb2 import AuthorizeChaosRequest
 from nodes.http_server.problems import Problem, invalid_request
-from orchestrator.console.monitor import PAYMENT_ROLES
-from orchestrator.console.overview import show_cluster, stream_cluster
-from orchestrator.console.state import CurrentStaffConsole, StaffConsole
+from nodes.web.staff.monitor import PAYMENT_ROLES
+from nodes.web.staff.overview import show_cluster, stream_cluster
+from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 from orchestrator.output.errors import CommandError
-from orchestrator.portal.pages import toast
-from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.proxy.faults import ANY, FaultKind
-from orchestrator.supervisor.control import (
+from nodes.web.customers.pages import toast
+from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
+from orchestrator.config.links import GATEWAY
+from nodes.control.faults import ANY, FaultKind
+from nodes.control.client import (
     RESPONSE_TIMEOUT_S,
     Message,
     SupervisorNotRunning,
@@ -31,7 +31,7 @@ from orchestrator.supervisor.control import (
     send_command,
     stream_command,
 )
-from orchestrator.supervisor.node_status import NodeStatus
+from nodes.control.node_status import NodeStatus
 
 _LEASE_S = 60
 _AIM_S = 1.3

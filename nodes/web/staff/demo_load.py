@@ -20,7 +20,7 @@ from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.portal.demo_users import working_demo_users
+from nodes.web.customers.demo_users import working_demo_users
 
 _PAYMENTS_PER_S = 30
 _RETRY_INTERVAL_S = 0.25

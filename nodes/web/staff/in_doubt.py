@@ -24,9 +24,9 @@ from nodes.core.ledger import counterparty_bank
 from nodes.core.models import Kind
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
 from nodes.http_server.problems import to_problem
-from orchestrator.portal.pages import page, receipt
-from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
-from orchestrator.portal.state import Console, CurrentConsole
+from nodes.web.customers.pages import page, receipt
+from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.customers.state import Console, CurrentConsole
 
 router = APIRouter(prefix="/in-doubt")
 

@@ -22,17 +22,17 @@ from nodes.common.tasks import first_to_end
 from nodes.telemetry.metrics import BUCKETS_MS
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import LEDGER, POSTGRES
-from orchestrator.ops.status import leaders
-from orchestrator.output.codes import EventCode
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.control import (
+from orchestrator.admin.status import leaders
+from nodes.control.codes import EventCode
+from orchestrator.config.links import GATEWAY
+from nodes.control.client import (
     Message,
     Nodes,
     parse_response,
     read_nodes,
 )
 from orchestrator.supervisor.health_check import HealthProbe, create_probe
-from orchestrator.supervisor.node_status import Counters, Health, NodeStatus
+from nodes.control.node_status import Counters, Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec
 
 PAYMENT_ROLES = (GATEWAY, "bank", POSTGRES, LEDGER)

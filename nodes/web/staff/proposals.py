@@ -17,9 +17,9 @@ from interbank.v1 import operator_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.http_server.gateway import Proposed
 from nodes.http_server.problems import to_problem
-from orchestrator.portal.pages import load_page, page, receipt
-from orchestrator.portal.sessions import CurrentSession, Session
-from orchestrator.portal.state import Console, CurrentConsole
+from nodes.web.customers.pages import load_page, page, receipt
+from nodes.web.customers.sessions import CurrentSession, Session
+from nodes.web.customers.state import Console, CurrentConsole
 
 _Id = Annotated[str, Path(pattern="^[0-9a-f]{1,32}$")]
 _Transaction = Annotated[str, Query(pattern="^(txn_[A-Za-z0-9_-]+)?$", max_length=200)]

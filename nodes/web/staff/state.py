@@ -1,4 +1,4 @@
-"""The state that the screens for operators and auditors need in addition to `orchestrator.portal.state`."""
+"""The state that the screens for operators and auditors need in addition to `nodes.web.customers.state`."""
 
 from dataclasses import dataclass
 from typing import Annotated
@@ -6,9 +6,9 @@ from typing import Annotated
 from fastapi import Depends
 
 from nodes.http_server.gateway import Gateway
-from orchestrator.console.demo_load import DemoLoad
-from orchestrator.console.monitor import Monitor
-from orchestrator.portal.state import Console, current_console
+from nodes.web.staff.demo_load import DemoLoad
+from nodes.web.staff.monitor import Monitor
+from nodes.web.customers.state import Console, current_console
 
 
 @dataclass(frozen=True, slots=True)

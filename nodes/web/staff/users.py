@@ -23,10 +23,10 @@ from interbank.v1 import api_key_pb2
 from nodes.core.merchants import parse_merchant
 from nodes.core.registry import Merchant
 from nodes.http_server.problems import to_problem
-from orchestrator.portal.demo_users import has_supplied_password
-from orchestrator.portal.pages import load_page, page, receipt
-from orchestrator.portal.sessions import CurrentSession, Session, requires_role_for
-from orchestrator.portal.state import Console, CurrentConsole
+from nodes.web.customers.demo_users import has_supplied_password
+from nodes.web.customers.pages import load_page, page, receipt
+from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.customers.state import Console, CurrentConsole
 
 _PAGE_SIZE = 50
 

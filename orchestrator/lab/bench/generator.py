@@ -34,9 +34,9 @@ from interbank.tls import TlsFiles, dial, load_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.core.models import Reason
-from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.lab.harness.workload import COMMITTED
 from orchestrator.output.errors import CommandError
-from orchestrator.waiting import CHECK_INTERVAL_S, Deadline, poll
+from nodes.common.waiting import CHECK_INTERVAL_S, Deadline, poll
 
 SLOTS_PER_S = 10
 _FAILED = "failed: "

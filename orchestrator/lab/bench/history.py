@@ -16,7 +16,7 @@ A new history begins with *needles*, for testing searches. Each needle is the on
 history that matches a particular search filter. The needles' payer is the last customer, who takes part in no
 other transaction.
 
-This module reads no clock and performs no I/O. `orchestrator.chaos.preload` stores the transactions.
+This module reads no clock and performs no I/O. `orchestrator.lab.bench.preload` stores the transactions.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""Writes a synthetic history (see `orchestrator.chaos.history`) into a stopped cluster, or extends its history.
+"""Writes a synthetic history (see `orchestrator.lab.bench.history`) into a stopped cluster, or extends its history.
 
 `cluster bench` and ``make bench-growth`` use this program to measure the cost of a long history. The transactions
 are processed by the banks' rules, as in a recovery, and are written through the nodes' stores and logs. The files
@@ -43,7 +43,7 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
-from orchestrator.chaos.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
+from orchestrator.lab.bench.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError

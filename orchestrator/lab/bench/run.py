@@ -27,9 +27,9 @@ from typing import Any
 import psutil
 
 from nodes.common.platform import IS_LINUX, fsync, written_bytes
-from orchestrator.chaos.harness import checker
-from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
-from orchestrator.chaos.harness.generator import (
+from orchestrator.lab.harness import checker
+from orchestrator.lab.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
+from orchestrator.lab.bench.generator import (
     SLOTS_PER_S,
     CallStyle,
     GeneratorConfig,
@@ -37,16 +37,16 @@ from orchestrator.chaos.harness.generator import (
     Samples,
     Window,
 )
-from orchestrator.chaos.harness.report import percentile, render_page
-from orchestrator.chaos.harness.shoppers import SHOP, CheckoutStyle, Shoppers
-from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.lab.harness.report import percentile, render_page
+from orchestrator.lab.bench.shoppers import SHOP, CheckoutStyle, Shoppers
+from orchestrator.lab.harness.workload import COMMITTED
 from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.ops.admin_client import connect_member
-from orchestrator.ops.audit import audit_files, audit_running, bank_databases
+from orchestrator.admin.client import connect_member
+from orchestrator.admin.audit import audit_files, audit_running, bank_databases
 from orchestrator.output.errors import CommandError
 from orchestrator.output.formats import format_time
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.config.links import GATEWAY
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
 
@@ -202,7 +202,7 @@ def _preload(cluster: TempCluster, load: BenchLoad) -> None:
         cluster.config.users.write_text(json.dumps({"users": users}))
         return
     command = module_command(
-        "orchestrator.chaos.preload",
+        "orchestrator.lab.bench.preload",
         config=cluster.folder.config,
         payees=load.payees,
         payments=load.history,

@@ -22,10 +22,10 @@ import httpx
 
 from nodes.common.platform import IS_LINUX, raise_descriptor_limit
 from nodes.common.tasks import cancel_all
-from orchestrator.chaos.harness.authenticator import Authenticator
-from orchestrator.chaos.harness.cluster import ClusterHandle
-from orchestrator.chaos.harness.generator import Samples
-from orchestrator.chaos.harness.workload import COMMITTED
+from orchestrator.lab.harness.authenticator import Authenticator
+from orchestrator.lab.harness.cluster import ClusterHandle
+from orchestrator.lab.bench.generator import Samples
+from orchestrator.lab.harness.workload import COMMITTED
 from orchestrator.output.errors import CommandError
 
 SHOP = "shop"

@@ -20,12 +20,12 @@ from typing import NamedTuple
 from uuid import uuid4
 
 from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
-from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.cluster_yaml import ClusterConfig, require_test_profile
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.supervisor.control import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, fetch_supervisor
-from orchestrator.waiting import Deadline, poll
+from orchestrator.config.links import GATEWAY
+from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, fetch_supervisor
+from nodes.common.waiting import Deadline, poll
 
 SHELL = "shell"
 _RAISE_EXIT_TIMEOUT_S = 3.0

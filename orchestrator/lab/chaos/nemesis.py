@@ -32,11 +32,11 @@ from typing import Self
 import psutil
 
 from nodes.common.platform import IS_LINUX, limit_file_size
-from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import POSTGRES, WEB
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import CLIENT, GATEWAY
-from orchestrator.supervisor.control import (
+from orchestrator.config.links import CLIENT, GATEWAY
+from nodes.control.client import (
     RESPONSE_TIMEOUT_S,
     SupervisorNotRunning,
     SupervisorTimeout,
@@ -44,7 +44,7 @@ from orchestrator.supervisor.control import (
     fetch_supervisor,
     stream_command,
 )
-from orchestrator.waiting import poll
+from nodes.common.waiting import poll
 
 NODE_KINDS = ("kill", "restart", "pause", "disk-full")
 LINK_KINDS = ("cut", "partition", "delay", "drop", "reset")

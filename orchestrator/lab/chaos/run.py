@@ -23,12 +23,12 @@ from pathlib import Path
 from random import Random
 
 from interbank import PaymentOrder
-from orchestrator.chaos.harness import checker, checkout, kinds
-from orchestrator.chaos.harness.checker import Verdict
-from orchestrator.chaos.harness.cluster import ClusterHandle, ClusterSpec
-from orchestrator.chaos.harness.outbox_client import OutboxClients
-from orchestrator.chaos.harness.report import percentile, render_junit, render_page
-from orchestrator.chaos.harness.workload import (
+from orchestrator.lab.harness import checker, checkout, kinds
+from orchestrator.lab.harness.checker import Verdict
+from orchestrator.lab.harness.cluster import ClusterHandle, ClusterSpec
+from orchestrator.lab.harness.outbox_client import OutboxClients
+from orchestrator.lab.harness.report import percentile, render_junit, render_page
+from orchestrator.lab.harness.workload import (
     COMMITTED,
     DECLINED,
     OUTCOMES,
@@ -43,16 +43,16 @@ from orchestrator.chaos.harness.workload import (
     Workload,
     new_request,
 )
-from orchestrator.chaos.nemesis import FaultEvent, Nemesis, Schedule
+from orchestrator.lab.chaos.nemesis import FaultEvent, Nemesis, Schedule
 from orchestrator.config.cluster_yaml import require_test_profile
 from orchestrator.config.paths import POSTGRES
-from orchestrator.ops.audit import audit_running, bank_databases
-from orchestrator.ops.logs import LogFilter, parse_since, read_last
+from orchestrator.admin.audit import audit_running, bank_databases
+from orchestrator.admin.logs import LogFilter, parse_since, read_last
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import GATEWAY
+from orchestrator.config.links import GATEWAY
 from orchestrator.supervisor import postgres
-from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout
-from orchestrator.waiting import poll
+from nodes.control.client import SupervisorNotRunning, SupervisorTimeout
+from nodes.common.waiting import poll
 
 BANKS = ("HDFC", "ICICI", "SBI")
 TRANSFER_USERS = tuple(f"transfer-{number}" for number in range(4))

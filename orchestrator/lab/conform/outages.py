@@ -7,8 +7,8 @@ from functools import partial
 
 from interbank.connector import CLEARING, SUSPENSE
 from interbank.deadlines import deadlines
-from orchestrator.conform.concurrent import race, repeating
-from orchestrator.conform.probe import APPLIED, Case, Failure, Probe, case, describe
+from orchestrator.lab.conform.concurrent import race, repeating
+from orchestrator.lab.conform.probe import APPLIED, Case, Failure, Probe, case, describe
 
 _FUNDS_MINOR = 10**9
 _OUTAGES = 3

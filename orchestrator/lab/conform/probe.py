@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, Account, Posting, Refusal, Transfer
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.outbox import PAGE
-from orchestrator import waiting
-from orchestrator.conform.settings import HINTS
-from orchestrator.conform.target import LOG_NAME, Target
+from nodes.common import waiting
+from orchestrator.lab.conform.settings import HINTS
+from orchestrator.lab.conform.target import LOG_NAME, Target
 
 APPLIED = None
 """The value of ``refusal`` for a transfer that was applied."""

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
 from interbank.sanitize import escape_unprintable
-from orchestrator.conform.probe import CannotRun
-from orchestrator.conform.run import Result
+from orchestrator.lab.conform.probe import CannotRun
+from orchestrator.lab.conform.run import Result
 
 _LINE_MAX = 700
 

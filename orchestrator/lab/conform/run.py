@@ -10,10 +10,10 @@ from interbank import ClientError
 from interbank.connector import CLEARING, OWN_ACCOUNTS, Connector
 from interbank.http_connector import HttpConnectorError
 from nodes.core.outbox import PAGE
-from orchestrator.conform import concurrent, outages, sequential
-from orchestrator.conform.probe import CannotRun, Case, Failure, NotApplicable, Probe, TimedOut, case
-from orchestrator.conform.target import Target
-from orchestrator.conform.whole_cluster import cluster
+from orchestrator.lab.conform import concurrent, outages, sequential
+from orchestrator.lab.conform.probe import CannotRun, Case, Failure, NotApplicable, Probe, TimedOut, case
+from orchestrator.lab.conform.target import Target
+from orchestrator.lab.conform.whole_cluster import cluster
 from orchestrator.output.errors import CommandError
 
 _TIMEOUTS_MAX = 3

@@ -22,11 +22,11 @@ from interbank.connector import Connector
 from interbank.http_connector import BODY_MAX, HttpConnector
 from orchestrator.config.ledger import LedgerConfig
 from orchestrator.config.ports import reserve_port
-from orchestrator.conform.settings import Accounts, Settings
+from orchestrator.lab.conform.settings import Accounts, Settings
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.connector import create_test_certificates
 from orchestrator.supervisor.process import module_command
-from orchestrator.waiting import CHECK_INTERVAL_S, TIMEOUT_S, communicate, poll
+from nodes.common.waiting import CHECK_INTERVAL_S, TIMEOUT_S, communicate, poll
 
 LOG_NAME = "conform.log"
 
@@ -143,7 +143,7 @@ def _run(line: str, folder: Path, log: IO[bytes], **variables: object) -> bool:
 
 
 class _Worker:
-    """A process of `orchestrator.conform.worker`, at the same port after every start."""
+    """A process of `orchestrator.lab.conform.worker`, at the same port after every start."""
 
     def __init__(self, ledger: LedgerConfig, folder: Path, certificates: Path, log: IO[bytes]) -> None:
         self.port, self._folder, self._log = reserve_port(), folder, log
@@ -157,7 +157,7 @@ class _Worker:
         self._running = ExitStack()
 
     def start(self) -> None:
-        command, pipe = module_command("orchestrator.conform.worker"), subprocess.PIPE
+        command, pipe = module_command("orchestrator.lab.conform.worker"), subprocess.PIPE
         process = self._running.enter_context(
             subprocess.Popen(command, cwd=self._folder, stdin=pipe, stdout=pipe, stderr=self._log, text=True)  # noqa: S603
         )

@@ -1,6 +1,6 @@
 """Acts as the institution behind ``ledger: example``: creates its tables, and links and funds its accounts.
 
-``python -m orchestrator.example.institution`` reads a JSON object such as
+``python -m orchestrator.lab.examples.institution`` reads a JSON object such as
 ``{"dsn": "...", "balances_minor": {"alice": 500}}`` from its standard input. An account that is already linked is
 left unchanged.
 """
@@ -10,7 +10,7 @@ import sys
 
 import psycopg
 
-from orchestrator.example.plain_ledger import SCHEMA
+from orchestrator.lab.examples.plain_ledger import SCHEMA
 
 _LINK = """
 INSERT INTO accounts (user_name, balance) SELECT * FROM unnest(%s::text[], %s::bigint[]) ON CONFLICT DO NOTHING

@@ -13,8 +13,8 @@ from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.ports import bind_error
-from orchestrator.ops.api_client import request_api
-from orchestrator.ops.users import is_running, list_users
+from orchestrator.admin.api_client import request_api
+from orchestrator.admin.users import is_running, list_users
 from orchestrator.output.errors import CommandError
 
 MERCHANT = "shop"

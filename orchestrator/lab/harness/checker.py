@@ -26,10 +26,10 @@ from nodes.core.records import BankRecords, GatewayRecords
 from nodes.core.settlement import Positions, check_positions, sum_paid_in
 from nodes.telemetry.archives import read_log
 from nodes.wire.codec import positions_from_proto
-from orchestrator.chaos.harness import kinds
-from orchestrator.chaos.harness.checkout_model import CheckoutModel
-from orchestrator.chaos.harness.cluster import ClusterHandle
-from orchestrator.chaos.harness.workload import (
+from orchestrator.lab.harness import kinds
+from orchestrator.lab.harness.checkout_model import CheckoutModel
+from orchestrator.lab.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.workload import (
     COMMITTED,
     DECLINED,
     OUTCOMES,
@@ -41,12 +41,12 @@ from orchestrator.chaos.harness.workload import (
     Transaction,
     Worker,
 )
-from orchestrator.ops.admin_client import connect_gateway
-from orchestrator.ops.audit import make_receipt, read_stopped
-from orchestrator.output.codes import EventCode, ReasonCode
+from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.audit import make_receipt, read_stopped
+from nodes.control.codes import EventCode, ReasonCode
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import GATEWAY
-from orchestrator.waiting import poll, while_shrinking
+from orchestrator.config.links import GATEWAY
+from nodes.common.waiting import poll, while_shrinking
 
 _MAX_FINDINGS = 20
 _EXIT_EVENTS = EventCode.BACKOFF, EventCode.FATAL, EventCode.PROXY_EXITED

@@ -1,6 +1,6 @@
 """The worker that uses payment requests and mandates, as a merchant and its customers do.
 
-Each step runs the two races below. `orchestrator.chaos.harness.checkout_model` checks the responses afterwards.
+Each step runs the two races below. `orchestrator.lab.harness.checkout_model` checks the responses afterwards.
 
     ============  ================================================================================
     purchase      Several approvals of one request race each other, its cancellation or its expiry.
@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 
 from interbank import Client, MandateTerms, PaymentRequestView, PaymentView, Unavailable, new_payment_id
 from interbank.v1 import payment_pb2
-from orchestrator.chaos.harness.cluster import ClusterHandle
-from orchestrator.chaos.harness.workload import CURRENCY, CheckoutCall, History, Worker
-from orchestrator.ops.admin_client import connect_gateway
+from orchestrator.lab.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.workload import CURRENCY, CheckoutCall, History, Worker
+from orchestrator.admin.client import connect_gateway
 from orchestrator.output.mandates import PERIODS
 
 MERCHANT, CUSTOMERS, PENNILESS = "merchant", ("customer-0", "customer-1"), "penniless"

@@ -8,8 +8,8 @@ from uuid import UUID
 
 from nodes.core.mandates import period_of
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
-from orchestrator.chaos.harness.checkout import CANCELLED, EXPIRED, MERCHANT, OPEN, PAID, PENNILESS, REVOKED
-from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, CheckoutCall
+from orchestrator.lab.harness.checkout import CANCELLED, EXPIRED, MERCHANT, OPEN, PAID, PENNILESS, REVOKED
+from orchestrator.lab.harness.workload import COMMITTED, DECLINED, CheckoutCall
 
 _STATUS_AFTER = {Kind.CANCELLATION: CANCELLED, Kind.REQUEST_EXPIRY: EXPIRED}
 _FAULTS = {"bank_unavailable", "aborted_by_bank"}

@@ -32,11 +32,11 @@ from orchestrator.config.ledger import EXAMPLE
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.config.users import read_users
-from orchestrator.ops.admin_client import connect_member
-from orchestrator.ops.status import describe_nodes
+from orchestrator.admin.client import connect_member
+from orchestrator.admin.status import describe_nodes
 from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
-from orchestrator.proxy.addresses import CLIENT, GATEWAY
-from orchestrator.supervisor.control import (
+from orchestrator.config.links import CLIENT, GATEWAY
+from nodes.control.client import (
     Nodes,
     SupervisorNotRunning,
     SupervisorTimeout,
@@ -49,11 +49,11 @@ from orchestrator.supervisor.control import (
     send_command,
 )
 from orchestrator.supervisor.down import stop_cluster
-from orchestrator.supervisor.node_status import NodeStatus
+from nodes.control.node_status import NodeStatus
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import Lifeline, module_command
 from orchestrator.supervisor.up import is_settled, join_or_start, prepare
-from orchestrator.waiting import TIMEOUT_S, Deadline, communicate, poll
+from nodes.common.waiting import TIMEOUT_S, Deadline, communicate, poll
 
 FULL_SCAN_TIMEOUT_S = 3600.0
 """For `ClusterHandle.run`, if the command reads the whole history of a long run, as an audit does."""

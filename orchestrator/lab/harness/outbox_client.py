@@ -19,11 +19,11 @@ from pathlib import Path
 import click
 
 from interbank import ClientError, DeliveryError, Outbox, OutboxItem, OutboxSender, OutboxState
-from orchestrator.chaos.harness.cluster import ClusterHandle
-from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, new_request
+from orchestrator.lab.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, new_request
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor.process import child_environment, module_command, open_output
-from orchestrator.waiting import poll, while_shrinking
+from nodes.common.waiting import poll, while_shrinking
 
 _SAVES_PER_S = 8.0
 _MAX_BACKLOG = 100
@@ -85,7 +85,7 @@ class OutboxClients:
 
     def _spawn(self, user: str) -> None:
         folder = self._cluster.folder
-        command = module_command("orchestrator.chaos.harness.outbox_client", folder=folder.root, user=user)
+        command = module_command("orchestrator.lab.harness.outbox_client", folder=folder.root, user=user)
         with open_output(folder.logs / f"{user}.stderr") as stderr:
             process = subprocess.Popen(command, 0, stdin=subprocess.PIPE, stderr=stderr, env=child_environment())
         assert process.stdin is not None

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from xml.etree import ElementTree
 
 from interbank.sanitize import escape_unprintable
-from orchestrator.chaos.harness.checker import Verdict
+from orchestrator.lab.harness.checker import Verdict
 from orchestrator.output.html import STATIC_FOLDER, template_environment
 
 
@@ -20,7 +20,7 @@ def percentile(ordered: Sequence[float], percent: float) -> float:
 
 def render_page(template: str, **context: object) -> str:
     """Render a report."""
-    environment = template_environment("orchestrator.chaos.harness")
+    environment = template_environment("orchestrator.lab.harness")
     environment.globals["percentile"] = percentile
     environment.globals["embed"] = lambda name: (STATIC_FOLDER / name).read_text(encoding="utf-8")
     return environment.get_template(template).render(context)

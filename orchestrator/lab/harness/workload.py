@@ -27,7 +27,7 @@ from typing import TypeVar
 from interbank import Client, ClientError, NotFound, PaymentOrder, Rejected, Unauthenticated, new_payment_id
 from interbank.v1.settlement_pb2 import Window
 from orchestrator.output.errors import CommandError
-from orchestrator.waiting import Deadline, poll, while_shrinking
+from nodes.common.waiting import Deadline, poll, while_shrinking
 
 CURRENCY = "INR"
 COMMITTED, DECLINED = "committed", "declined"
@@ -91,7 +91,7 @@ class ReadOp:
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """A transaction ordered by `orchestrator.chaos.harness.kinds`, and its outcome.
+    """A transaction ordered by `orchestrator.lab.harness.kinds`, and its outcome.
 
     An amount of 0 requests the entire remaining amount.
     """
@@ -116,7 +116,7 @@ class Transaction:
 
 @dataclass(frozen=True, slots=True)
 class CheckoutCall:
-    """A call of `orchestrator.chaos.harness.checkout` about a request or its mandate, and the response."""
+    """A call of `orchestrator.lab.harness.checkout` about a request or its mandate, and the response."""
 
     action: str
     """One of create, read, cancel, approve, charge and revoke."""

@@ -21,7 +21,7 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import dial
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from orchestrator.chaos.harness.generator import Samples
+from orchestrator.lab.bench.generator import Samples
 from tests.benchmarks.growth.figures import Figure, Settings
 from tests.benchmarks.growth.memory import NodeMemory, describe_largest
 from tests.benchmarks.growth.shop import (

@@ -18,7 +18,7 @@ import httpx
 
 from interbank import Client
 from interbank.names import transaction_id_from_key
-from orchestrator.chaos.history import (
+from orchestrator.lab.bench.history import (
     DAY_US,
     DURATION_US,
     NEEDLE_AMOUNT_MINOR,

@@ -14,7 +14,7 @@ from interbank.tls import load_tls
 from interbank.v1 import account_pb2, payment_pb2
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import Kind, Reason
-from orchestrator.ops.admin_client import AdminClient
+from orchestrator.admin.client import AdminClient
 from tests.support.failpoints import held_at
 from tests.support.running_nodes import BANKS, RunningNodes
 from tests.support.timing import wait_until

@@ -15,7 +15,7 @@ from interbank import AsyncClient, OutcomeUnknown, PaymentOrder, PaymentResult, 
 from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import payment_pb2 as pb
-from orchestrator.waiting import Deadline
+from nodes.common.waiting import Deadline
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
 from tests.support.timing import wait_until
 

@@ -2,7 +2,7 @@
 
 Each is rejected with the code in its row, reveals no internals, and changes no ledger. Attacks that take more than
 one call follow the table. Revocation is tested in tests/integration/nodes, and the interceptors one by one in
-tests/unit/rpc.
+tests/unit/nodes/rpc.
 """
 
 import hmac

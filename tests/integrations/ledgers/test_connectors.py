@@ -1,4 +1,4 @@
-"""Each reference connector (connectors/README.md) passes the whole conformance kit."""
+"""Each reference connector (integrations/ledgers/README.md) passes the whole conformance kit."""
 
 import os
 import shutil
@@ -13,8 +13,8 @@ from xml.etree import ElementTree
 import pytest
 
 from orchestrator.config.ports import reserve_port
-from orchestrator.conform.settings import create_folder
-from orchestrator.example.plain_ledger import SCHEMA
+from orchestrator.lab.conform.settings import create_folder
+from orchestrator.lab.examples.plain_ledger import SCHEMA
 from orchestrator.supervisor.postmaster import find_programs
 from tests.support.postgres import PASSWORD, Postgres
 from tests.support.timing import wait_until
@@ -22,7 +22,7 @@ from tests.support.tools import require_programs, skip_for_lack_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 class Institution:
@@ -42,7 +42,7 @@ class Institution:
             "PGPASSWORD": PASSWORD,
         }
         create_folder(folder)
-        shutil.copy(ROOT / "connectors/postgres-fault", folder)
+        shutil.copy(ROOT / "integrations/ledgers/postgres-fault", folder)
 
     def execute(self, script):
         self.sql(f"SET search_path = public; {script}")
@@ -77,13 +77,13 @@ class Institution:
             thread.join()
 
     def assert_conforms(self, name, port=8443):
-        self.execute((ROOT / "connectors" / name / "test_accounts.sql").read_text())
+        self.execute((ROOT / "integrations/ledgers" / name / "test_accounts.sql").read_text())
         assert_conforms(self.folder, self.environment, name, port)
 
 
 def assert_conforms(folder, environment, name, port):
     """Run the kit with the connector's own settings. No connector here has a timeout that a pause must outlast."""
-    settings = (ROOT / "connectors" / name / "conform.yaml").read_text().replace(":8443", f":{port}")
+    settings = (ROOT / "integrations/ledgers" / name / "conform.yaml").read_text().replace(":8443", f":{port}")
     (folder / "conform.yaml").write_text(f"{settings}pause_s: 1\n")
     command = [sys.executable, "-P", "-m", "orchestrator", "conform", "--junit", "results.xml"]
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
@@ -106,7 +106,7 @@ def test_the_connector_of_the_plain_table_conforms(institution):
 def test_the_connector_of_hordak_conforms(institution):
     if not (ROOT / ".venv-peers" / ".stamp").exists():
         skip_for_lack_of("django-hordak: run `make .venv-peers/.stamp`")
-    program, port = [ROOT / ".venv-peers/bin/python", ROOT / "connectors/hordak/hordak_ledger.py"], reserve_port()
+    program, port = [ROOT / ".venv-peers/bin/python", ROOT / "integrations/ledgers/hordak/hordak_ledger.py"], reserve_port()
     subprocess.run([*program, "setup"], env=institution.environment, check=True)
     serve = [*program, "serve", "127.0.0.1", str(port), "ca.crt", "server.crt", "server.key"]
     with institution.serving(serve, port):
@@ -114,7 +114,7 @@ def test_the_connector_of_hordak_conforms(institution):
 
 
 class NodeBank:
-    """A copy of connectors/node in a folder with test certificates, as its README makes one."""
+    """A copy of integrations/ledgers/node in a folder with test certificates, as its README makes one."""
 
     def __init__(self, folder):
         self.folder, self.port = folder, reserve_port()
@@ -125,7 +125,7 @@ class NodeBank:
             "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}",
         }
         create_folder(folder)
-        shutil.copytree(ROOT / "connectors/node", folder, dirs_exist_ok=True)
+        shutil.copytree(ROOT / "integrations/ledgers/node", folder, dirs_exist_ok=True)
 
     def run(self, *lines, code=0):
         for line in lines:

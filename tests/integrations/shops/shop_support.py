@@ -29,7 +29,7 @@ from playwright.sync_api import Page
 from interbank import TransactionResult
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles
-from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
 from tests.support.browser import button
 from tests.support.credentials import Authority

@@ -19,7 +19,7 @@ import interbank_http
 from interbank.sanitize import validate_memo
 from interbank_http import Client, verify_webhook
 from orchestrator.config.ports import reserve_port
-from tests.integrations.shop_support import ShopCluster
+from tests.integrations.shops.shop_support import ShopCluster
 from tests.support.running_cluster import ROOT
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs

@@ -21,9 +21,9 @@ from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import open_event_log
 from orchestrator.config.ports import reserve_port
-from orchestrator.proxy.addresses import Link
-from orchestrator.proxy.faults import Fault, FaultKind
-from orchestrator.proxy.relay import Relay
+from orchestrator.config.links import Link
+from nodes.control.faults import Fault, FaultKind
+from orchestrator.lab.fault_proxy import Relay
 from tests.support.credentials import Authority
 from tests.support.timing import until
 

@@ -21,12 +21,12 @@ from nodes.gateway.codecs import checkout as checkout_codec
 from nodes.gateway.codecs.payments import payment_to_proto
 from nodes.gateway.queries import events, views
 from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
-from orchestrator.chaos.harness import checker
-from orchestrator.chaos.harness import kinds as harness
+from orchestrator.lab.harness import checker
+from orchestrator.lab.harness import kinds as harness
 from orchestrator.cli import accounts as account_commands
-from orchestrator.console import accounts as account_pages
-from orchestrator.ops import explain
-from orchestrator.portal.pages import load_templates
+from nodes.web.staff import accounts as account_pages
+from orchestrator.admin import explain
+from nodes.web.customers.pages import load_templates
 from orchestrator.shell import rendering
 from tests.simulation.simulator import rules
 from tests.support.openapi import current_document
@@ -34,7 +34,7 @@ from tests.support.stored_records import decision
 
 SEEN_BY_CUSTOMERS = TRAITS.keys() - kinds.HIDDEN - (kinds.FROM_BANK & kinds.TO_BANK)
 ACCOUNT_CHANGES = kinds.FUNDING | kinds.STATUS_CHANGES
-TEMPLATES = load_templates("orchestrator.console", "orchestrator.portal")
+TEMPLATES = load_templates("nodes.web.staff", "nodes.web.customers")
 
 
 def for_kinds(selected):
@@ -192,12 +192,12 @@ def test_the_shell_has_a_word_for_a_committed_kind(kind):
 def test_the_explanation_of_a_kind_mentions_an_amount_only_if_it_has_one(kind):
     trace = operator_pb2.PaymentTrace(payment=payment_to_proto(example(kind), BY_OPERATOR), kind=kind)
     has_amount = "₹" in explain.describe_transaction(trace)[0]
-    assert has_amount == (TRAITS[kind].amount != "zero"), "add a heading in orchestrator/ops/explain.py"
+    assert has_amount == (TRAITS[kind].amount != "zero"), "add a heading in orchestrator/admin/explain.py"
 
 
 @for_kinds(TRAITS)
 def test_the_pages_have_a_badge_for_a_committed_kind(kind):
-    """If this fails, add a word to the macro ``state`` in orchestrator/portal/templates/parts.html.j2."""
+    """If this fails, add a word to the macro ``state`` in nodes/web/customers/templates/parts.html.j2."""
     assert "badge" in macros("parts.html.j2").state(view_of(kind, BY_OPERATOR))
 
 
@@ -228,10 +228,10 @@ def test_the_simulator_knows_who_orders_a_kind_and_whether_it_moves_money(kind):
 
 @for_kinds(kinds.ORDERED_BY_GATEWAY)
 def test_the_chaos_harness_expects_no_client_to_request_a_kind_of_the_gateway(kind):
-    assert kind in checker._GATEWAYS_KINDS, "add it in orchestrator/chaos/harness/checker.py"
+    assert kind in checker._GATEWAYS_KINDS, "add it in orchestrator/lab/harness/checker.py"
 
 
 @for_kinds(Kind)
 def test_the_chaos_harness_knows_whether_a_window_counts_a_kind(kind):
     is_counted = harness._IS_IN_WINDOW.get(kind)
-    assert is_counted == (kind in kinds.CUSTOMER_TRANSFERS), "update orchestrator/chaos/harness/kinds.py"
+    assert is_counted == (kind in kinds.CUSTOMER_TRANSFERS), "update orchestrator/lab/harness/kinds.py"

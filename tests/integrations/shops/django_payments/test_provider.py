@@ -24,7 +24,7 @@ from playwright.sync_api import expect
 from standardwebhooks import Webhook
 
 from orchestrator.config.ports import reserve_port
-from tests.integrations.shop_support import (
+from tests.integrations.shops.shop_support import (
     ShopCluster,
     Totals,
     log_in_to_approve,
@@ -38,7 +38,7 @@ from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
-PACKAGE = ROOT / "integrations/django-payments"
+PACKAGE = ROOT / "integrations/shops/django-payments"
 WEBHOOK = "/payments/process/interbank/"
 REFUNDS = "POST", "/v1/refunds"
 READS = "GET", "/v1/payment_requests/"

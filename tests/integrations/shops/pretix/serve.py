@@ -13,7 +13,7 @@ from django.core.servers.basehttp import run
 from django.core.wsgi import get_wsgi_application
 from django.db import connections
 
-trial = runpy.run_path(str(Path(__file__).parents[3] / "integrations/pretix/trial.py"))
+trial = runpy.run_path(str(Path(__file__).parents[4] / "integrations/shops/pretix/trial.py"))
 settings.EMAIL_BACKEND = "django.core.mail.backends.dummy.EmailBackend"
 settings.DATABASES["default"]["CONN_MAX_AGE"] = 0  # Otherwise each request's thread keeps a connection open.
 pretix = trial["CompiledStaticFiles"](get_wsgi_application())

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 
 from orchestrator.config.ports import reserve_port
-from tests.integrations.shop_support import require_environment, wait_until_listening
+from tests.integrations.shops.shop_support import require_environment, wait_until_listening
 from tests.support.browser import button
 from tests.support.postgres import PASSWORD
 from tests.support.running_cluster import DEADLINE_S

@@ -16,7 +16,7 @@ import pytest
 from playwright.sync_api import expect
 from standardwebhooks import Webhook
 
-from tests.integrations.pretix.shop import (
+from tests.integrations.shops.pretix.shop import (
     PAYMENT_SETTINGS,
     SCOPES,
     WEBHOOK,
@@ -27,7 +27,7 @@ from tests.integrations.pretix.shop import (
     save_settings,
     visiting,
 )
-from tests.integrations.shop_support import ShopCluster, log_in_to_approve
+from tests.integrations.shops.shop_support import ShopCluster, log_in_to_approve
 from tests.support.browser import button
 from tests.support.timing import wait_until
 

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 from playwright.sync_api import expect
 
-from tests.integrations.pretix.shop import (
+from tests.integrations.shops.pretix.shop import (
     check_out,
     clean_environment,
     log_in_as_staff,
@@ -14,7 +14,7 @@ from tests.integrations.pretix.shop import (
     save_settings,
     visiting,
 )
-from tests.integrations.shop_support import (
+from tests.integrations.shops.shop_support import (
     ShopCluster,
     Totals,
     log_in_to_approve,
@@ -39,7 +39,7 @@ def cluster(tmp_path_factory):
     ):
         port = cluster.ports["8000"]
         cluster.add_origin(f"http://localhost:{port}")
-        command = [python, ROOT / "integrations/pretix/trial.py", folder / "data", port]
+        command = [python, ROOT / "integrations/shops/pretix/trial.py", folder / "data", port]
         with subprocess.Popen(command, env=clean_environment(), stdout=log, stderr=log) as trial:
             try:
                 wait_until_listening(int(port), trial, folder / "log")

@@ -174,7 +174,7 @@ connection.close()
 def test_a_database_is_intact_after_a_kill_inside_a_commit(tmp_path, point, kept):
     database = tmp_path / "database.db"
     command = [sys.executable, "-c", COMMITTER, str(tmp_path / "HDFC.trigger"), str(database), point]
-    assert subprocess.run(command, check=False, cwd=Path(__file__).parents[3]).returncode == -signal.SIGKILL
+    assert subprocess.run(command, check=False, cwd=Path(__file__).parents[4]).returncode == -signal.SIGKILL
     connection = apsw.Connection(str(database))
     assert connection.pragma("integrity_check") == "ok"
     assert connection.execute("SELECT count(*) FROM kept").get in kept
@@ -186,7 +186,7 @@ def test_a_database_behind_a_symlink_opens_with_failpoints_enabled(tmp_path):
     (tmp_path / "state").symlink_to("disk")
     database = tmp_path / "state" / "database.db"
     command = [sys.executable, "-c", COMMITTER, str(tmp_path / "HDFC.trigger"), str(database), "none"]
-    subprocess.run(command, check=True, cwd=Path(__file__).parents[3])
+    subprocess.run(command, check=True, cwd=Path(__file__).parents[4])
     assert (tmp_path / "disk" / "database.db").stat().st_size
 
 

@@ -8,13 +8,13 @@ import sys
 
 import pytest
 
-from orchestrator.config.lock import LockHeld, file_lock, is_held, owner_pid
+from nodes.common.lock import LockHeld, file_lock, is_held, owner_pid
 from tests.support.processes import count_open_fds
 
 OWNER = """
 import sys
 from pathlib import Path
-from orchestrator.config.lock import file_lock
+from nodes.common.lock import file_lock
 with file_lock(Path(sys.argv[1])):
     print("locked", flush=True)
     sys.stdin.read()

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.common import platform
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 LINUX_ONLY = re.compile(
     r"prctl|[Pp]idfd|/proc\b|/sys/|/dev/shm|O_PATH|O_TMPFILE|PEERCRED|prlimit|\.rlimit\(|BOOTTIME|setpriority"
     r"|fdatasync|os\.fsync|SOCK_CLOEXEC|SOCK_NONBLOCK|epoll|inotify|eventfd|memfd|pipe2|os\.waitid|os\.sched_"

@@ -8,10 +8,10 @@ import pytest
 
 from interbank import Unauthenticated, Unavailable
 from nodes.common.platform import IS_LINUX, run_queue_delays_s, uptime_s
-from orchestrator import waiting
-from orchestrator.chaos.harness import cluster
+from nodes.common import waiting
+from orchestrator.lab.harness import cluster
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.waiting import Deadline, communicate, poll, while_shrinking
+from nodes.common.waiting import Deadline, communicate, poll, while_shrinking
 from tests.support.described import node
 
 

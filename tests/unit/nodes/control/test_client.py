@@ -12,9 +12,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from orchestrator import waiting
-from orchestrator.supervisor import control
-from orchestrator.supervisor.control import SupervisorNotRunning, SupervisorTimeout, send_command
+from nodes.common import waiting
+from nodes.control import client as control
+from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, send_command
 from orchestrator.supervisor.control_server import serve_control_socket
 from tests.support.described import node
 

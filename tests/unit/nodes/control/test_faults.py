@@ -2,7 +2,7 @@
 
 import pytest
 
-from orchestrator.proxy.faults import HEALTHY, Impairment, combine
+from nodes.control.faults import HEALTHY, Impairment, combine
 from tests.support.proxy_faults import fault
 
 

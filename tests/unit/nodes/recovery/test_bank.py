@@ -408,7 +408,7 @@ def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(c
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr("orchestrator.recovery.roll_forward.record_ledger", die)
+        patched.setattr("nodes.recovery.roll_forward.record_ledger", die)
         with pytest.raises(KeyboardInterrupt):
             recover(cluster)
     assert "`cluster recover HDFC`" in handshake(cluster)

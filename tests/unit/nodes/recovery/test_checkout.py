@@ -7,7 +7,7 @@ from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import DecisionMessage, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.replay import RecoveryError
-from orchestrator.recovery.replay import Heads
+from nodes.recovery.replay import Heads
 from tests.support.checkout import (
     approval,
     assert_checkout_behaves_like,

@@ -11,7 +11,7 @@ from nodes.core.ledger import Account
 from nodes.core.models import DecisionMessage, Prepare, Transaction
 from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.head_proofs import HeadProofs
-from orchestrator.recovery.replay import Heads
+from nodes.recovery.replay import Heads
 from tests.support.commit_logs import Logged
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import OPENING_MINOR, complete

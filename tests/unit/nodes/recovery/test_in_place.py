@@ -14,7 +14,7 @@ from orchestrator.cli.recovery_job import job
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity, revoke_all
-from orchestrator.recovery import in_place
+from nodes.recovery import in_place
 from orchestrator.supervisor.planner import node_command
 from tests.support.in_process_cluster import complete
 from tests.support.recovery import log_location, logging_commits, open_store

@@ -10,7 +10,7 @@ import pytest
 from nodes.common.progress import Progress
 from nodes.core.followups import refund_of
 from nodes.storage.gateway_tables import TableReader
-from orchestrator.recovery.manifest import open_backup
+from nodes.recovery.manifest import open_backup
 from tests.support.backups import save_files
 from tests.support.checkout import approval, reason_of, request
 from tests.support.every_kind import new_id
@@ -47,7 +47,7 @@ def _small_buffers():
         for name, module in list(sys.modules.items()):
             for constant, value in (
                 SMALL_BUFFERS.items()
-                if name.startswith(("nodes.bank", "nodes.bank_history", "nodes.storage", "orchestrator.recovery"))
+                if name.startswith(("nodes.bank", "nodes.bank_history", "nodes.storage", "orchestrator.backup"))
                 else ()
             ):
                 if hasattr(module, constant):
@@ -111,7 +111,7 @@ def count_peak_objects(recover, history, copy):
         peak = max(peak, sys.getallocatedblocks())
 
     with (
-        patch("orchestrator.recovery.roll_forward._Attempt._audit"),
+        patch("nodes.recovery.roll_forward._Attempt._audit"),
         patch.object(Progress, "advance", sample),
     ):
         gc.collect(), clear_interpreter_caches()

@@ -57,7 +57,7 @@ def remote(site, monkeypatch):
             raise Unavailable("SBI is down")
         shutil.copy(site.paths[bank], target.path)
 
-    monkeypatch.setattr("orchestrator.recovery.roll_forward.download_ledger", download)
+    monkeypatch.setattr("nodes.recovery.roll_forward.download_ledger", download)
 
 
 def test_a_lost_machine_needs_no_choice_keeps_every_password_and_reports_its_last_record(site):
@@ -174,7 +174,7 @@ def test_an_unreachable_bank_needs_no_decision_while_the_log_is_in_place(site):
 @pytest.mark.usefixtures("remote")
 def test_a_gateway_that_still_serves_a_bank_is_not_replaced_on_a_plain_yes(site):
     site.lose("state")
-    with patch("orchestrator.recovery.roll_forward.download_ledger", side_effect=FailedPrecondition("connected")):
+    with patch("nodes.recovery.roll_forward.download_ledger", side_effect=FailedPrecondition("connected")):
         site.assert_refused("--accept-loss")
 
 

@@ -21,7 +21,7 @@ from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.hmac_keys import write_hmac_key
-from orchestrator.recovery.access import end_sessions
+from nodes.recovery.access import end_sessions
 from orchestrator.supervisor.preflight import explain_missing_databases
 from tests.support.backups import folder as folder
 from tests.support.backups import restore_backup, save, saved_keys
@@ -205,13 +205,13 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(
             )
 
     asyncio.run(edit_file())
-    monkeypatch.setattr("orchestrator.recovery.recover.read_users", lambda _: FILE)
+    monkeypatch.setattr("orchestrator.backup.recover_cluster.read_users", lambda _: FILE)
     keys = saved_keys(folder)
     shutil.rmtree(folder.certs)
     shutil.rmtree(folder.state)
     if is_interrupted:  # just after the certificates were copied, so that the folder no longer looks new
         with (
-            patch("orchestrator.recovery.recover._recover", side_effect=KeyboardInterrupt),
+            patch("orchestrator.backup.recover_cluster._recover", side_effect=KeyboardInterrupt),
             pytest.raises(KeyboardInterrupt),
         ):
             restore_backup(folder, backup, keys=keys)

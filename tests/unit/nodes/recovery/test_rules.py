@@ -21,7 +21,7 @@ from nodes.core.models import (
 from nodes.core.participant import Participant
 from nodes.core.records import BankRecords, Chain
 from nodes.core.replay import RecoveryError, replay
-from orchestrator.recovery.rules import rebuild_decisions, trace_journals
+from nodes.recovery.rules import rebuild_decisions, trace_journals
 
 ID = bytes(15) + b"a"
 KEY = ID, "alice"

@@ -8,7 +8,7 @@ import pytest
 
 from interbank import Unavailable
 from interbank.names import PeerKind
-from orchestrator.ops.api_client import request_api
+from orchestrator.admin.api_client import request_api
 from tests.support.credentials import Authority
 
 

@@ -10,8 +10,8 @@ from interbank import Outbox, PaymentOrder, Unavailable, new_payment_id
 from nodes.audit.checks import AuditReport, MoneyTotals
 from nodes.audit.reconcile import Finding
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.lock import is_held
-from orchestrator.ops import audit
+from nodes.common.lock import is_held
+from orchestrator.admin import audit
 from orchestrator.pki.certificates import ensure_certificates
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.processes import DROP_CAPABILITIES

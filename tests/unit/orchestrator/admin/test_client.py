@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from interbank.v1 import bank_pb2, operator_pb2, settlement_pb2
-from orchestrator.ops import admin_client
-from orchestrator.ops.admin_client import AdminClient
+from orchestrator.admin import client as admin_client
+from orchestrator.admin.client import AdminClient
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 from interbank.v1 import customer_pb2 as pb
 from nodes.core.enrolment import BATCH_MAX
-from orchestrator.ops.customers import CustomerClient
+from orchestrator.admin.customers import CustomerClient
 
 
 def test_no_customer_is_lost_or_repeated_between_batches_or_pages():

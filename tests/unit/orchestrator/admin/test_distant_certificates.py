@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.ops import certificates
-from orchestrator.ops.certificate_client import CallFailed, Unreachable
+from orchestrator.admin import certificates
+from orchestrator.admin.certificate_client import CallFailed, Unreachable
 from tests.support.running_cluster import RunningCluster
 from tests.support.safeguards import decline_safeguards
 

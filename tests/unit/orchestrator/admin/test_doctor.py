@@ -20,11 +20,11 @@ from nodes.security.passwords import hash_password
 from nodes.storage.sqlite.database import configure
 from orchestrator.cli.monitoring import doctor
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.lock import file_lock
+from nodes.common.lock import file_lock
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.ops import doctor as checks
-from orchestrator.ops.doctor import run_checks
+from orchestrator.admin import doctor as checks
+from orchestrator.admin.doctor import run_checks
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.key_file import save_keys
 from tests.support.described import node
@@ -34,7 +34,7 @@ HASH = hash_password("a long one")
 
 @pytest.fixture(autouse=True)
 def separate_disks(monkeypatch):
-    monkeypatch.setattr("orchestrator.ops.disks._find_device", hash)
+    monkeypatch.setattr("orchestrator.admin.disks._find_device", hash)
 
 
 @pytest.fixture
@@ -276,7 +276,7 @@ def test_a_provider_that_cannot_be_used_or_has_a_weakened_check_is_reported(fold
 
 @pytest.mark.slow
 def test_a_commit_log_on_the_disk_of_the_databases_is_reported(folder, monkeypatch):
-    monkeypatch.setattr("orchestrator.ops.disks._find_device", lambda _: 1)
+    monkeypatch.setattr("orchestrator.admin.disks._find_device", lambda _: 1)
     assert [(result.check, result.status) for result in problems(folder)] == [("commit log", "warn")]
 
 

@@ -12,7 +12,7 @@ from interbank.v1 import bank_pb2
 from interbank.v1.operator_pb2 import PaymentTrace
 from nodes.core.kinds import Kind
 from nodes.core.models import Outcome, Reason
-from orchestrator.ops.explain import (
+from orchestrator.admin.explain import (
     Evidence,
     Step,
     TimelineEvent,

@@ -11,8 +11,8 @@ from interbank import OutcomeUnknown, PermissionDenied, Unavailable
 from interbank.names import Identity, PeerKind, format_transaction_id
 from interbank.v1 import bank_pb2
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.ops.admin_client import NO_RESPONSE, AdminClient
-from orchestrator.ops.in_doubt import list_in_doubt, retry_in_doubt
+from orchestrator.admin.client import NO_RESPONSE, AdminClient
+from orchestrator.admin.in_doubt import list_in_doubt, retry_in_doubt
 
 ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")
 BANKS = ["HDFC", "ICICI", "SBI"]
@@ -38,7 +38,7 @@ def cluster_that(tmp_path, monkeypatch):
     banks = ", ".join(f"{name}: {{address: localhost:{port}}}" for port, name in enumerate(BANKS, 1))
     (tmp_path / "cluster.yaml").write_text(f"banks: {{{banks}}}")
     tls = SimpleNamespace(identity=Identity("test", PeerKind.OPERATOR))
-    monkeypatch.setattr("orchestrator.ops.admin_client.load_operator_tls", lambda _: tls)
+    monkeypatch.setattr("orchestrator.admin.client.load_operator_tls", lambda _: tls)
     monkeypatch.setattr(AdminClient, "_open", lambda _: None)
     monkeypatch.setattr(AdminClient, "close", lambda _: None)
 

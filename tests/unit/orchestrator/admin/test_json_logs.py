@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from orchestrator.ops.json_logs import stream_json_logs
+from orchestrator.admin.json_logs import stream_json_logs
 
 
 @pytest.mark.slow
@@ -14,7 +14,7 @@ def test_each_new_line_is_written_once_in_order_even_if_its_node_restarts(tmp_pa
             print(json.dumps({"ts": f"2026-01-01T00:00:0{second}Z", "event": second, **fields}), file=file)
 
     for name in ("_POLL_INTERVAL_S", "_DRAIN_TIMEOUT_S"):  # All lines are then read in the last round.
-        monkeypatch.setattr(f"orchestrator.ops.json_logs.{name}", 60)
+        monkeypatch.setattr(f"orchestrator.admin.json_logs.{name}", 60)
     log("HDFC", 0)
     with (tmp_path / "out").open("wb") as out, stream_json_logs(tmp_path, out.fileno()) as on_event:
         on_event({"node": "HDFC"})

@@ -15,11 +15,11 @@ from nodes.telemetry.monitoring import METRICS, status_samples
 from orchestrator import deploy
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.deploy.dashboard import dashboard
-from orchestrator.ops import metrics
-from orchestrator.ops.status import status_rows
-from orchestrator.supervisor.control import SupervisorTimeout
+from orchestrator.admin import metrics
+from orchestrator.admin.status import status_rows
+from nodes.control.client import SupervisorTimeout
 from orchestrator.supervisor.health_check import _status_from_proto
-from orchestrator.supervisor.node_status import Health
+from nodes.control.node_status import Health
 from tests.support.described import node, stopped
 from tests.support.tools import require_programs
 

@@ -4,7 +4,7 @@ import json
 from uuid import UUID
 
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops.payments import read_latest
+from orchestrator.admin.payments import read_latest
 from tests.support.archives import archive_now
 
 

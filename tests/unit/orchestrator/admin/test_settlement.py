@@ -12,7 +12,7 @@ from interbank import Unavailable
 from interbank.v1 import bank_pb2, operator_pb2, settlement_pb2
 from nodes.core.settlement import Clearing
 from orchestrator.cli.settlement import settlement
-from orchestrator.ops.settlement import Settlement
+from orchestrator.admin.settlement import Settlement
 
 BALANCED, IMBALANCED = -5, -4
 
@@ -37,7 +37,7 @@ def test_an_imbalance_that_the_next_snapshot_does_not_show_is_ignored(
         return SimpleNamespace(banks=banks, absent_banks={}, head=bank_pb2.ChainHead(last_sequence=7))
 
     monkeypatch.setattr(
-        "orchestrator.ops.settlement.connect_gateway",
+        "orchestrator.admin.settlement.connect_gateway",
         lambda *_: nullcontext(SimpleNamespace(take_snapshot=take_snapshot)),
     )
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}, SBI: {address: localhost:2}}")
@@ -72,7 +72,7 @@ def test_the_positions_name_an_absent_bank_and_still_compare_the_others(tmp_path
     banks = [{"bank": bank, "totals": [{"currency": "INR", "due_to_minor": to}]} for bank, to in due.items()]
     snapshot = operator_pb2.CreateSnapshotResponse(banks=banks, absent_banks={"ICICI": "it is not connected"})
     gateway = SimpleNamespace(take_snapshot=lambda allow_absent: allow_absent and snapshot)
-    monkeypatch.setattr("orchestrator.ops.settlement.connect_gateway", lambda _: nullcontext(gateway))
+    monkeypatch.setattr("orchestrator.admin.settlement.connect_gateway", lambda _: nullcontext(gateway))
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
     done = CliRunner().invoke(settlement, ["--file", str(tmp_path / "cluster.yaml"), "-o", "json"])
     assert (done.exit_code, "ICICI" in done.stderr) == (exit_code, True)

@@ -12,7 +12,7 @@ import pytest
 
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.warning_codes import NodeWarning, WarningCode
-from orchestrator.ops.status import (
+from orchestrator.admin.status import (
     exit_code,
     exit_code_of_start,
     find_warnings,
@@ -25,7 +25,7 @@ from orchestrator.ops.status import (
     summarize,
 )
 from orchestrator.supervisor.health_check import _status_from_proto
-from orchestrator.supervisor.node_status import Health
+from nodes.control.node_status import Health
 from orchestrator.supervisor.plan import NodeSpec
 from tests.support.described import node, stopped
 
@@ -40,7 +40,7 @@ class FrozenDatetime(datetime):
 
 @pytest.fixture
 def frozen_time(monkeypatch):
-    monkeypatch.setattr("orchestrator.ops.status.datetime", FrozenDatetime)
+    monkeypatch.setattr("orchestrator.admin.status.datetime", FrozenDatetime)
 
 
 def warned(code, subject=""):
@@ -482,7 +482,7 @@ def test_every_user_near_a_daily_limit_is_shown_in_the_clusters_currency():
 def test_watching_on_a_terminal_shows_the_latest_status(run, tmp_path, monkeypatch):
     (tmp_path / "cluster.yaml").touch()
     reports = Mock(side_effect=[[node("HDFC")], [node("SBI")], KeyboardInterrupt()])
-    monkeypatch.setattr("orchestrator.ops.status.describe_nodes", reports)
+    monkeypatch.setattr("orchestrator.admin.status.describe_nodes", reports)
     monkeypatch.setattr("orchestrator.cli.monitoring._WATCH_INTERVAL_S", 0)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     code, stdout, _ = run("status", "-w", "-o", "wide")

@@ -15,8 +15,8 @@ from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
-from orchestrator.recovery.backup import audit_copy
-from orchestrator.recovery.recover import RecoveryOptions, recover_cluster, rehearse
+from orchestrator.backup.take import audit_copy
+from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster, rehearse
 from tests.support.backups import (
     back_up,
     declare_users,

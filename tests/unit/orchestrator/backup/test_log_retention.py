@@ -14,7 +14,7 @@ from msgspec.structs import asdict
 from interbank.v1.operator_pb2 import RecordBackupRequest
 from nodes.core.records import LogPosition
 from nodes.gateway.logs.commit_log import CommitLog
-from nodes.gateway.logs.commit_log_process import DirectCaller, ProcessCaller
+from nodes.storage.commit_log_process import DirectCaller, ProcessCaller
 from nodes.gateway.services.operator import OperatorService
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.commit_log import NO_SERIAL, read_starts
@@ -25,8 +25,8 @@ from nodes.storage.registry_tables import RegistryWrites
 from nodes.telemetry import archives
 from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.recover import recover as recover_command
-from orchestrator.ops.audit_commit_log import check_commit_log
-from orchestrator.recovery import retention
+from orchestrator.admin.audit_commit_log import check_commit_log
+from orchestrator.backup import retention
 from tests.support.backups import at_gateway, back_up, flip_a_byte
 from tests.support.backups import folder as folder
 from tests.support.commit_logs import Logged
@@ -205,7 +205,7 @@ def test_the_log_of_another_directory_stays(folder, cluster, tmp_path):
 
 def test_a_log_that_hangs_does_not_fail_the_backup(folder, cluster, monkeypatch):
     monkeypatch.setattr(retention, "ProcessCaller", ProcessCaller)
-    monkeypatch.setattr("nodes.gateway.logs.commit_log_process.HUNG_AFTER_S", 0.2)
+    monkeypatch.setattr("nodes.storage.commit_log_process.HUNG_AFTER_S", 0.2)
     os.mkfifo(f"{cluster.segment}.{10**18}")
     assert keep(folder, 1).has_warned
 

@@ -17,7 +17,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.recovery.moving import find_former_files, retire_file
+from orchestrator.backup.moving import find_former_files, retire_file
 from tests.support.backups import at_gateway, declare_users
 from tests.support.cluster_files import set_database
 from tests.support.every_kind import write_history
@@ -170,7 +170,7 @@ def test_a_copy_that_fails_the_audit_is_not_installed(folder, database, migrate,
 
 @pytest.mark.parametrize("step", ["roll_forward._Attempt._swap", "recover.retire_file", "moving.mark_database"])
 def test_a_move_that_was_killed_is_repeated(folder, migrate, run, step):
-    with patch(f"orchestrator.recovery.{step}", side_effect=KeyboardInterrupt):
+    with patch(f"orchestrator.backup.{step}", side_effect=KeyboardInterrupt):
         assert migrate("gateway").code
     assert (migrate("gateway").code, folder.database("gateway").exists()) == (0, False)
     report = json.loads(run("audit", "--files", "-ojson").stdout)

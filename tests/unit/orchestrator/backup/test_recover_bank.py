@@ -7,7 +7,7 @@ import pytest
 
 from interbank import Unavailable
 from orchestrator.output.errors import CommandError
-from orchestrator.recovery import online
+from orchestrator.backup import recover_bank as online
 
 
 @pytest.mark.parametrize(("state", "waits"), [("BACKOFF", True), ("FATAL", False), (None, False)])

@@ -21,13 +21,13 @@ from nodes.storage.sqlite import SqliteDatabase, reader
 from orchestrator.cli.main import cluster
 from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.lock import cluster_lock, file_lock
+from nodes.common.lock import cluster_lock, file_lock
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import load_trusted
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity
-from orchestrator.recovery.keys import find_keys
-from orchestrator.recovery.recover import rehearse
+from orchestrator.backup.keys import find_keys
+from orchestrator.backup.recover_cluster import rehearse
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 from tests.support.recovery import log_location, logging_commits, open_store

@@ -10,10 +10,10 @@ import pytest
 from click.testing import CliRunner
 
 from orchestrator.cli.backup import backup as backup_command
-from orchestrator.ops.doctor import run_checks
+from orchestrator.admin.doctor import run_checks
 from orchestrator.output.errors import CommandError
-from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
-from orchestrator.recovery.retention import delete_old_backups
+from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster
+from orchestrator.backup.retention import delete_old_backups
 from tests.support.backups import back_up, pay, restore_backup
 from tests.support.backups import folder as folder
 from tests.support.disks import Disk
@@ -30,7 +30,7 @@ def _declare_accounts(folder):
 
 def take(folder, year, *, clock_days=0):
     """Take a backup with a default name, while the clock is ahead by ``clock_days``."""
-    with patch("orchestrator.recovery.manifest.clock") as clock:
+    with patch("nodes.recovery.manifest.clock") as clock:
         clock.wall_us.return_value = int((time.time() + clock_days * 86_400) * 1e6)
         back_up(folder, name := f"{year}-01-01T00-00-00Z")
     return folder.backups / name

@@ -23,9 +23,9 @@ from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import MANIFEST, ClusterFolder
-from orchestrator.ops.audit import audit_stopped
+from orchestrator.admin.audit import audit_stopped
 from orchestrator.output.errors import CommandError
-from orchestrator.recovery import backup as backup_module
+from orchestrator.backup import take as backup_module
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.backups import (
     CONFIG,

@@ -18,12 +18,12 @@ from nodes.core.models import Contradiction, Reason
 from nodes.storage.gateway_changes import GatewayChanges
 from orchestrator.cli.recover import restore
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.lock import file_lock
+from nodes.common.lock import file_lock
 from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.output.errors import CommandError
-from orchestrator.recovery import backup as backup_module
-from orchestrator.recovery.backup import take_backup
-from orchestrator.recovery.manifest import write_manifest
+from orchestrator.backup import take as backup_module
+from orchestrator.backup.take import take_backup
+from nodes.recovery.manifest import write_manifest
 from tests.support.backups import CONFIG, at_gateway, declare_users, pay, restore_backup, save, saved_keys
 from tests.support.backups import folder as folder
 from tests.support.backups import run_banks as run_banks

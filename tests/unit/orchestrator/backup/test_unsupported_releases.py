@@ -10,8 +10,8 @@ from nodes.storage.errors import SchemaVersionError
 from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.recovery.backup import audit_copy, take_backup
-from orchestrator.recovery.recover import RecoveryOptions, recover_cluster
+from orchestrator.backup.take import audit_copy, take_backup
+from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster
 from orchestrator.supervisor.up import prepare
 from tests.compatibility import RECORDINGS
 from tests.compatibility.recording import restore

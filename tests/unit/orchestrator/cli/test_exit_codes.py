@@ -6,7 +6,7 @@ import pytest
 
 from interbank import FailedPrecondition, OutcomeUnknown, Unavailable
 from orchestrator.config.paths import init_folder
-from orchestrator.ops.doctor import CheckResult
+from orchestrator.admin.doctor import CheckResult
 
 
 def checks(*statuses):
@@ -40,5 +40,5 @@ def test_the_exit_code_reports_the_worst_result(run, tmp_path, monkeypatch, comm
     init_folder(tmp_path)
     assert run(*command.split(), "--unknown").code == (64 if command == "status" else 2)
     for code, result in results.items():
-        monkeypatch.setattr(f"orchestrator.ops.{operation}", Mock(side_effect=[result]))
+        monkeypatch.setattr(f"orchestrator.admin.{operation}", Mock(side_effect=[result]))
         assert run(*command.split(), "-o", "json").code == code

@@ -17,7 +17,7 @@ from interbank import Unavailable
 from nodes.common.errors import ConfigError
 from orchestrator.cli import main as cli
 from orchestrator.cli.main import COMMANDS, main
-from orchestrator.supervisor.control import SupervisorNotRunning
+from nodes.control.client import SupervisorNotRunning
 
 ROOT = Path(__file__).parents[4]
 SLOW_IMPORTS = {"asyncio", "concurrent.futures", "email", "http", "importlib.metadata", "json", "logging"}

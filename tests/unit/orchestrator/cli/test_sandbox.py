@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.chaos import sandbox
+from orchestrator.lab import sandbox
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.users import read_users
 

@@ -17,8 +17,9 @@ from nodes.core import activation
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from orchestrator.cli.users import user
-from orchestrator.config.lock import LockHeld, file_lock
-from orchestrator.ops import admin_client, user_import, users
+from nodes.common.lock import LockHeld, file_lock
+from orchestrator.admin import client as admin_client
+from orchestrator.ops import user_import, users
 from tests.support.gateway.administered import Administered
 from tests.support.registry import cached_hash
 

@@ -13,7 +13,7 @@ from nodes.security import passwords
 from nodes.security.passwords import verify_password
 from orchestrator.cli.users import hash_password, user
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.ops.users import is_running, write_user
+from orchestrator.admin.users import is_running, write_user
 from orchestrator.pki.certificates import ensure_certificates
 
 PASSWORD = "correct horse battery"
@@ -155,6 +155,6 @@ def test_a_stopped_cluster_counts_as_running_while_a_gateway_on_another_host_res
     users.with_name("cluster.yaml").write_text(f"gateway: {gateway}\nbanks: {{HDFC: {{address: a:2}}}}")
     list(ensure_certificates(config := load_config(users.with_name("cluster.yaml"))))
     monkeypatch.setattr(
-        "orchestrator.ops.users.connect_gateway", MagicMock(side_effect=[MagicMock(), Unavailable("down")])
+        "orchestrator.admin.users.connect_gateway", MagicMock(side_effect=[MagicMock(), Unavailable("down")])
     )
     assert [is_running(config), is_running(config)] == [True, False]

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from nodes.security.passwords import hash_password
-from orchestrator.chaos.demo import DemoConfig, choose_accounts, draw_diagram
+from orchestrator.lab.demo import DemoConfig, choose_accounts, draw_diagram
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.output.errors import CommandError
 

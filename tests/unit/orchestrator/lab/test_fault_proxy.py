@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from orchestrator.config.ports import reserve_port
-from orchestrator.proxy.addresses import Link
-from orchestrator.proxy.relay import Relay
+from orchestrator.config.links import Link
+from orchestrator.lab.fault_proxy import Relay
 from tests.support.proxy_faults import fault
 from tests.support.timing import until
 

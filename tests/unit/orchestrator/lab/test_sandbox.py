@@ -7,7 +7,7 @@ import tempfile
 
 import pytest
 
-from orchestrator.chaos import sandbox
+from orchestrator.lab import sandbox
 from orchestrator.config.cluster_yaml import load_config
 from tests.support.timing import wait_until
 

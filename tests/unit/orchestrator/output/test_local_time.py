@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 import tzdata
 
-from orchestrator.ops.logs import parse_since
+from orchestrator.admin.logs import parse_since
 from orchestrator.output import local_time
 from orchestrator.output.errors import CommandError
 from orchestrator.output.local_time import to_local

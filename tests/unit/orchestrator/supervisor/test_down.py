@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from orchestrator.config.files import atomic_write
-from orchestrator.config.lock import cluster_lock, file_lock, is_held
+from nodes.common.lock import cluster_lock, file_lock, is_held
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor import down
 from orchestrator.supervisor.down import stop_cluster, wipe_cluster

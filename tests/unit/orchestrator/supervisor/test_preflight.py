@@ -8,9 +8,9 @@ from click.testing import CliRunner
 from nodes.storage.errors import DatabaseError
 from orchestrator.cli.lifecycle import down
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.lock import cluster_lock
+from nodes.common.lock import cluster_lock
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.ops.doctor import run_checks
+from orchestrator.admin.doctor import run_checks
 from orchestrator.output.errors import CommandError
 from orchestrator.supervisor.preflight import (
     nodes_with_lost_database,

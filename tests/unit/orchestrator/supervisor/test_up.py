@@ -11,12 +11,13 @@ import pytest
 
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.lock import file_lock, is_held
+from nodes.common.lock import file_lock, is_held
 from orchestrator.output.errors import CommandError
 from orchestrator.pki.authority import stage_next, trust_next
-from orchestrator.proxy.addresses import split_address
-from orchestrator.supervisor import control, up
-from orchestrator.supervisor.control import PROGRAM_CHANGED, SupervisorNotRunning, is_responding, wait_for_nodes
+from orchestrator.config.links import split_address
+from nodes.control import client as control
+from orchestrator.supervisor import up
+from nodes.control.client import PROGRAM_CHANGED, SupervisorNotRunning, is_responding, wait_for_nodes
 from orchestrator.supervisor.up import bring_up, is_settled, join_or_start, prepare, refresh, restart_nodes
 from tests.support.described import node
 from tests.support.fake_cluster import TIMEOUT_S

@@ -22,7 +22,7 @@ from nodes.gateway.banks.stream import Batch
 from nodes.rpc.clock_service import describe_time
 from tests.support.logs import SILENT
 from tests.support.timing import run_ready_tasks, until
-from tests.unit.gateway.banks.fake_bank import FakeChannel
+from tests.unit.nodes.gateway.banks.fake_bank import FakeChannel
 
 EMPTY = Batch([], [], genesis_head("gateway"))
 DECISION = replace(EMPTY, decisions=[DecisionMessage(bytes(16), "alice", 1, commit=True)])

@@ -14,7 +14,7 @@ from nodes.gateway.banks import stream as stream_module
 from nodes.gateway.banks.pacing import WINDOW_MAX
 from nodes.gateway.banks.stream import BankStream, Batch
 from tests.support.virtual_time import VirtualTimeLoop
-from tests.unit.gateway.banks.fake_bank import FakeChannel
+from tests.unit.nodes.gateway.banks.fake_bank import FakeChannel
 
 
 class Bank(FakeChannel):

@@ -16,7 +16,7 @@ from nodes.core.validation import ProtocolError
 from nodes.gateway.banks import stream as stream_module
 from nodes.gateway.banks.stream import BankStream, Barrier, Batch, InFlightWindow, coalesce
 from tests.support.timing import run_ready_tasks, until
-from tests.unit.gateway.banks.fake_bank import FakeChannel
+from tests.unit.nodes.gateway.banks.fake_bank import FakeChannel
 
 
 def head(number):

@@ -14,8 +14,9 @@ import pytest
 from nodes.common.errors import RecoveryNeeded, TransientError
 from nodes.common.hung_disk import DiskHung
 from nodes.common.tasks import cancel_all
-from nodes.gateway.logs import commit_log, commit_log_process
-from nodes.gateway.logs.commit_log_files import LogFiles
+from nodes.gateway.logs import commit_log
+from nodes.storage import commit_log_process
+from nodes.storage.commit_log_files import LogFiles
 from nodes.storage import database_at
 from nodes.storage.commit_log import HeadFile, recorded_positions
 from nodes.storage.gateway_changes import GatewayChanges, SessionChanges
@@ -96,7 +97,7 @@ async def test_a_commit_waits_for_a_slow_writer_but_not_for_one_that_hangs_or_ha
 
 
 async def test_nothing_is_written_while_an_earlier_process_holds_the_lock(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodes.gateway.logs.commit_log_files._LOCK_WAIT_S", 0)
+    monkeypatch.setattr("nodes.storage.commit_log_files._LOCK_WAIT_S", 0)
     async with leading(tmp_path):
         earlier = HeadFile(log_location(tmp_path).head_files[0], COMMIT_LOG_KEY)
     earlier.open()

@@ -3,9 +3,9 @@
 import pytest
 from babel import Locale
 
-from orchestrator.portal.amounts import amount_field, read_amount
-from orchestrator.portal.i18n import current_locale
-from orchestrator.portal.problems import FormError, explain
+from nodes.web.customers.amounts import amount_field, read_amount
+from nodes.web.customers.i18n import current_locale
+from nodes.web.customers.problems import FormError, explain
 
 
 @pytest.fixture(params=["en", "de"], autouse=True)

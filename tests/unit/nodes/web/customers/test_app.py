@@ -5,11 +5,11 @@ from importlib.resources import files
 
 import httpx
 
-from orchestrator.portal.app import CUSTOMER_SCREENS, create_app
+from nodes.web.customers.app import CUSTOMER_SCREENS, create_app
 
 
 def find_in_portal(pattern):
-    portal = files("orchestrator.portal")
+    portal = files("nodes.web.customers")
     sources = [*portal.glob("*.py"), *portal.glob("templates/*")]
     return {match for source in sources for match in re.findall(pattern, source.read_text())}
 

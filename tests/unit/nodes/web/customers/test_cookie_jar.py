@@ -4,7 +4,7 @@ import httpx
 import pytest
 from fastapi import FastAPI, Request, Response
 
-from orchestrator.portal import cookie_jar
+from nodes.web.customers import cookie_jar
 
 app = FastAPI()
 

@@ -11,7 +11,7 @@ from interbank import ResourceExhausted, Unavailable
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.read_schedule import DEPTH_MIN
 from nodes.rpc import fair_queue
-from orchestrator.portal import cookies, sessions
+from nodes.web.customers import cookies, sessions
 from tests.support.timing import run_ready_tasks
 
 

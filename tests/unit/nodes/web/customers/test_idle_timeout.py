@@ -12,10 +12,10 @@ from fastapi import APIRouter, Request
 from interbank.names import PeerKind
 from nodes.common.clock import clock as process_clock
 from orchestrator.config.cluster_yaml import OperatorConfig
-from orchestrator.portal import sessions
-from orchestrator.portal.app import CUSTOMER_SCREENS, Screens, create_app
-from orchestrator.portal.pages import live
-from orchestrator.portal.state import Console
+from nodes.web.customers import sessions
+from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
+from nodes.web.customers.pages import live
+from nodes.web.customers.state import Console
 from tests.support.credentials import Authority
 from tests.support.pages import LoginStub
 

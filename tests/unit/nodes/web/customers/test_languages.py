@@ -17,11 +17,11 @@ from interbank.v1 import access_pb2, checkout_pb2, payment_pb2
 from nodes.core.kinds import Kind
 from orchestrator.config.cluster_yaml import OperatorConfig, load_config
 from orchestrator.output.mandates import PERIODS, describe_period
-from orchestrator.portal import formats, sessions
-from orchestrator.portal.app import CUSTOMER_SCREENS, Screens, create_app
-from orchestrator.portal.i18n import ENGLISH, _, current_locale, negotiate
-from orchestrator.portal.pages import live, load_templates, page
-from orchestrator.portal.state import Console
+from nodes.web.customers import formats, sessions
+from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
+from nodes.web.customers.i18n import ENGLISH, _, current_locale, negotiate
+from nodes.web.customers.pages import live, load_templates, page
+from nodes.web.customers.state import Console
 from tests.support.credentials import Authority
 from tests.support.pages import ALICE, LoginStub
 from tests.support.translations import catalogue_problems, unmarked_text

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from interbank import Unavailable
 from interbank.v1 import checkout_pb2 as pb
 from nodes.common.tasks import cancel_all
-from orchestrator.portal.link_watcher import LinkWatcher
+from nodes.web.customers.link_watcher import LinkWatcher
 
 
 class Gateway:

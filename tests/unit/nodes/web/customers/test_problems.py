@@ -12,11 +12,11 @@ from babel import Locale
 from interbank.errors import from_rpc_error
 from interbank.v1 import payment_pb2 as pb
 from nodes.rpc import errors
-from orchestrator.portal.app import CUSTOMER_SCREENS, create_app
-from orchestrator.portal.i18n import current_locale
-from orchestrator.portal.problems import describe_decline, explain, localize
+from nodes.web.customers.app import CUSTOMER_SCREENS, create_app
+from nodes.web.customers.i18n import current_locale
+from nodes.web.customers.problems import describe_decline, explain, localize
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 WORDING = "any wording"
 
 

@@ -5,9 +5,9 @@ import re
 import pytest
 from fastapi.routing import iter_route_contexts
 
-from orchestrator.console.staff import ALL_SCREENS
-from orchestrator.portal.app import create_app
-from orchestrator.portal.targets import PAGES, allowed_target
+from nodes.web.staff.app import ALL_SCREENS
+from nodes.web.customers.app import create_app
+from nodes.web.customers.targets import PAGES, allowed_target
 
 LINK = "/pay/" + "A" * 43
 NOT_PAGES = re.compile(r"/activate|/activity|/(login|static|pay)\b.*|.*/(live|actions|attempts|sales|export|_new)")

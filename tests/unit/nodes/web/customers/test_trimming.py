@@ -7,7 +7,7 @@ import httpx
 import pytest
 from fastapi import APIRouter, Request
 
-from orchestrator.portal.app import Screens, create_app
+from nodes.web.customers.app import Screens, create_app
 
 router = APIRouter()
 
@@ -18,7 +18,7 @@ async def echo(request: Request):
 
 
 async def receive(fields):
-    transport = httpx.ASGITransport(create_app(None, None, [Screens("orchestrator.portal", [router])]))
+    transport = httpx.ASGITransport(create_app(None, None, [Screens("nodes.web.customers", [router])]))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         query, form = (await client.post("/", params=fields, data=fields)).json()
     assert query == form

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from nodes.common.tasks import cancel_all
-from orchestrator.console.monitor import Fault, History, Monitor, Sample
-from orchestrator.output.codes import ReasonCode
+from nodes.web.staff.monitor import Fault, History, Monitor, Sample
+from nodes.control.codes import ReasonCode
 from orchestrator.supervisor.control_server import serve_control_socket
 from orchestrator.supervisor.events import EventRecorder
-from orchestrator.supervisor.node_status import Health
+from nodes.control.node_status import Health
 from orchestrator.supervisor.plan import NodeSpec
 from tests.support.timing import until
 
@@ -84,7 +84,7 @@ def test_the_ledgers_are_said_to_add_up_only_after_a_recent_check(reports, verdi
 
 
 async def test_the_monitor_follows_the_supervisors_status_and_events_without_polling(tmp_path, monkeypatch):
-    monkeypatch.setattr("orchestrator.console.monitor._SUPERVISOR_TIMEOUT_S", 3600)
+    monkeypatch.setattr("nodes.web.staff.monitor._SUPERVISOR_TIMEOUT_S", 3600)
     socket, recorder, handlers = tmp_path / "control.sock", EventRecorder(tmp_path / "events"), []
 
     async def handle(request):

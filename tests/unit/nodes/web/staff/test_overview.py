@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 
 from interbank.v1.payment_pb2 import PayRequest
-from orchestrator.console.demo_load import DemoPayment
-from orchestrator.console.monitor import Fault
-from orchestrator.console.overview import _list_affected
+from nodes.web.staff.demo_load import DemoPayment
+from nodes.web.staff.monitor import Fault
+from nodes.web.staff.overview import _list_affected
 
 
 def test_missed_health_checks_do_not_displace_the_payments_that_a_kill_has_delayed():

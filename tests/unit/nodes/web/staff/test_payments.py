@@ -8,7 +8,7 @@ import pytest
 
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.models import Kind, Outcome, Reason
-from orchestrator.console import payments
+from nodes.web.staff import payments
 
 CONSOLE = SimpleNamespace(config=SimpleNamespace(banks=[], currency="INR", time_zone="UTC"))
 

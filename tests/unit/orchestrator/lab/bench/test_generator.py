@@ -5,8 +5,8 @@ from itertools import islice, permutations
 
 import pytest
 
-from orchestrator.chaos.harness import generator
-from orchestrator.chaos.harness.generator import CallStyle, GeneratorConfig, Samples
+from orchestrator.lab.bench import generator
+from orchestrator.lab.bench.generator import CallStyle, GeneratorConfig, Samples
 
 BANKS = ["AA", "BB", "CC"]
 

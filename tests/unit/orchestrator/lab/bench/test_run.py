@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.chaos import bench
-from orchestrator.chaos.bench import BenchResult, ProcessCost, make_loads, summary_rows
-from orchestrator.chaos.harness.generator import Window
-from tests.unit.orchestrator.chaos.report_page import ReportPage
+from orchestrator.lab.bench import run as bench
+from orchestrator.lab.bench.run import BenchResult, ProcessCost, make_loads, summary_rows
+from orchestrator.lab.bench.generator import Window
+from tests.unit.orchestrator.lab.report_page import ReportPage
 
 MB = 2**20
 

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.chaos import failpoints
-from orchestrator.chaos.failpoints import FAILPOINTS, Crash, get_failpoint, inject_crash, validate_crash
-from orchestrator.chaos.harness.cluster import ClusterHandle
+from orchestrator.lab.chaos import failpoints
+from orchestrator.lab.chaos.failpoints import FAILPOINTS, Crash, get_failpoint, inject_crash, validate_crash
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import CommandError
 from tests.support.described import node
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 
 
 def make_cluster(folder, profile="profile: test"):

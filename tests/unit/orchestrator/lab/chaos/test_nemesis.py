@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from orchestrator.chaos import nemesis
-from orchestrator.chaos.harness.workload import History
-from orchestrator.chaos.nemesis import KINDS, LINK_KINDS, NODE_KINDS, FaultStep, Nemesis, Schedule
+from orchestrator.lab.chaos import nemesis
+from orchestrator.lab.harness.workload import History
+from orchestrator.lab.chaos.nemesis import KINDS, LINK_KINDS, NODE_KINDS, FaultStep, Nemesis, Schedule
 from orchestrator.output.errors import CommandError
 from tests.support.described import node
 from tests.support.timing import wait_until

@@ -7,11 +7,11 @@ from uuid import uuid4
 import pytest
 
 from interbank import PaymentOrder
-from orchestrator.chaos.harness.checker import Verdict
-from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, UNKNOWN, Attempt, History
-from orchestrator.chaos.nemesis import KINDS, FaultEvent, FaultStep, Schedule
-from orchestrator.chaos.run import RecoveryTime, RunResult, compute_stats
-from tests.unit.orchestrator.chaos.report_page import ReportPage
+from orchestrator.lab.harness.checker import Verdict
+from orchestrator.lab.harness.workload import COMMITTED, DECLINED, UNKNOWN, Attempt, History
+from orchestrator.lab.chaos.nemesis import KINDS, FaultEvent, FaultStep, Schedule
+from orchestrator.lab.chaos.run import RecoveryTime, RunResult, compute_stats
+from tests.unit.orchestrator.lab.report_page import ReportPage
 
 GOOD = Verdict("holds", "nothing is held or in doubt", 12, ())
 BAD = Verdict("money", "no money was created or lost", 1, ("INR: 5 was lost <script>alert(1)</script>",))
@@ -114,7 +114,7 @@ def test_a_run_in_which_nothing_happened_still_has_a_report(tmp_path):
 
 def test_a_failed_run_exits_with_1_and_keeps_its_folder_with_the_history(run, tmp_path, monkeypatch):
     result, scratch = make_result(tmp_path, GOOD, BAD), tmp_path / "scratch"
-    monkeypatch.setattr("orchestrator.chaos.run.run_chaos", lambda *_: result)
+    monkeypatch.setattr("orchestrator.lab.chaos.run.run_chaos", lambda *_: result)
     scratch.mkdir()
     done = run("chaos", "run", "--scratch", str(scratch))
     assert (done.code, done.stdout.splitlines()[-1]) == (1, "FAILED")

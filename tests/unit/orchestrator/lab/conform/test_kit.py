@@ -14,11 +14,11 @@ from interbank.connector import CLEARING, Transfer
 from interbank.http_connector import BODY_MAX, HttpConnector
 from nodes.common.errors import ConfigError
 from orchestrator.cli.conform import conform
-from orchestrator.conform.report import summarize
-from orchestrator.conform.run import CASES, run_cases
-from orchestrator.conform.settings import HINTS, Accounts, Commands, create_folder
-from orchestrator.conform.target import Endpoint
-from orchestrator.example.plain_ledger import SCHEMA
+from orchestrator.lab.conform.report import summarize
+from orchestrator.lab.conform.run import CASES, run_cases
+from orchestrator.lab.conform.settings import HINTS, Accounts, Commands, create_folder
+from orchestrator.lab.conform.target import Endpoint
+from orchestrator.lab.examples.plain_ledger import SCHEMA
 from orchestrator.output.errors import CommandError
 from tests.support.faulty_ledgers import (
     ACCOUNTS,
@@ -75,7 +75,7 @@ def test_every_case_has_a_faulty_ledger():
 )
 def test_a_case_fails_on_the_ledger_that_was_made_for_it(name, faulty, monkeypatch):
     if faulty.raises:
-        monkeypatch.setattr("orchestrator.waiting.TIMEOUT_S", 0.3)
+        monkeypatch.setattr("nodes.common.waiting.TIMEOUT_S", 0.3)
     [result] = run(faulty().target(), name)
     assert result.outcome == "failed"
     assert ("the call failed" in result.failure.problem) == faulty.raises, result.failure.got
@@ -217,7 +217,7 @@ def test_a_python_connector_runs_in_two_processes_so_that_its_memory_is_found_ou
         "from tests.support.memory_ledger import MemoryLedger\n"
         "def make(currency):\n    print('loading')\n    return MemoryLedger(currency, alice=0, bob=0)\n"
     )
-    (folder / "tests").symlink_to(Path(__file__).parents[3])
+    (folder / "tests").symlink_to(Path(__file__).parents[4])
     done = command(
         folder, {"connector": "mine:make", "options": {"currency": "INR"}}, "--only=accounts", "--only=transfer"
     )
@@ -238,10 +238,10 @@ def test_the_settings_that_init_writes_are_valid_and_each_mistake_in_them_has_it
 
 
 def test_the_reference_describes_every_case():
-    reference = (Path(__file__).parents[4] / "docs/reference/conformance-kit.md").read_text()
+    reference = (Path(__file__).parents[5] / "docs/reference/conformance-kit.md").read_text()
     assert [case.name for case in CASES if f"- **`{case.name}`**: " not in reference] == []
 
 
 def test_the_guide_shows_the_examples_real_schema():
-    guide = (Path(__file__).parents[4] / "docs/how-to/own-ledger.md").read_text()
+    guide = (Path(__file__).parents[5] / "docs/how-to/own-ledger.md").read_text()
     assert [line for line in SCHEMA.splitlines() if not line.startswith("--") and line not in guide] == []

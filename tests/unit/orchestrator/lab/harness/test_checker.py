@@ -13,9 +13,9 @@ from interbank.v1.bank_pb2 import CurrencyTotals, GetTotalsResponse
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.audit.checks import AuditReport
 from nodes.audit.reconcile import Finding
-from orchestrator.chaos.harness import checker
-from orchestrator.chaos.harness.outbox_client import attempt_from_item
-from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, ReadOp
+from orchestrator.lab.harness import checker
+from orchestrator.lab.harness.outbox_client import attempt_from_item
+from orchestrator.lab.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, ReadOp
 from orchestrator.output.errors import CommandError
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
@@ -238,7 +238,7 @@ def status(in_doubt):
     ],
 )
 def test_only_lasting_doubt_is_a_finding(monkeypatch, statuses, timeout_s, findings):
-    monkeypatch.setattr("orchestrator.waiting.TIMEOUT_S", timeout_s)
+    monkeypatch.setattr("nodes.common.waiting.TIMEOUT_S", timeout_s)
     cluster = SimpleNamespace(config=CLUSTER.config, leader_status=respond(*statuses))
     assert checker.check_in_doubt(cluster) == findings
 
@@ -267,7 +267,7 @@ def test_created_or_lost_money_is_found(monkeypatch, hdfc, due, paid_in, finding
 def test_money_cannot_be_checked_without_a_snapshot(monkeypatch):
     gateway = SimpleNamespace(take_snapshot=respond(Unavailable("HDFC is unavailable")))
     monkeypatch.setattr(checker, "connect_gateway", lambda _: nullcontext(gateway))
-    monkeypatch.setattr("orchestrator.waiting.TIMEOUT_S", 0)
+    monkeypatch.setattr("nodes.common.waiting.TIMEOUT_S", 0)
     with pytest.raises(CommandError, match="could not take a consistent snapshot"):
         checker.check_money(CLUSTER, 1000)
 

@@ -9,10 +9,10 @@ from msgspec import structs
 from nodes.core.mandates import charge_of, revocation_of, termination_of
 from nodes.core.models import Decision, Kind, MandateTerms, Outcome, Period, Reason, RequestTerms, Transaction
 from nodes.core.payment_requests import approval_of, cancellation_of, request_expiry_of
-from orchestrator.chaos.harness import checker
-from orchestrator.chaos.harness.checkout import CANCELLED, EXPIRED, MERCHANT, OPEN, PAID, REVOKED
-from orchestrator.chaos.harness.checkout_model import CheckoutModel
-from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, CheckoutCall
+from orchestrator.lab.harness import checker
+from orchestrator.lab.harness.checkout import CANCELLED, EXPIRED, MERCHANT, OPEN, PAID, REVOKED
+from orchestrator.lab.harness.checkout_model import CheckoutModel
+from orchestrator.lab.harness.workload import COMMITTED, DECLINED, CheckoutCall
 
 DAY_US = 86_400_000_000
 NOON_US = 20_000 * DAY_US + DAY_US // 2

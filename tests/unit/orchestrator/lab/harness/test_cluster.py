@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from orchestrator.chaos.harness.cluster import ClusterSpec, TempCluster
+from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
 from orchestrator.output.errors import CommandError
-from orchestrator.proxy.addresses import split_address
+from orchestrator.config.links import split_address
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,8 @@ from interbank import Balance, new_payment_id
 from interbank.v1.settlement_pb2 import Debt, Window, WindowPosition
 from nodes.core import models, settlement
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Decision, Kind, Outcome, Reason
-from orchestrator.chaos.harness.kinds import OPENING_MINOR, Model, check_responses, check_windows
-from orchestrator.chaos.harness.workload import COMMITTED, DECLINED, Transaction
+from orchestrator.lab.harness.kinds import OPENING_MINOR, Model, check_responses, check_windows
+from orchestrator.lab.harness.workload import COMMITTED, DECLINED, Transaction
 
 
 def bought(kind, amount_minor, **more):

@@ -4,8 +4,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from orchestrator.chaos.harness.checker import Verdict
-from orchestrator.chaos.harness.report import percentile, render_junit
+from orchestrator.lab.harness.checker import Verdict
+from orchestrator.lab.harness.report import percentile, render_junit
 
 
 @pytest.mark.parametrize(

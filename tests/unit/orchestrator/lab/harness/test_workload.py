@@ -14,7 +14,7 @@ from interbank import (
     PaymentResult,
     Unauthenticated,
 )
-from orchestrator.chaos.harness.workload import (
+from orchestrator.lab.harness.workload import (
     COMMITTED,
     DECLINED,
     REJECTED,
@@ -29,7 +29,7 @@ from orchestrator.chaos.harness.workload import (
     new_request,
 )
 from orchestrator.output.errors import CommandError
-from orchestrator.waiting import Deadline
+from nodes.common.waiting import Deadline
 from tests.support.timing import wait_until
 
 OPENING = 1000
@@ -173,7 +173,7 @@ def test_stopping_a_workload_reports_a_worker_that_crashed_or_is_stuck(monkeypat
     workload = Workload([gateway.payer()])
     workload.start()
     wait_until(lambda: len(gateway.bodies) > 1, "two payments")
-    monkeypatch.setattr("orchestrator.waiting.TIMEOUT_S", timeout_s)
+    monkeypatch.setattr("nodes.common.waiting.TIMEOUT_S", timeout_s)
     assert workload.stop() == errors
     workload.close()
 
