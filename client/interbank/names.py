@@ -284,6 +284,12 @@ def is_address_list(text: str) -> bool:
     return all(map(is_address, text.split(",")))
 
 
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host and the port of ``host:port``. The brackets around an IPv6 host are removed."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
 def encode_address(address: str) -> str:
     """Return host:port with the host in ASCII (IDNA), which gRPC and certificates need. Raises ValueError."""
     host, colon, port = address.rpartition(":")

@@ -10,7 +10,8 @@ from nodes.audit.followups import NEED_REFERENCE, FollowupChecker
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.windows import WindowChecker
 from nodes.core.models import Decision, Kind, Outcome
-from nodes.core.records import GATEWAY, BankRecords, GatewayRecords
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage import Grouping
 
 

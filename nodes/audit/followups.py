@@ -45,7 +45,8 @@ from nodes.core.models import (
     Period,
     Transaction,
 )
-from nodes.core.records import GATEWAY, GatewayRecords
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import GatewayRecords
 from nodes.storage import Grouping
 from nodes.storage.copy import pages
 

@@ -14,7 +14,8 @@ from nodes.audit.matching import Posting, actual_posting, expected_posting
 from nodes.audit.record_types import Entry, Hold
 from nodes.common.progress import Progress
 from nodes.core.models import UNKNOWN_USER, AttemptKey, Decision, IdempotencyKey, Kind, Outcome, Transaction
-from nodes.core.records import GATEWAY, BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 from nodes.storage.copy import pages
 

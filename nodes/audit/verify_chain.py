@@ -19,7 +19,8 @@ from nodes.core.hash_chain import (
     genesis_head,
 )
 from nodes.core.models import Decision
-from nodes.core.records import GATEWAY, BankRecords, Chain, GatewayRecords
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import BankRecords, Chain, GatewayRecords
 
 
 class ChainVerifier:

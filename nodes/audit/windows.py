@@ -13,7 +13,7 @@ from nodes.audit.reconcile import Finding
 from nodes.audit.record_types import Window
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 
 _Pair = tuple[str, str]
 """(the bank that pays or owes, the bank that receives or is owed)"""

@@ -35,7 +35,7 @@ from nodes.core.models import (
 from nodes.core.outbox import Outbox
 from nodes.core.own_ledger import Call, Completion, OwnLedgerParticipant
 from nodes.core.participant import Participant
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Clearing, clearing_of
 from nodes.core.validation import IN_DOUBT_MAX
 from nodes.storage.interface import BankStore

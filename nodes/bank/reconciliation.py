@@ -30,7 +30,7 @@ from nodes.bank.connector import LedgerClient, LedgerError
 from nodes.bank.engine import BankEngine
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.clock import clock
-from nodes.common.files import replace_file
+from nodes.common.files import atomic_write
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.outbox import PAGE, Link, Outbox
 from nodes.core.records import RECORDS_PAGE
@@ -180,7 +180,7 @@ def _require_approval(folder: Path, proposal: bytes) -> None:
         if approved.exists() and approved.read_bytes() == proposal:
             approved.unlink()
             return
-        replace_file(proposed, proposal)
+        atomic_write(proposed, proposal)
     except OSError as error:
         raise NotApproved(
             f"the bank must approve corrections, but the approvals directory {folder} cannot be used: {error}"

@@ -28,7 +28,8 @@ from nodes.common.failpoints import failpoint
 from nodes.core.hash_chain import ChainPage, check_checkpoint
 from nodes.core.ledger import Entry, LedgerChanges
 from nodes.core.models import Outcome
-from nodes.core.records import GATEWAY, RECORDS_PAGE, is_rebuild_order
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import RECORDS_PAGE, is_rebuild_order
 from nodes.core.replay import RecoveryError
 from nodes.storage import Grouping, SqliteDatabase
 from nodes.storage.copy import clone_node

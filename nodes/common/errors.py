@@ -1,5 +1,8 @@
 """Errors that an operator can fix, and how a process reports them."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 import os
 from abc import ABCMeta
 from collections.abc import Sequence
@@ -70,3 +73,16 @@ def print_error(text: str) -> None:
     """
     with suppress(OSError):
         os.write(_STDERR, f"{text}\n".encode())
+
+
+class CommandError(Exception):
+    """A command failed. The message is shown to the user, and states the cause and what to do about it."""
+@contextmanager
+def errors_with_path(path: Path) -> Iterator[None]:
+    """Add ``path`` to an `OSError` that names no file: "disk full" alone does not say which disk."""
+    try:
+        yield
+    except OSError as error:
+        if error.filename is None:
+            error.filename = str(path)
+        raise

@@ -1,5 +1,6 @@
 """Writes files atomically: to a temporary file in the same directory, which is fsynced and then renamed."""
 
+from nodes.common.errors import errors_with_path
 import errno
 import os
 import stat
@@ -22,28 +23,32 @@ def open_regular(path: Path | str, flags: int) -> int:
     return descriptor
 
 
-def replace_file(path: Path, content: bytes, *, mode: int | None = 0o600) -> None:
+def atomic_write(path: Path, content: bytes, *, mode: int | None = 0o600) -> None:
     """Write a file durably, so that a crash leaves either the old content or the new.
 
-    For a file without secrets that may be on a share that refuses chmod, pass None as the ``mode``.
+    For a file without secrets that may be on a share that refuses chmod, pass None as the ``mode``. Raises
+    an OSError that names a path.
     """
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.part")
-    # Never reuse an existing file: another user may own it, and could read a key that is written into it.
-    temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if mode is None else mode)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            if mode is not None:
-                os.fchmod(descriptor, mode)
-            file.write(content)
-            file.flush()
-            failpoint("up.file.before-fsync")
-            fsync(descriptor)
-        failpoint("up.file.before-rename")
-        temporary.replace(path)
-        failpoint("up.file.after-rename")
-    except BaseException:
+    with errors_with_path(path):
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        temporary = path.with_name(f".{path.name}.{os.getpid()}.part")
+        # Never reuse an existing file: another user may own it, and could read a key that is written into it.
         temporary.unlink(missing_ok=True)
-        raise
-    fsync_directory(path.parent)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if mode is None else mode)
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                if mode is not None:
+                    os.fchmod(descriptor, mode)
+                file.write(content)
+                file.flush()
+                failpoint("up.file.before-fsync")
+                fsync(descriptor)
+            failpoint("up.file.before-rename")
+            temporary.replace(path)
+            failpoint("up.file.after-rename")
+        except BaseException:
+            temporary.unlink(missing_ok=True)
+            raise
+        fsync_directory(path.parent)
+
+

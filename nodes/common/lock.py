@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 from nodes.common.platform import process_start
-from orchestrator.output.errors import CommandError, errors_with_path
+from nodes.common.errors import CommandError, errors_with_path
 from nodes.common.waiting import Deadline
 
 

@@ -19,7 +19,7 @@ for `SUSPENSION_MS`. The new leader passes the suspension on in its own offers.
 from collections.abc import Set
 
 from nodes.core.lease import Offer
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 
 SHORT_WAIT_MS = 2000
 """The shorter wait before a failover.

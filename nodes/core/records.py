@@ -7,6 +7,7 @@ Do not rely on the declared types. A record that was tampered with can contain a
 place of an enum.
 """
 
+from nodes.core.process_names import GATEWAY
 import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -24,8 +25,6 @@ from nodes.core.registry import RegistryChange, StoredPassword, UserRow, retired
 from nodes.core.settlement import Window
 from nodes.core.webhooks import Endpoint
 
-GATEWAY = "gateway"
-"""The node name of the gateway. It is not a valid bank name."""
 
 RECORDS_LOST = "nothing: the gateway's records of it were lost"
 """The ``recorded`` text of a `Contradiction` that marks an attempt as needing a heuristic decision.
@@ -280,3 +279,5 @@ class ClientReceipt(Record, frozen=True):
     amount_minor: int
     currency: str
     outcome: Outcome | None
+
+

@@ -16,7 +16,8 @@ from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.lease import LeaseTimer
 from nodes.http_api.webhook_sender import Sender
 from nodes.storage.errors import DatabaseError, LeaseLost
-from nodes.storage.interface import API, Database, LeasedExecutor
+from nodes.core.process_names import API
+from nodes.storage.interface import Database, LeasedExecutor
 from nodes.storage.webhooks import WebhookStore
 from nodes.telemetry.logs import EventLog
 

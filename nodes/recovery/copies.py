@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.bank.recover import copy_current_ledger
 from nodes.core.hash_chain import genesis_head
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.core.replay import RecoveryError
 from nodes.storage import SqliteDatabase
 from nodes.storage.copy import copy_node, read_node

@@ -17,12 +17,8 @@ from msgspec import Struct
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.models import Outcome
-from nodes.core.records import (
-    GATEWAY,
-    LogPosition,
-    Recovery,
-    encode_checkpoints,
-)
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import LogPosition, Recovery, encode_checkpoints
 from nodes.core.validation import format_payment_id
 from nodes.storage.commit_log import Fault
 from nodes.storage.gateway_changes import GatewayChanges, RowChange

@@ -21,7 +21,7 @@ from interbank.deadlines import scale_deadlines
 from interbank.names import PeerKind
 from interbank.tls import Tls
 from nodes.common.location import LogLocation
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.core.registry import RegistryChange
 from nodes.gateway.main import GatewayOptions, main
 from nodes.security.certificate_store import CertificateStore
@@ -34,7 +34,7 @@ from nodes.storage.errors import CorruptDatabase
 from nodes.storage.interface import Database
 from nodes.common.lock import file_lock, is_held
 from orchestrator.admin.client import AdminClient
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.revocation import encode_revocations
 from orchestrator.backup.keys import Keys, read_trust_records
 from nodes.recovery.manifest import Backup

@@ -26,12 +26,13 @@ from nodes.common.clock import clock
 from nodes.common.platform import fsync, reflink
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, genesis_head
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.security.hmac_keys import fingerprint
-from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import API, MANIFEST, ClusterFolder
+from nodes.common.files import atomic_write
+from nodes.core.process_names import API
+from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.admin.audit import Contents
-from orchestrator.output.errors import CommandError, errors_with_path
+from nodes.common.errors import CommandError, errors_with_path
 
 OUTBOX = "outbox"
 """The name under which `Backup.copy_database` finds the shell's outbox."""

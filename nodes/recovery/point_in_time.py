@@ -24,7 +24,8 @@ from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind
-from nodes.core.records import GATEWAY, RECORDS_PAGE, LogPosition
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import RECORDS_PAGE, LogPosition
 from nodes.core.registry import (
     RegistryChange,
     User,

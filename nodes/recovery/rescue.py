@@ -40,11 +40,8 @@ from nodes.core.models import (
     Vote,
 )
 from nodes.core.participant import Participant
-from nodes.core.records import (
-    GATEWAY,
-    RECORDS_LOST,
-    BankRecords,
-)
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import RECORDS_LOST, BankRecords
 from nodes.core.settlement import Window, Windows
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import check_gateway_checkpoint

@@ -24,7 +24,8 @@ from nodes.bank_history.dropped import DroppedPosting, dropped_path, postings_of
 from nodes.bank_history.reader import BankHistory
 from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.ledger import LedgerChanges
-from nodes.core.records import GATEWAY, RECORDS_LOST, LogPosition
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import RECORDS_LOST, LogPosition
 from nodes.core.registry import DeclaredUser, RegistryChange
 from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.head_proofs import HeadProofs

@@ -14,7 +14,8 @@ from nodes.bank_history.reader import BankHistory
 from nodes.core.hash_chain import PROOF_FIELDS, ChainHead, PeerCheckpoint, check_checkpoint
 from nodes.core.ledger import Hold
 from nodes.core.models import AttemptKey
-from nodes.core.records import GATEWAY, LogPosition
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import LogPosition
 from nodes.core.replay import RecoveryError
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint, has_committed

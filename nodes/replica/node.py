@@ -26,7 +26,7 @@ from nodes.common.tasks import cancel_all, first_to_end
 from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.lease import Lease, LeaseTimer, Offer
 from nodes.core.partitions import PartitionRule
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.replica.forwarding import forward_to
 from nodes.replica.probes import Prober
 from nodes.replica.router import ReadOwnFiles, Route, Router

@@ -18,7 +18,7 @@ from interbank.resolver import list_servers
 from interbank.tls import dial
 from nodes.common.process import spawn_or_die
 from nodes.common.tasks import cancel_all
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.rpc.channels import guard_channel
 from nodes.rpc.health_service import LEADER
 from nodes.rpc.server import NodeServer

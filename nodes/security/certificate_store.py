@@ -33,7 +33,7 @@ from interbank.tls import (
     load_tls,
 )
 from nodes.common.errors import ConfigError, TransientError
-from nodes.common.files import replace_file
+from nodes.common.files import atomic_write
 from nodes.security.private_keys import generate_key, key_pem, signing_request
 from nodes.security.proofs import verify_certificate
 from nodes.security.revocation_list import SignedList, covers, load_lists, merge, verify_list
@@ -125,7 +125,7 @@ class CertificateStore:
             )
         # A newer list lacks entries if it was made in a folder that was restored from a backup.
         kept = [offered, *(each for each in held if not covers(offered.revoked, each.revoked))]
-        replace_file(self._path(SIGNED_LIST_NAME), b"".join(dict.fromkeys(each.pem for each in kept)))
+        atomic_write(self._path(SIGNED_LIST_NAME), b"".join(dict.fromkeys(each.pem for each in kept)))
 
     def create_request(self, tls: Tls) -> bytes:
         """Generate a new key, and return a signing request for it.
@@ -133,7 +133,7 @@ class CertificateStore:
         The key of an earlier request is never reused, because it may have been stolen.
         """
         _require_unrevoked(tls)
-        replace_file(pending := self._path(_PENDING_NAME), key_pem(generate_key()))
+        atomic_write(pending := self._path(_PENDING_NAME), key_pem(generate_key()))
         return signing_request(pending.read_bytes(), tls.identity.name or tls.identity.path)
 
     def install(self, tls: Tls, pem: bytes) -> None:
@@ -154,7 +154,7 @@ class CertificateStore:
                 "the certificate in use is preferred to the new one, because it expires later or was issued"
                 " after a more recent revocation"
             )
-        replace_file(self._path(RENEWED_NAME), content)
+        atomic_write(self._path(RENEWED_NAME), content)
         pending.unlink()
 
     def _path(self, name: str) -> Path:

@@ -51,7 +51,8 @@ from nodes.common.platform import fsync, fsync_directory
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
 from nodes.core.models import Decision
-from nodes.core.records import GATEWAY, LogPosition
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import LogPosition
 from nodes.storage.gateway_changes import RowChange
 from nodes.storage.gateway_tables import with_types
 from nodes.telemetry import archives

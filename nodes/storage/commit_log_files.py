@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec import msgpack
 
 from nodes.common.errors import ConfigError
-from nodes.common.files import replace_file
+from nodes.common.files import atomic_write
 from nodes.common.location import LogLocation
 from nodes.core.records import LogPosition
 from nodes.storage.commit_log import HeadFile, LogWriter, find_timeline, recorded_positions
@@ -120,7 +120,7 @@ class LogFiles:
         self.write_head(self._position, sync=False)
         path = self._location.folder / name
         if not path.exists() or path.read_bytes() != content:
-            replace_file(path, content, mode=None)
+            atomic_write(path, content, mode=None)
 
     def close(self) -> None:
         """Close the files, which releases the lock."""

@@ -27,7 +27,7 @@ from orchestrator.config.users import parse_declared, refuse_demo_passwords
 from orchestrator.config.users_json import read_users_file
 from orchestrator.admin.client import AdminClient, connect_gateway, connect_member
 from orchestrator.admin.providers import declare_provider
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, fetch_nodes, wait_for_nodes
 from orchestrator.supervisor.example_ledger import link_new_accounts
 from orchestrator.supervisor.planner import bank_addresses

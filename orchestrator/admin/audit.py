@@ -39,10 +39,10 @@ from orchestrator.admin.checked_files import read_checked, write_checked
 from orchestrator.admin.drift import check_drift
 from orchestrator.admin.reconcile import audit_own_ledger
 from orchestrator.admin.status import describe_nodes, is_down
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import pluralize
 from orchestrator.output.local_time import to_local
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor import postgres
 
 _ATTEMPTS = 3

@@ -6,7 +6,7 @@ from nodes.audit.checks import AuditReport
 from nodes.audit.reconcile import Finding
 from nodes.common.hung_disk import within_timeout
 from nodes.common.location import LogLocation
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.storage.commit_log import (
     Fault,
     LogDamaged,

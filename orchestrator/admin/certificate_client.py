@@ -22,7 +22,7 @@ from nodes.security.revocation_list import SignedList
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.admin.deployment import web_url
 from orchestrator.pki.x509 import certificate_pem
-from orchestrator.config.links import split_address
+from interbank.names import split_address
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["CertificateService"]
 _DEADLINES = Deadlines()

@@ -24,7 +24,7 @@ from nodes.security.revocation_list import SignedList, verify_list
 from orchestrator.config.cluster_yaml import ClusterConfig, Member, delivery_hint, export_hint
 from orchestrator.admin.client import connect_member, load_operator_tls
 from orchestrator.admin.certificate_client import CallFailed, CertificateClient, Unreachable
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.certificates import (
     RENEWAL_WINDOW,
@@ -49,7 +49,7 @@ from orchestrator.pki.rotation import (
 )
 from orchestrator.pki.signing_requests import public_key_of, read_request
 from orchestrator.pki.x509 import KeyPair, diagnose_validity, get_extension, serial_of, valid_from
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.common.waiting import Deadline
 
 

@@ -10,8 +10,8 @@ from typing import TypeVar
 
 from msgspec import DecodeError, Raw, Struct, json
 
-from orchestrator.config.files import atomic_write
-from orchestrator.output.errors import CommandError
+from nodes.common.files import atomic_write
+from nodes.common.errors import CommandError
 
 Content = TypeVar("Content", bound=Struct)
 

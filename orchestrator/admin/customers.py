@@ -14,7 +14,7 @@ from interbank.v1 import customer_pb2_grpc
 from nodes.core.enrolment import BATCH_MAX
 from nodes.security.certificate_store import RENEWED_NAME, CertificateStore
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 _Response = TypeVar("_Response")
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from interbank.tls import Tls
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from orchestrator.config.paths import WEB
+from nodes.core.process_names import WEB
 from orchestrator.admin.client import load_operator_tls
 from nodes.control.client import Nodes
 from orchestrator.supervisor.health_check import check_once

@@ -23,7 +23,7 @@ from nodes.common.errors import ConfigError
 from nodes.common.hung_disk import within_timeout
 from nodes.common.outgoing_proxy import Proxy
 from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
@@ -42,7 +42,7 @@ from orchestrator.admin.drift import check_drift
 from orchestrator.admin.providers import declare_provider
 from orchestrator.admin.status import describe_nodes, exit_code, is_down, list_warnings, summarize
 from orchestrator.admin.users import has_served, is_running, list_users
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import format_size
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key

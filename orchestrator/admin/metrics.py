@@ -9,7 +9,8 @@ from prometheus_client.registry import Collector
 
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.telemetry.monitoring import METRICS, Sample, SampleCollector, status_samples
-from orchestrator.config.paths import WEB, ClusterFolder
+from nodes.core.process_names import WEB
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.admin.status import describe_nodes, find_warnings
 from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.control.node_status import NodeStatus

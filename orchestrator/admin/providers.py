@@ -4,7 +4,7 @@ from pathlib import Path
 
 from interbank.v1 import admin_pb2 as pb
 from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 
 def declare_provider(config: ClusterConfig, name: str, oidc: OidcConfig) -> pb.DeclaredProvider:

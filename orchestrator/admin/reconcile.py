@@ -17,7 +17,7 @@ from nodes.core.own_ledger import BACKLOG_AGE_MAX_US
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.admin.client import AdminClient, connect_bank
 from orchestrator.output.console import render_table
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import pluralize
 
 _ATTEMPTS = 3

@@ -14,11 +14,11 @@ from interbank.names import Identity, PeerKind
 from interbank.sanitize import decode_text
 from interbank.v1 import admin_pb2 as pb
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock
 from orchestrator.admin.client import connect_bank, connect_gateway
 from orchestrator.admin.certificates import deliver_revocations, survey
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.authority import require_signing_key
 from orchestrator.pki.revocation import revoke_all
 from nodes.control.client import SupervisorNotRunning, require_nodes, send_command

@@ -12,7 +12,8 @@ import click
 
 from interbank.money import format_amount
 from nodes.common.warning_codes import NodeWarning, WarningCode
-from orchestrator.config.paths import WEB, ClusterFolder
+from nodes.core.process_names import WEB
+from orchestrator.config.paths import ClusterFolder
 from nodes.control.codes import ReasonCode
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED

@@ -43,10 +43,10 @@ from interbank.v1 import admin_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.core.display_names import parse_display_name
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.admin.client import AdminClient, query_banks
 from orchestrator.admin.users import INVITED, LINK_EXPIRED, confirm, describe_link, describe_status, list_users
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 _PENDING = "pending:"
 _LINK_COLUMNS = ["name", "link", "expires_at"]

@@ -20,12 +20,12 @@ from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.core.merchants import MerchantNames, takes_new_name
 from nodes.core.registry import RegistryError
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock
 from orchestrator.config.users import read_users, refuse_demo_passwords
 from orchestrator.config.users_json import parse_users, read_users_file
 from orchestrator.admin.client import connect_gateway
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from nodes.control.client import is_responding
 from nodes.common.waiting import Deadline
 

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from nodes.security.trust_record import TrustRecord
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder, is_unedited_template
 from orchestrator.config.users import read_users
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import list_leaves
 from orchestrator.pki.key_file import RELATIVE, Files, is_saved, list_credential_files
 from orchestrator.pki.revocation import encode_revocations, known_revocations

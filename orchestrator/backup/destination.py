@@ -21,7 +21,7 @@ from nodes.common.lock import file_lock, is_held
 from orchestrator.config.paths import MANIFEST
 from orchestrator.admin.doctor import DISK_FULL
 from nodes.control.codes import BackupWarning
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from nodes.recovery.manifest import Backup, create_private
 
 _PREFIX, _SUFFIX = ".cluster-backup-", ".part"

@@ -17,9 +17,9 @@ from nodes.security.hmac_keys import decode_hmac_key, fingerprint
 from nodes.security.revocation_list import covers, merge
 from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord, decode_trust_record
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.authority import install_new_authority, load_trusted
 from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, is_leaf_revoked, list_leaves
 from orchestrator.pki.hmac_keys import read_hmac_key, write_hmac_key
@@ -27,7 +27,7 @@ from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.key_file import RELATIVE, Files, read_key_file
 from orchestrator.pki.revocation import known_revocations, write_revocations
 from orchestrator.pki.x509 import load_certificate, valid_from
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.recovery.replay import Heads
 
 

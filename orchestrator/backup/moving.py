@@ -6,9 +6,9 @@ from pathlib import Path
 
 from nodes.common.location import Location
 from nodes.common.platform import fsync_directory
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 
 def find_former_files(folder: ClusterFolder, locations: Mapping[str, Location]) -> dict[str, Path]:

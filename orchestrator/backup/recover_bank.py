@@ -15,13 +15,13 @@ from pathlib import Path
 
 from interbank import OutcomeUnknown, Unavailable
 from interbank.v1.operator_pb2 import ReadmitBankResponse
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.storage import database_at
 from nodes.storage.errors import CorruptDatabase
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
-from orchestrator.config.paths import POSTGRES
+from nodes.core.process_names import POSTGRES
 from orchestrator.admin.client import AdminClient, connect_gateway, query_banks
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.backup.keys import find_keys
 from nodes.recovery.manifest import BackupError, find_backups
 from orchestrator.backup.moving import find_former_files, mark_database, retire_file

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from nodes.common.errors import ConfigError
 from nodes.common.location import Location
 from nodes.core.providers import STAFF
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.core.registry import DeclaredUser, RegistryChange
 from nodes.core.replay import RecoveryError
 from nodes.storage import STORE_FAILURES, database_at
@@ -26,7 +26,8 @@ from nodes.common.lock import cluster_lock, is_held
 from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.config.users import read_users
 from orchestrator.admin.client import connect_bank
-from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from nodes.common.errors import CommandError
+from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.backup.outbox import forget_dropped, recover_outbox
 from orchestrator.backup.configuration import Filled, fill_directory
 from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations

@@ -40,7 +40,8 @@ from nodes.storage.log_retention import Horizon
 from nodes.storage.webhooks import import_old_endpoints
 from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.common.lock import cluster_read_lock
-from orchestrator.config.paths import API, ClusterFolder
+from nodes.core.process_names import API
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.audit import (
     CheckpointMismatch,
@@ -52,9 +53,10 @@ from orchestrator.admin.audit import (
     read_stopped,
 )
 from nodes.control.codes import BackupWarning
-from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from nodes.common.errors import CommandError
+from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.pki.hmac_keys import require_backup_key
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from orchestrator.backup.configuration import copy_configuration
 from orchestrator.backup.destination import Destination
 from nodes.recovery.manifest import Backup, BackupError, Problem, find_backups, write_manifest

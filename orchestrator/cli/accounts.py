@@ -21,7 +21,8 @@ from nodes.core.models import BY_OPERATOR, Kind, Reason
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
-from orchestrator.output.errors import DECLINED, FAILED, OK, CommandError
+from orchestrator.output.errors import DECLINED, FAILED, OK
+from nodes.common.errors import CommandError
 
 _RETRY_FOR_S = 30.0
 _SUMS = "posted", "held", "reserved", "available"

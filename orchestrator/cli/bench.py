@@ -22,7 +22,8 @@ from orchestrator.cli.options import (
 )
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import Progress, render_table
-from orchestrator.output.errors import FAILED, OK, CommandError
+from orchestrator.output.errors import FAILED, OK
+from nodes.common.errors import CommandError
 from nodes.common.waiting import TIMEOUT_S
 
 _LOADS_HERE = ("one", "unary", "callers", "batch")

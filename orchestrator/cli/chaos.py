@@ -32,7 +32,8 @@ from orchestrator.cli.options import (
 )
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
-from orchestrator.output.errors import FAILED, OK, CommandError
+from orchestrator.output.errors import FAILED, OK
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import pluralize
 from nodes.control.faults import ANY, SHIFT_UNITS_S, FaultKind
 from nodes.control.client import (

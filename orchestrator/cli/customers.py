@@ -21,7 +21,7 @@ from nodes.core.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
 from orchestrator.cli.options import Group, display_name_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 if TYPE_CHECKING:
     from interbank.v1.customer_pb2 import Customer

@@ -7,7 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from orchestrator.cli.main import main
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.config.links import OVERRIDES
 
 

@@ -7,7 +7,7 @@ import click
 from orchestrator.cli.options import Group, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.console import print_result
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 keys_option = click.option(
     "--keys",
@@ -73,7 +73,7 @@ def rotate(*, output: str, folder: ClusterFolder) -> None:
     """
     from orchestrator.config.cluster_yaml import delivery_hint, export_hint, load_config
     from orchestrator.pki.hmac_keys import write_hmac_key
-    from orchestrator.config.links import GATEWAY
+    from nodes.core.process_names import GATEWAY
     from orchestrator.backup.recover_cluster import stopped
     from orchestrator.supervisor.preflight import explain_missing_databases
 

@@ -27,7 +27,8 @@ from orchestrator.cli.options import (
 )
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
-from orchestrator.output.errors import AUDIT_FAILED, FAILED, INCOMPLETE, OK, CommandError
+from orchestrator.output.errors import AUDIT_FAILED, FAILED, INCOMPLETE, OK
+from nodes.common.errors import CommandError
 from orchestrator.output.local_time import format_local, to_local
 from orchestrator.output.pipes import exit_with_reader
 

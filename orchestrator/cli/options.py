@@ -22,7 +22,7 @@ from interbank.names import (
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, find_config, has_content
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import parse_duration
 
 _SUMMARY_MAX = 1000

@@ -10,7 +10,8 @@ from interbank.names import fold_bank
 from interbank.sanitize import escape_unprintable
 from orchestrator.cli.options import by_option, complete_node, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import FAILED, OK, CommandError
+from orchestrator.output.errors import FAILED, OK
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import pluralize
 
 if TYPE_CHECKING:

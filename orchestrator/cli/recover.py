@@ -24,7 +24,7 @@ from orchestrator.cli.options import (
 )
 from orchestrator.config.paths import COMMIT_LOG, ClusterFolder
 from orchestrator.output.console import print_result
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 if TYPE_CHECKING:
     from orchestrator.backup.recover_cluster import RecoveryOptions

@@ -10,7 +10,8 @@ import click
 
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE, CommandError
+from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE
+from nodes.common.errors import CommandError
 
 if TYPE_CHECKING:
     from interbank.v1.settlement_pb2 import Window, WindowBalance

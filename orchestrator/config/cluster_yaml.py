@@ -57,20 +57,14 @@ from nodes.core.providers import (
     is_scope,
 )
 from orchestrator.config.ledger import ExampleLedgerConfig, LedgerConfig, parse_ledger
-from orchestrator.config.paths import (
-    API,
-    COMMIT_LOG,
-    CONSOLE,
-    LEDGER,
-    POSTGRES,
-    ClusterFolder,
-    Deployment,
-    ExampleLedger,
-)
+from nodes.core.process_names import API, CONSOLE, LEDGER, POSTGRES
+from orchestrator.config.paths import COMMIT_LOG, ClusterFolder, Deployment, ExampleLedger
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import parse_duration
-from orchestrator.config.links import GATEWAY, OVERRIDES, Link, list_routes, split_address
+from nodes.core.process_names import GATEWAY
+from orchestrator.config.links import OVERRIDES, Link, list_routes
+from interbank.names import split_address
 
 URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 """The parameters of a PostgreSQL URL whose values are paths."""

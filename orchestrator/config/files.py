@@ -1,17 +1,13 @@
-"""Functions that write the cluster's files and check their permissions."""
+"""Functions that check and repair the permissions of the cluster's files."""
 
 import errno
 import os
 from pathlib import Path
 
-from nodes.common.files import replace_file
-from orchestrator.output.errors import errors_with_path
+from nodes.common.files import atomic_write
+from nodes.common.errors import errors_with_path
 
 
-def atomic_write(path: Path, content: bytes, *, mode: int = 0o600) -> None:
-    """Replace a file atomically with `replace_file`. Every error that this raises includes a path."""
-    with errors_with_path(path):
-        replace_file(path, content, mode=mode)
 
 
 def chmod_own(path: Path, mode: int) -> bool:

@@ -1,18 +1,14 @@
 """Network addresses, and the links of a test cluster, where every connection passes through the fault proxy."""
 
+from nodes.core.process_names import GATEWAY
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 CLIENT = "client"
-GATEWAY = "gateway"
 OVERRIDES: dict[str, str] = {}
 """The addresses at which this command reaches containers, by process name. They override cluster.yaml."""
 
 
-def split_address(address: str) -> tuple[str, int]:
-    """Return the host and the port of ``host:port``. The brackets around an IPv6 host are removed."""
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,3 +34,5 @@ class Link:
 def list_routes(banks: Sequence[str]) -> list[tuple[str, str]]:
     """Return the caller and the server of each link in a cluster, starting with the client's link."""
     return [(CLIENT, GATEWAY), *((GATEWAY, bank) for bank in banks), *((bank, GATEWAY) for bank in banks)]
+
+

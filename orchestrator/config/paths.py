@@ -3,6 +3,7 @@
 The names of banks and clients are safe to use in paths, because `interbank.names` restricts their characters.
 """
 
+from nodes.core.process_names import POSTGRES, LEDGER, WEB, API, CONSOLE
 import json
 import os
 import re
@@ -14,18 +15,12 @@ from typing import NamedTuple
 
 from interbank.names import is_bank_name
 from nodes.common.lock import is_held
-from orchestrator.output.errors import CommandError
-from orchestrator.config.links import GATEWAY
+from nodes.common.errors import CommandError
+from nodes.core.process_names import GATEWAY
 
 CONFIG_NAME = "cluster.yaml"
 PROXY = "proxy"
 """The name of Envoy's certificate."""
-POSTGRES = "postgres"
-"""The process name and the role of the PostgreSQL server that the supervisor runs."""
-LEDGER = "ledger"
-"""The role of the PostgreSQL server of a bank with ``ledger: example``."""
-API, CONSOLE = WEB = "api", "console"
-"""The names and roles of the processes that serve HTTP. Payments do not depend on either of them."""
 COMMIT_LOG = "commit-log"
 """The default directory for the gateway's commit logs."""
 MANIFEST = "backup.json"
@@ -483,3 +478,5 @@ def _adapt_template(text: str, *, has_web: bool, has_own_ledger: bool) -> str:
     text = _DEMO_SETTING.sub(r"\1# ", text)
     text = _FIRST_BANK.sub(rf"\g<0>{_EXAMPLE_LEDGER}", text) if has_own_ledger else text
     return text if has_web else _WEB_SECTION.sub("", text)
+
+

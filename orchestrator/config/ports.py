@@ -12,7 +12,7 @@ import psutil
 
 from interbank.sanitize import escape_unprintable
 from nodes.common.platform import listening_pid
-from orchestrator.config.links import split_address
+from interbank.names import split_address
 
 _TEMPLATE_ADDRESS = re.compile(r"localhost:[0-9]+")
 _RESERVABLE_PORTS = range(12_000, 30_000)

@@ -2,7 +2,7 @@
 
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.users import refuse_demo_passwords
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 
 def require_safeguards(config: ClusterConfig, *, is_export: bool = False) -> None:

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
-from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import API
+from nodes.common.files import atomic_write
+from nodes.core.process_names import API
 from orchestrator.deploy.checks import (
     NOT_LOOPBACK,
     reject_databases,
@@ -37,8 +37,9 @@ from orchestrator.deploy.processes import (
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.deploy.systemd import renewal_timer
 from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
-from orchestrator.output.errors import CommandError
-from orchestrator.config.links import GATEWAY, split_address
+from nodes.common.errors import CommandError
+from nodes.core.process_names import GATEWAY
+from interbank.names import split_address
 
 _BACKUP_KEY = PurePosixPath("/etc/interbank-recovery/backup.key")
 _INSTALL_FIREWALL = "install-firewall"

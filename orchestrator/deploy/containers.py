@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from orchestrator.config.cluster_yaml import ClusterConfig, Member, ReplicaConfig
-from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import API, CONSOLE
+from nodes.common.files import atomic_write
+from nodes.core.process_names import API, CONSOLE
 from orchestrator.deploy.processes import (
     Files,
     monitoring_files,
@@ -17,7 +17,8 @@ from orchestrator.deploy.processes import (
     relocate,
     replace_nodes,
 )
-from orchestrator.config.links import GATEWAY, split_address
+from nodes.core.process_names import GATEWAY
+from interbank.names import split_address
 
 GRPC_PORT = 50052
 MONITORING_PORT = 9464

@@ -19,7 +19,8 @@ from nodes.common.lock import cluster_lock
 from orchestrator.config.paths import PROXY
 from orchestrator.deploy.processes import prepare_sources, render, write_export
 from orchestrator.pki.certificates import ensure_proxy_certificate
-from orchestrator.config.links import GATEWAY, split_address
+from nodes.core.process_names import GATEWAY
+from interbank.names import split_address
 
 _SERVICES = (
     payment_pb2.DESCRIPTOR.services_by_name["PaymentService"],

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from orchestrator.config.paths import CONSOLE
-from orchestrator.config.links import GATEWAY, split_address
+from nodes.core.process_names import CONSOLE
+from nodes.core.process_names import GATEWAY
+from interbank.names import split_address
 
 FIREWALL_SCRIPT = "firewall"
 

@@ -13,12 +13,12 @@ from interbank import OutcomeUnknown, Unavailable
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.config.paths import MANIFEST
 from orchestrator.admin.client import connect_member
 from orchestrator.admin.apply import Applied, apply_declarations
-from orchestrator.output.errors import CommandError
-from orchestrator.config.links import GATEWAY
+from nodes.common.errors import CommandError
+from nodes.core.process_names import GATEWAY
 from nodes.common.waiting import backoff_s
 
 _MARKER = ".applied"

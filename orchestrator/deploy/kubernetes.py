@@ -7,7 +7,7 @@ from pathlib import Path, PurePosixPath
 import yaml
 
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from orchestrator.config.paths import CONSOLE
+from nodes.core.process_names import CONSOLE
 from orchestrator.deploy.checks import NOT_LOOPBACK, NOT_SUPERVISED, reject_databases, reject_ledgers
 from orchestrator.deploy.containers import (
     CONTAINER,
@@ -21,7 +21,7 @@ from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARG
 from orchestrator.deploy.processes import BACKUPS_PATH, Files, Process, describe_process, render, write_export
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.deploy.firewall import list_callers
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 
 _BACKUP_KEY = PurePosixPath("/etc/interbank-backups/backup.key")
 

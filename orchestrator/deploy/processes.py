@@ -29,15 +29,17 @@ from orchestrator.config.cluster_yaml import (
     Member,
     ReplicaConfig,
 )
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock
-from orchestrator.config.paths import API, COMMIT_LOG, CONSOLE, WEB
+from nodes.core.process_names import API, CONSOLE, WEB
+from orchestrator.config.paths import COMMIT_LOG
 from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
 from orchestrator.deploy.remote_host import require_private
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import require_hmac_key
-from orchestrator.config.links import GATEWAY, split_address
+from nodes.core.process_names import GATEWAY
+from interbank.names import split_address
 from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.up import refresh
 

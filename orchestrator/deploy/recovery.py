@@ -3,7 +3,7 @@
 from pathlib import PurePosixPath
 
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 
 
 def recovery_arguments(

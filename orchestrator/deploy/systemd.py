@@ -28,9 +28,9 @@ from orchestrator.deploy.processes import (
 )
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.hmac_keys import require_hmac_key
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor.planner import renewal_command
 from orchestrator.supervisor.process import module_command
 

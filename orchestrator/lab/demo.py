@@ -38,8 +38,8 @@ from orchestrator.lab.harness.workload import COMMITTED
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.users import read_example_balances, read_users
 from orchestrator.admin.client import connect_bank
-from orchestrator.output.errors import CommandError
-from orchestrator.config.links import GATEWAY
+from nodes.common.errors import CommandError
+from nodes.core.process_names import GATEWAY
 from nodes.control.client import describe_unready, stream_command
 from nodes.common.waiting import TIMEOUT_S
 

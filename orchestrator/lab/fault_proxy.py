@@ -22,7 +22,8 @@ from typing import cast
 
 import click
 
-from orchestrator.config.links import Link, split_address
+from orchestrator.config.links import Link
+from interbank.names import split_address
 from nodes.control.faults import HEALTHY, Fault, Impairment, combine
 
 _MAX_QUEUED_BYTES = 1024 * 1024

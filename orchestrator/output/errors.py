@@ -1,4 +1,4 @@
-"""The exit codes of commands, the exception for expected errors, and the handling of SIGTERM."""
+"""The exit codes of commands, and the handling of SIGTERM."""
 
 import signal
 import threading
@@ -33,19 +33,8 @@ STATUS_UNKNOWN = 64
 INTERRUPTED = 130
 
 
-class CommandError(Exception):
-    """A command failed. The message is shown to the user, and states the cause and what to do about it."""
 
 
-@contextmanager
-def errors_with_path(path: Path) -> Iterator[None]:
-    """Add ``path`` to an `OSError` that names no file: "disk full" alone does not say which disk."""
-    try:
-        yield
-    except OSError as error:
-        if error.filename is None:
-            error.filename = str(path)
-        raise
 
 
 @contextmanager

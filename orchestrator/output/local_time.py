@@ -16,7 +16,7 @@ from functools import cache
 from importlib.resources import files
 from pathlib import Path
 
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 _NAME = r"(?:[A-Za-z]{3,}|<[A-Za-z0-9+-]{3,}>)"
 _MINUTES = r"(?::[0-5]?[0-9]){0,2}"

@@ -23,9 +23,9 @@ from cryptography import x509
 from nodes.common.failpoints import failpoint
 from nodes.security.private_keys import key_pem
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.x509 import (
     BACKDATE,
     KeyPair,

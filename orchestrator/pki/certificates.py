@@ -43,9 +43,11 @@ from nodes.common.hung_disk import within_timeout
 from nodes.security.private_keys import generate_key, key_pem
 from nodes.security.trust_record import TRUST_RECORD_NAME
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
-from orchestrator.config.files import atomic_write, chmod_own, is_folder_exposed
-from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.files import atomic_write
+from orchestrator.config.files import chmod_own, is_folder_exposed
+from nodes.core.process_names import API, CONSOLE
+from orchestrator.config.paths import PROXY, ClusterFolder
+from nodes.common.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.hmac_keys import create_hmac_keys, explain_lost_key, read_hmac_key, require_hmac_key
 from orchestrator.pki.issued_keys import is_key_revoked, record_keys
@@ -70,7 +72,8 @@ from orchestrator.pki.x509 import (
     valid_from,
     write_pair,
 )
-from orchestrator.config.links import GATEWAY, split_address
+from nodes.core.process_names import GATEWAY
+from interbank.names import split_address
 
 LEAF_LIFETIME = timedelta(days=365)
 RENEWAL_WINDOW = timedelta(days=30)

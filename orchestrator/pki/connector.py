@@ -6,7 +6,7 @@ from pathlib import Path
 from cryptography.x509 import ExtendedKeyUsage
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.pki import x509
 
 _LIFETIME = timedelta(days=365)

@@ -13,9 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from nodes.security.hmac_keys import KEY_BYTES, decode_hmac_key, encode_hmac_key, fingerprint
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder, require_certificates
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 
 def read_hmac_key(folder: ClusterFolder, path: Path) -> bytes | None:

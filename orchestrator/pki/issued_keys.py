@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from msgspec import DecodeError, Struct, json
 
 from interbank.tls import CertificateError, certificate_identity, load_revocations
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.x509 import load_certificates, valid_from
 

@@ -14,14 +14,15 @@ from functools import partial
 
 from interbank.names import Identity, PeerKind, match_name, parse_identity
 from interbank.tls import RevocationList, certificate_identity, load_revocations
-from nodes.common.files import replace_file
+from nodes.common.files import atomic_write
 from nodes.common.hung_disk import within_timeout
 from nodes.security.revocation_list import SignedList, covers, load_lists, merge, sign_list
 from nodes.security.trust_record import TRUST_RECORD_NAME, encode_trust_record
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import API, CONSOLE, PROXY, ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.files import atomic_write
+from nodes.core.process_names import API, CONSOLE
+from orchestrator.config.paths import PROXY, ClusterFolder
+from nodes.common.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.hmac_keys import read_hmac_key
 from orchestrator.pki.issued_keys import learn_keys
@@ -103,7 +104,7 @@ def record_trust(config: ClusterConfig) -> None:
             with suppress(OSError):  # The gateway writes the file again when it starts.
                 if within_timeout(log.folder, log.folder.is_dir):
                     within_timeout(
-                        log.folder, partial(replace_file, log.folder / TRUST_RECORD_NAME, content, mode=None)
+                        log.folder, partial(atomic_write, log.folder / TRUST_RECORD_NAME, content, mode=None)
                     )
 
 

@@ -19,7 +19,7 @@ from interbank.sanitize import decode_text
 from interbank.tls import PRIVATE_KEY_BLOCK
 from nodes.common.failpoints import failpoint
 from nodes.security.private_keys import generate_key, key_pem
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 
 PrivateKey = ec.EllipticCurvePrivateKey
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey

@@ -2,7 +2,7 @@
 
 from interbank.money import parse_amount
 from orchestrator.output.api_keys import api_key_to_json, render_api_keys
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.shell.parser import CreateKey, ListKeys, RevokeKey
 from orchestrator.shell.rendering import Output
 from orchestrator.shell.session import ShellSession

@@ -13,7 +13,7 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 
 from nodes.common.platform import peer_credentials, short_socket_path
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from nodes.control.client import Message
 
 Responses = AsyncGenerator[Message, None]

@@ -14,8 +14,8 @@ import psutil
 from nodes.common.failpoints import failpoint
 from nodes.common.lock import is_held, owner_pid
 from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
-from orchestrator.output.errors import CommandError
-from orchestrator.config.links import GATEWAY
+from nodes.common.errors import CommandError
+from nodes.core.process_names import GATEWAY
 from nodes.control.client import (
     Nodes,
     SupervisorNotRunning,

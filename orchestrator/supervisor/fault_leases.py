@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import NamedTuple
 
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from nodes.control.codes import EventCode
 from nodes.control.faults import ANY, Fault, FaultKind
 from nodes.control.client import Message

@@ -45,7 +45,7 @@ from nodes.common.polling import until_tick_s
 from nodes.common.tasks import cancel_all
 from nodes.common.warning_codes import read_warnings
 from nodes.security.tls import diagnose_certificate, reload_server_tls
-from orchestrator.config.links import split_address
+from interbank.names import split_address
 from nodes.control.client import Message
 from nodes.common.waiting import backoff_s
 

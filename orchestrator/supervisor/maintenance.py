@@ -10,7 +10,8 @@ from dataclasses import asdict
 
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from nodes.common.lock import file_lock
-from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
+from nodes.common.errors import CommandError
+from orchestrator.output.errors import sigterm_as_ctrl_c
 from nodes.control.client import (
     PROGRAM_CHANGED,
     Nodes,

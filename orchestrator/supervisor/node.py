@@ -21,7 +21,7 @@ from nodes.common.platform import uptime_s
 from nodes.common.polling import until_tick_s
 from nodes.common.startup import STACK_SIGNAL
 from nodes.control.codes import EventCode, ReasonCode
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import format_time
 from orchestrator.supervisor.activity import Activity
 from nodes.control.client import Message

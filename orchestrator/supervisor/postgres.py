@@ -27,9 +27,9 @@ from nodes.common.platform import fsync_directory
 from nodes.security.private_keys import key_pem
 from nodes.storage.provisioning import provisioning_script
 from orchestrator.config.cluster_yaml import ClusterConfig, role_name
-from orchestrator.config.files import atomic_write
-from orchestrator.config.paths import POSTGRES
-from orchestrator.output.errors import CommandError
+from nodes.common.files import atomic_write
+from nodes.core.process_names import POSTGRES
+from nodes.common.errors import CommandError
 from orchestrator.pki import x509
 from nodes.control.client import is_responding
 from orchestrator.supervisor.planner import postgres_command

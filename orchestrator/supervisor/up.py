@@ -18,14 +18,15 @@ from interbank.names import match_name
 from nodes.common.failpoints import failpoint
 from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock, is_held, owner_pid
 from orchestrator.config.passkey_hosts import record_passkey_hosts
-from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
+from nodes.core.process_names import LEDGER, POSTGRES, WEB
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
 from orchestrator.config.users import read_users
 from orchestrator.output.console import Progress
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import summarize_names
 from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
 from orchestrator.pki.certificates import (
@@ -35,7 +36,8 @@ from orchestrator.pki.certificates import (
     require_local_keys,
     review_hmac_keys,
 )
-from orchestrator.config.links import GATEWAY, split_address
+from nodes.core.process_names import GATEWAY
+from interbank.names import split_address
 from orchestrator.supervisor.activity import Activity, read_cpu
 from nodes.control.client import (
     PROGRAM_CHANGED,

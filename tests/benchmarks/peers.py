@@ -13,7 +13,7 @@ import uvloop
 
 from orchestrator.lab.bench.run import BenchLoad, bench_cluster, describe_machine
 from orchestrator.lab.bench.generator import CallStyle
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.benchmarks.chart import draw_chart
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.distance import run_relay

@@ -25,7 +25,7 @@ from uuid_utils import uuid7
 
 from orchestrator.lab.bench.generator import GeneratorConfig, Samples, arrive_randomly
 from orchestrator.lab.harness.workload import COMMITTED
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.postgres_servers import Server
 

@@ -17,7 +17,7 @@ from interbank.connection import REQUEST_ID_KEY
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 SESSION_LIFETIME = timedelta(hours=1)
 

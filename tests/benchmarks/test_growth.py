@@ -2,7 +2,7 @@
 
 import pytest
 
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.benchmarks.growth import __main__ as growth
 from tests.benchmarks.growth import operating, sizing
 from tests.benchmarks.growth.figures import Figure, Settings, format_figures

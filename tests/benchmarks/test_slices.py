@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from orchestrator.lab.bench.generator import Samples
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.benchmarks.slices import Slice, System, alternate, median_ratio
 
 

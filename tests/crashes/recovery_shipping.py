@@ -19,7 +19,7 @@ from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import COMMIT_LOG
 from orchestrator.admin.client import connect_bank
 from orchestrator.admin.in_doubt import resolve_in_doubt
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor import postgres
 from tests.crashes.recovery_load import Receipt
 

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from orchestrator.lab.chaos.failpoints import FAILPOINTS, Crash, Scenario, get_failpoint, match_failpoints
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.crashes import matrix
 from tests.crashes.matrix import CaseResult, Matrix, make_cases, summarize
 from tests.crashes.scenarios import BANKS, SCENARIOS

@@ -9,7 +9,7 @@ from interbank import Client, Unauthenticated, Unavailable, new_payment_id
 from interbank.v1.account_pb2 import ChangeAccountRequest
 from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.admin.client import connect_gateway
 from nodes.common.waiting import poll
 from tests.support.running_cluster import RunningCluster

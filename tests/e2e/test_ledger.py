@@ -12,7 +12,7 @@ from interbank import MandateTerms, Outbox, PaymentOrder, Unavailable, new_payme
 from orchestrator.cli.main import cluster as cluster_command
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.admin.payments import fetch_latest
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.shell.session import connect
 from tests.support.databases import alter
 from tests.support.running_cluster import DEADLINE_S, RunningCluster

@@ -11,7 +11,7 @@ from orchestrator.lab.harness.checker import Verdict
 from orchestrator.lab.harness.workload import COMMITTED, UNKNOWN, Attempt, History
 from orchestrator.lab.chaos.run import HOT_USER
 from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 
 
 def judge(

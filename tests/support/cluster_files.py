@@ -7,7 +7,7 @@ import yaml
 
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.cluster_yaml import role_name
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.supervisor.process import module_command
 from tests.support.archives import archive_now
 

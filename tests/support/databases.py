@@ -15,7 +15,7 @@ from msgspec.structs import astuple
 
 from nodes.core.hash_chain import EntryContent, HashChain, extend_chain, genesis_head
 from nodes.core.ledger import Hold, Ledger
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.storage.sqlite import SqliteDatabase, migrate, tables
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.database import open_database

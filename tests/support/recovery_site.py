@@ -14,7 +14,7 @@ from nodes.storage import SqliteDatabase
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.users import read_users
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys

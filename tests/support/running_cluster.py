@@ -12,7 +12,7 @@ from interbank.testing import write_ledger
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.ports import reserve_port
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.process import Lifeline
 from tests.support import fork_server

@@ -14,7 +14,7 @@ from functools import partial
 
 from nodes.common.clock import clock
 from nodes.core.models import BY_GATEWAY
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.gateway.batch import CLOCK_SKEW_MAX_US, GatewayState, close_window
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog

@@ -13,7 +13,8 @@ import hmac
 from typing import Self
 
 from nodes.core.hash_chain import PROOF_FIELDS, ChainHead, PeerCheckpoint, check_checkpoint
-from nodes.core.records import GATEWAY, last_gateway_recovery
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import last_gateway_recovery
 from nodes.storage.interface import GatewayStore
 
 

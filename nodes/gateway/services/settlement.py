@@ -12,7 +12,7 @@ from interbank.money import AMOUNT_MAX
 from interbank.v1 import settlement_pb2 as pb
 from interbank.v1 import settlement_pb2_grpc
 from nodes.common.clock import clock
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Debt, Window, Windows
 from nodes.gateway.actions.submitter import Submitter, actor_of
 from nodes.gateway.batch import GatewayState, close_window, store_window

@@ -12,7 +12,8 @@ import msgspec
 
 from nodes.core.lease import Lease, LeaseTimer, Offer
 from nodes.core.models import Decision
-from nodes.core.records import GATEWAY, LogPosition
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import LogPosition
 from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase, DatabaseError, DatabaseInUse
 from nodes.storage.interface import Follower
 from nodes.storage.postgres.bank import PostgresBankStore

@@ -23,7 +23,7 @@ from nodes.web.staff.monitor import Monitor
 from nodes.web.staff.state import StaffConsole
 from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.customers.demo_users import read_demo_users
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 
 _STAFF_SCREENS = Screens(
     "nodes.web.staff",

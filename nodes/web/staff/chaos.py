@@ -18,10 +18,10 @@ from nodes.http_server.problems import Problem, invalid_request
 from nodes.web.staff.monitor import PAYMENT_ROLES
 from nodes.web.staff.overview import show_cluster, stream_cluster
 from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from nodes.web.customers.pages import toast
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.control.faults import ANY, FaultKind
 from nodes.control.client import (
     RESPONSE_TIMEOUT_S,

@@ -21,10 +21,10 @@ from nodes.common.platform import short_socket_path
 from nodes.common.tasks import first_to_end
 from nodes.telemetry.metrics import BUCKETS_MS
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from orchestrator.config.paths import LEDGER, POSTGRES
+from nodes.core.process_names import LEDGER, POSTGRES
 from orchestrator.admin.status import leaders
 from nodes.control.codes import EventCode
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.control.client import (
     Message,
     Nodes,

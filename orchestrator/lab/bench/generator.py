@@ -35,7 +35,7 @@ from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.core.models import Reason
 from orchestrator.lab.harness.workload import COMMITTED
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from nodes.common.waiting import CHECK_INTERVAL_S, Deadline, poll
 
 SLOTS_PER_S = 10

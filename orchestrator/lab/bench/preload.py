@@ -28,7 +28,7 @@ from nodes.common.process import exit_with_parent
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import HashChain
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.core.registry import DeclaredUser, RegistryChange, User, UserAccount
 from nodes.core.replay import RecoveryError, replay
 from nodes.core.roles import Role
@@ -46,7 +46,7 @@ from nodes.storage.registry_tables import RegistryWrites
 from orchestrator.lab.bench.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.hmac_keys import require_hmac_key
 from orchestrator.supervisor import postgres
 

@@ -40,13 +40,14 @@ from orchestrator.lab.bench.generator import (
 from orchestrator.lab.harness.report import percentile, render_page
 from orchestrator.lab.bench.shoppers import SHOP, CheckoutStyle, Shoppers
 from orchestrator.lab.harness.workload import COMMITTED
-from orchestrator.config.paths import LEDGER, POSTGRES, WEB, ClusterFolder
+from nodes.core.process_names import LEDGER, POSTGRES, WEB
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.admin.client import connect_member
 from orchestrator.admin.audit import audit_files, audit_running, bank_databases
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.output.formats import format_time
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
 

@@ -26,7 +26,7 @@ from orchestrator.lab.harness.authenticator import Authenticator
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.bench.generator import Samples
 from orchestrator.lab.harness.workload import COMMITTED
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 SHOP = "shop"
 _SHOP_CONNECTIONS = 16

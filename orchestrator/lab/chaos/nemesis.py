@@ -33,9 +33,10 @@ import psutil
 
 from nodes.common.platform import IS_LINUX, limit_file_size
 from orchestrator.lab.harness.cluster import ClusterHandle
-from orchestrator.config.paths import POSTGRES, WEB
-from orchestrator.output.errors import CommandError
-from orchestrator.config.links import CLIENT, GATEWAY
+from nodes.core.process_names import POSTGRES, WEB
+from nodes.common.errors import CommandError
+from orchestrator.config.links import CLIENT
+from nodes.core.process_names import GATEWAY
 from nodes.control.client import (
     RESPONSE_TIMEOUT_S,
     SupervisorNotRunning,

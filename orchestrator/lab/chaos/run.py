@@ -45,11 +45,11 @@ from orchestrator.lab.harness.workload import (
 )
 from orchestrator.lab.chaos.nemesis import FaultEvent, Nemesis, Schedule
 from orchestrator.config.cluster_yaml import require_test_profile
-from orchestrator.config.paths import POSTGRES
+from nodes.core.process_names import POSTGRES
 from orchestrator.admin.audit import audit_running, bank_databases
 from orchestrator.admin.logs import LogFilter, parse_since, read_last
-from orchestrator.output.errors import CommandError
-from orchestrator.config.links import GATEWAY
+from nodes.common.errors import CommandError
+from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor import postgres
 from nodes.control.client import SupervisorNotRunning, SupervisorTimeout
 from nodes.common.waiting import poll

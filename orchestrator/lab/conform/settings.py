@@ -18,7 +18,7 @@ from interbank.names import normalize_user
 from nodes.common.errors import ConfigError
 from orchestrator.config.ledger import LedgerConfig
 from orchestrator.config.strict_yaml import YamlDocument
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.connector import create_test_certificates
 
 FILE_NAME = "conform.yaml"

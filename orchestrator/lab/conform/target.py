@@ -23,7 +23,7 @@ from interbank.http_connector import BODY_MAX, HttpConnector
 from orchestrator.config.ledger import LedgerConfig
 from orchestrator.config.ports import reserve_port
 from orchestrator.lab.conform.settings import Accounts, Settings
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.connector import create_test_certificates
 from orchestrator.supervisor.process import module_command
 from nodes.common.waiting import CHECK_INTERVAL_S, TIMEOUT_S, communicate, poll

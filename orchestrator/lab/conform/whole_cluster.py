@@ -18,7 +18,7 @@ from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
 from orchestrator.lab.conform.concurrent import repeating
 from orchestrator.lab.conform.probe import Failure, Probe, case
 from orchestrator.admin.client import connect_bank
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.common.waiting import TIMEOUT_S, Deadline, poll
 
 _OWN, _OTHER = "OWN", "OTHER"

@@ -15,7 +15,7 @@ from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.ports import bind_error
 from orchestrator.admin.api_client import request_api
 from orchestrator.admin.users import is_running, list_users
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 MERCHANT = "shop"
 _SCOPES = ["requests", "refunds", "charge"]

@@ -44,8 +44,8 @@ from orchestrator.lab.harness.workload import (
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.audit import make_receipt, read_stopped
 from nodes.control.codes import EventCode, ReasonCode
-from orchestrator.output.errors import CommandError
-from orchestrator.config.links import GATEWAY
+from nodes.common.errors import CommandError
+from nodes.core.process_names import GATEWAY
 from nodes.common.waiting import poll, while_shrinking
 
 _MAX_FINDINGS = 20

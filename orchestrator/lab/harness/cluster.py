@@ -34,8 +34,10 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.config.users import read_users
 from orchestrator.admin.client import connect_member
 from orchestrator.admin.status import describe_nodes
-from orchestrator.output.errors import CommandError, sigterm_as_ctrl_c
-from orchestrator.config.links import CLIENT, GATEWAY
+from nodes.common.errors import CommandError
+from orchestrator.output.errors import sigterm_as_ctrl_c
+from orchestrator.config.links import CLIENT
+from nodes.core.process_names import GATEWAY
 from nodes.control.client import (
     Nodes,
     SupervisorNotRunning,

@@ -26,7 +26,7 @@ from typing import TypeVar
 
 from interbank import Client, ClientError, NotFound, PaymentOrder, Rejected, Unauthenticated, new_payment_id
 from interbank.v1.settlement_pb2 import Window
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from nodes.common.waiting import Deadline, poll, while_shrinking
 
 CURRENCY = "INR"

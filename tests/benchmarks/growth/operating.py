@@ -7,7 +7,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from nodes.telemetry.archives import list_logs
-from orchestrator.config.links import GATEWAY
+from nodes.core.process_names import GATEWAY
 from tests.benchmarks.growth.figures import Figure, Settings, by_title
 from tests.benchmarks.growth.memory import Cost, NodeMemory, describe_largest, run_command
 from tests.benchmarks.growth.paying import make_orders

@@ -6,7 +6,7 @@ import pytest
 
 from nodes.common.read_scheduler import Reader, current_reader
 from nodes.common.tasks import cancel_all
-from nodes.core.records import GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.gateway.batch import begin_epoch
 from nodes.rpc.errors import NotFound, Unavailable
 from nodes.storage import database_at

@@ -32,7 +32,7 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
 from orchestrator.cli.backup import backup
 from orchestrator.cli.recover import restore
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, order, settle
 from tests.support.in_process_cluster import complete

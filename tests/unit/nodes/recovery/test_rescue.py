@@ -13,7 +13,7 @@ from interbank import FailedPrecondition, Unavailable
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Transaction
 from nodes.core.validation import format_payment_id
 from orchestrator.cli.recover import recover
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.support.checkout import reason_of
 from tests.support.databases import alter
 from tests.support.every_kind import close, settle

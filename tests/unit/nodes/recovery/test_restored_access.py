@@ -19,7 +19,7 @@ from nodes.gateway.services.activation import ActivationService
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated
 from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.hmac_keys import write_hmac_key
 from nodes.recovery.access import end_sessions
 from orchestrator.supervisor.preflight import explain_missing_databases

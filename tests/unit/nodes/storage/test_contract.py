@@ -31,7 +31,8 @@ from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, 
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome, Reason
 from nodes.core.outbox import Outbox
-from nodes.core.records import GATEWAY, Recovery, RegisteredFile, StoredPassword
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import Recovery, RegisteredFile, StoredPassword
 from nodes.core.registry import (
     Bank,
     DeclaredUser,

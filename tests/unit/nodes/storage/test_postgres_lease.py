@@ -10,7 +10,8 @@ import pytest
 from nodes.core.hash_chain import ChainPage
 from nodes.core.lease import Offer
 from nodes.core.ledger import Account, LedgerChanges
-from nodes.core.records import GATEWAY, StoredPassword
+from nodes.core.process_names import GATEWAY
+from nodes.core.records import StoredPassword
 from nodes.storage import database_at
 from nodes.storage.errors import DatabaseError, DatabaseInUse, DatabaseUnavailable, LeaseLost
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges

@@ -14,7 +14,7 @@ from nodes.core.models import DecisionMessage, Prepare
 from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.backup.take import audit_copy
 from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster, rehearse
 from tests.support.backups import (

@@ -12,10 +12,10 @@ from click.testing import CliRunner
 from interbank.tls import load_revocations
 from orchestrator.cli.main import cluster
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.deploy.remote_host import export_operator
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki import authority, certificates
 from orchestrator.pki.certificates import REVOKED, ensure_certificates, list_certificates
 from orchestrator.pki.hmac_keys import require_backup_key

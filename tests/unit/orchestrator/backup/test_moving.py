@@ -15,7 +15,7 @@ from nodes.storage.errors import TamperDetected
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.backup.moving import find_former_files, retire_file
 from tests.support.backups import at_gateway, declare_users

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from interbank import Unavailable
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.backup import recover_bank as online
 
 

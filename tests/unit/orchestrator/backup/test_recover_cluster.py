@@ -23,7 +23,7 @@ from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
 from nodes.common.lock import cluster_lock, file_lock
 from orchestrator.config.users import read_users
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.authority import load_trusted
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity
 from orchestrator.backup.keys import find_keys

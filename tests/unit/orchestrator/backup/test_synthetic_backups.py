@@ -24,7 +24,7 @@ from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import MANIFEST, ClusterFolder
 from orchestrator.admin.audit import audit_stopped
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.backup import take as backup_module
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.backups import (

@@ -20,7 +20,7 @@ from orchestrator.cli.recover import restore
 from orchestrator.config.cluster_yaml import load_config
 from nodes.common.lock import file_lock
 from orchestrator.config.paths import MANIFEST, ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.backup import take as backup_module
 from orchestrator.backup.take import take_backup
 from nodes.recovery.manifest import write_manifest

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from orchestrator.cli import main as cli
 from orchestrator.cli.options import by_option, require_folder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 
 
 @pytest.mark.parametrize(

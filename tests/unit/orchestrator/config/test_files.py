@@ -2,7 +2,7 @@
 
 import pytest
 
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from tests.support.processes import file_size_limit
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from nodes.common.errors import ConfigError
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.links import split_address
+from interbank.names import split_address
 from orchestrator.supervisor import up
 from orchestrator.supervisor.planner import node_command
 

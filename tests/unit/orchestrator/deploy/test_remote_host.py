@@ -8,7 +8,7 @@ import pytest
 from nodes.security.signing_keys import retired_keys_path
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.remote_host import export_bank
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.supervisor.up import prepare
 

@@ -9,7 +9,7 @@ import tzdata
 
 from orchestrator.admin.logs import parse_since
 from orchestrator.output import local_time
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.output.local_time import to_local
 
 JULY = datetime(2026, 7, 1, tzinfo=UTC)

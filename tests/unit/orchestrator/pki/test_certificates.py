@@ -10,7 +10,7 @@ from cryptography import x509
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki import authority, certificates, revocation
 from orchestrator.pki.certificates import ensure_certificates, list_certificates
 

@@ -14,7 +14,7 @@ from nodes.security.private_keys import signing_request
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.deploy.remote_host import export_operator
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
 from orchestrator.pki.certificates import ensure_certificates, require_local_keys

@@ -4,7 +4,7 @@ import pytest
 
 from interbank import OutboxState, Unauthenticated
 from interbank.api_key_format import api_key_id, new_api_key
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.shell.parser import ParseError, parse, parse_user
 from orchestrator.shell.repl import _CommandHistory
 from tests.support.shell import SessionDriver

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodes.common.lock import is_held
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.supervisor import daemon
 from nodes.control.client import stream_command
 from orchestrator.supervisor.up import join_or_start

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from orchestrator.config.files import atomic_write
+from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock, file_lock, is_held
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor import down

@@ -11,7 +11,7 @@ from orchestrator.config.cluster_yaml import load_config
 from nodes.common.lock import cluster_lock
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.admin.doctor import run_checks
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.supervisor.preflight import (
     nodes_with_lost_database,
     record_stores,

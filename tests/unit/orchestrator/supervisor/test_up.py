@@ -12,9 +12,9 @@ import pytest
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.cluster_yaml import load_config
 from nodes.common.lock import file_lock, is_held
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from orchestrator.pki.authority import stage_next, trust_next
-from orchestrator.config.links import split_address
+from interbank.names import split_address
 from nodes.control import client as control
 from orchestrator.supervisor import up
 from nodes.control.client import PROGRAM_CHANGED, SupervisorNotRunning, is_responding, wait_for_nodes

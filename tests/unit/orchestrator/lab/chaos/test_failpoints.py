@@ -9,7 +9,7 @@ from orchestrator.lab.chaos import failpoints
 from orchestrator.lab.chaos.failpoints import FAILPOINTS, Crash, get_failpoint, inject_crash, validate_crash
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.support.described import node
 
 ROOT = Path(__file__).parents[5]

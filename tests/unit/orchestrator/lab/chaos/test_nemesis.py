@@ -13,7 +13,7 @@ import pytest
 from orchestrator.lab.chaos import nemesis
 from orchestrator.lab.harness.workload import History
 from orchestrator.lab.chaos.nemesis import KINDS, LINK_KINDS, NODE_KINDS, FaultStep, Nemesis, Schedule
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.support.described import node
 from tests.support.timing import wait_until
 

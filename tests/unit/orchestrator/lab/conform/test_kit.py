@@ -19,7 +19,7 @@ from orchestrator.lab.conform.run import CASES, run_cases
 from orchestrator.lab.conform.settings import HINTS, Accounts, Commands, create_folder
 from orchestrator.lab.conform.target import Endpoint
 from orchestrator.lab.examples.plain_ledger import SCHEMA
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.support.faulty_ledgers import (
     ACCOUNTS,
     FAULTS,

@@ -16,7 +16,7 @@ from nodes.audit.reconcile import Finding
 from orchestrator.lab.harness import checker
 from orchestrator.lab.harness.outbox_client import attempt_from_item
 from orchestrator.lab.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, ReadOp
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 

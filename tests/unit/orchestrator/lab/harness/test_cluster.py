@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
-from orchestrator.output.errors import CommandError
-from orchestrator.config.links import split_address
+from nodes.common.errors import CommandError
+from interbank.names import split_address
 
 pytestmark = pytest.mark.slow
 

@@ -28,7 +28,7 @@ from orchestrator.lab.harness.workload import (
     Workload,
     new_request,
 )
-from orchestrator.output.errors import CommandError
+from nodes.common.errors import CommandError
 from nodes.common.waiting import Deadline
 from tests.support.timing import wait_until
 

@@ -1,0 +1,10 @@
+"""The fixed names of a cluster's processes. A bank has the name that its operator has chosen."""
+
+GATEWAY = "gateway"
+"""The node name of the gateway. It is not a valid bank name."""
+POSTGRES = "postgres"
+"""The process name and the role of the PostgreSQL server that the supervisor runs."""
+LEDGER = "ledger"
+"""The role of the PostgreSQL server of a bank with ``ledger: example``."""
+API, CONSOLE = WEB = "api", "console"
+"""The names and roles of the processes that serve HTTP. Payments do not depend on either of them."""
