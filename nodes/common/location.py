@@ -4,6 +4,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import parse_qs
 
+MANIFEST = "backup.json"
+"""The file that marks a directory as a backup, and lists its contents."""
 _SCHEMES = ("postgresql://", "postgres://")
 _EXAMPLE = "postgresql://USER@HOST:5432/DATABASE"
 

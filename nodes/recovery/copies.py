@@ -4,6 +4,9 @@ Only an authenticated backup is known to have passed an audit. Any other copy ma
 copied record by record, which rebuilds its indexes and drops its sessions, and the result needs a full audit.
 """
 
+import time
+from pathlib import Path
+from nodes.common.platform import fsync_directory
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import tzinfo
@@ -95,3 +98,13 @@ def read_checkpoint(backup: Backup | None, banks: Iterable[str]) -> AuditCheckpo
         return None
     heads = {node: checkpoint.heads.get(node) or genesis_head(node) for node in (GATEWAY, *banks)}
     return replace(checkpoint, heads=heads)
+
+
+def set_aside(file: Path) -> Path:
+    """Rename a SQLite file and its companions as a replaced database, and return the file's new path."""
+    kept = file.with_name(f"{file.name}.before-recovery-{time.time_ns()}")
+    for suffix in ("", "-wal", "-shm", ".damaged"):
+        if (part := Path(f"{file}{suffix}")).exists():
+            part.rename(f"{kept}{suffix}")
+    fsync_directory(file.parent)
+    return kept

@@ -4,6 +4,9 @@ There is no cluster directory, so the gateway's command line locates the databas
 Every bank is remote, and is read with the gateway's certificate.
 """
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from nodes.audit.remote import NodeClient
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
@@ -35,11 +38,12 @@ from nodes.storage.interface import Database
 from nodes.common.lock import file_lock, is_held
 from orchestrator.admin.client import AdminClient
 from nodes.common.errors import CommandError
-from orchestrator.pki.revocation import encode_revocations
-from orchestrator.backup.keys import Keys, read_trust_records
+from nodes.security.revocation_list import encode_revocations
+from orchestrator.backup.keys import Keys
+from nodes.security.trust_record import read_trust_records
 from nodes.recovery.manifest import Backup
-from orchestrator.backup.moving import set_aside
-from orchestrator.backup.recover_cluster import RecoveryOptions
+from nodes.recovery.copies import set_aside
+from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.replay import Heads
 from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
 from nodes.recovery.survey import State, Step
@@ -55,6 +59,8 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     backup_key: Path
     banks: Mapping[str, str]
     """The comma-separated addresses of each bank."""
+    connect: Callable[[str, Tls, str], AbstractContextManager[NodeClient]]
+    """Connects to a bank, given its addresses, the gateway's certificate and the bank's name."""
     replicas: int
     """The number of the gateway's processes."""
     other_logs: Sequence[Path]
@@ -85,7 +91,7 @@ def recover_gateway(gateway: GatewayOptions, around: Surroundings, options: Reco
             losses=_check_certificates(tls, gateway.revoked, heads),
             time_zone=gateway.time_zone,
             remote_banks={
-                bank: partial(AdminClient, address, tls, bank) for bank, address in around.banks.items()
+                bank: partial(around.connect, address, tls, bank) for bank, address in around.banks.items()
             },
             check_settings=partial(_require_banks, list(around.banks)),
         )
@@ -145,8 +151,8 @@ def _check_certificates(tls: Tls, revoked_file: Path | None, heads: Heads) -> li
 
     Returns a loss instead if only a head file shows that, because a better export may then be impossible.
     """
-    folders, keys = [log.folder for log in heads.locations], Keys(None, heads.key)
-    records = read_trust_records(folders, keys, unauthenticated=heads.admits_unauthenticated)
+    folders = [log.folder for log in heads.locations]
+    records = read_trust_records(folders, heads.key, unauthenticated=heads.admits_unauthenticated)
     revoked = merge([tls.revoked, *(record.revoked for record in records)])
     if not covers(tls.revoked, revoked):
         raise CommandError(
@@ -169,3 +175,5 @@ def _check_certificates(tls: Tls, revoked_file: Path | None, heads: Heads) -> li
 def _require_banks(exported: Sequence[str], applied: RegistryChange) -> None:
     if added := [bank.name for bank in applied.banks or () if bank.name not in exported]:
         raise CommandError(f"this job was exported without the bank {added[0]}: {_EXPORT_AGAIN}")
+
+

@@ -30,8 +30,10 @@ from nodes.core.process_names import GATEWAY
 from nodes.security.hmac_keys import fingerprint
 from nodes.common.files import atomic_write
 from nodes.core.process_names import API
-from orchestrator.config.paths import MANIFEST, ClusterFolder
-from orchestrator.admin.audit import Contents
+from nodes.common.location import MANIFEST
+from orchestrator.config.paths import ClusterFolder
+from collections.abc import Callable, Sequence
+from nodes.audit.checks import MoneyTotals
 from nodes.common.errors import CommandError, errors_with_path
 
 OUTBOX = "outbox"
@@ -63,6 +65,22 @@ class BackupError(CommandError):
     def __init__(self, problem: Problem, cause: str, advice: str = _USE_ANOTHER) -> None:
         super().__init__(f"{cause}: {advice}")
         self.problem, self.cause = problem, cause
+
+
+class Contents(Struct, frozen=True):
+    """The totals from the audit of a backup."""
+
+    money: Mapping[str, MoneyTotals]
+    decisions: int
+    entries: int
+    own_ledgers: Sequence[str]
+    absent: Mapping[str, str] = {}
+    """The banks that were not read, with the reasons. Their databases are older, and must be rolled forward."""
+
+    @classmethod
+    def of(cls, report: AuditReport) -> "Contents":
+        """Return the part of a clean report that a backup records."""
+        return cls(report.money, report.decisions, report.entries, report.own_ledgers, report.absent)
 
 
 class Manifest(Struct, frozen=True):
@@ -165,10 +183,10 @@ class Backup(NamedTuple):
         """Like `copy`, for one of the databases that `has_database` reports."""
         self.copy(f"state/{node}.db", target, sync=sync)
 
-    def copy_databases(self, nodes: Iterable[str], target: ClusterFolder, *, sync: bool = True) -> None:
-        """Copy several databases into the state/ directory of ``target``, in parallel."""
+    def copy_databases(self, nodes: Iterable[str], target: Callable[[str], Path], *, sync: bool = True) -> None:
+        """Copy several databases in parallel, each to the path that ``target`` returns for its node."""
         with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda node: self.copy_database(node, target.database(node), sync=sync), nodes))
+            list(pool.map(lambda node: self.copy_database(node, target(node), sync=sync), nodes))
 
     def _verify(self, name: str, digest: str) -> None:
         if self.manifest.files.get(name) != digest:

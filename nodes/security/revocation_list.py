@@ -6,6 +6,7 @@ certificateIssuer extension, and revokes all certificates that were issued to th
 revocation date. The serial numbers in the entries have no meaning, so other programs cannot enforce the list.
 """
 
+import json
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -117,3 +118,9 @@ def _decode(crl: x509.CertificateRevocationList) -> SignedList:
     except (x509.ExtensionNotFound, ValueError):
         raise ValueError("the revocation list was not made by `cluster certs`") from None
     return SignedList(number, revoked, crl.public_bytes(serialization.Encoding.PEM))
+
+
+def encode_revocations(revoked: RevocationList) -> bytes:
+    """Return the content of revoked.json."""
+    rows = [{"identity": identity.uri, "before": before} for identity, before in revoked.items()]
+    return (json.dumps({"revoked": rows}, indent=2) + "\n").encode()

@@ -7,6 +7,10 @@ signed revocation list cannot serve this purpose, because a revocation does not 
 The first line is the HMAC-SHA256, under the commit log's key, of the JSON document that follows.
 """
 
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from nodes.common.errors import CommandError
+from nodes.common.hung_disk import within_timeout
 import hmac
 from typing import NamedTuple
 
@@ -62,3 +66,20 @@ def decode_trust_record(key: bytes | None, content: bytes) -> TrustRecord:
 def _authenticate(key: bytes, document: bytes) -> bytes:
     # A derived key ensures that no other file's HMAC is valid for this file.
     return hmac.digest(hmac.digest(key, b"interbank trust record", "sha256"), document, "sha256").hex().encode()
+
+
+def read_trust_records(logs: Sequence[Path], key: bytes | None, *, unauthenticated: bool) -> Iterator[TrustRecord]:
+    """Yield the records in these commit log directories. Raises `CommandError` if one cannot be verified."""
+    for path in (log / TRUST_RECORD_NAME for log in logs):
+        try:
+            content = within_timeout(path, path.read_bytes)
+            # A record can only withdraw trust, so an unverified record is safer than none.
+            yield decode_trust_record(None if unauthenticated else key, content)
+        except FileNotFoundError:
+            continue
+        except ValueError as error:
+            raise CommandError(
+                f"{path} cannot be used, because {error}: check that the commit log and the keys belong together."
+                " If they do, move the file away, and afterwards repeat every certificate revocation since the"
+                " backup"
+            ) from error

@@ -32,7 +32,7 @@ from nodes.storage import database_at
 from nodes.storage.errors import NotInChain
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from nodes.common.lock import cluster_read_lock
-from orchestrator.config.paths import MANIFEST
+from nodes.common.location import MANIFEST
 from orchestrator.admin.client import connect_bank, connect_gateway
 from orchestrator.admin.audit_commit_log import audit_commit_logs
 from orchestrator.admin.checked_files import read_checked, write_checked
@@ -52,20 +52,6 @@ _OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Out
 """Every other final state of an outbox item means that the payment was never started."""
 
 
-class Contents(Struct, frozen=True):
-    """The totals from the audit of a backup."""
-
-    money: Mapping[str, MoneyTotals]
-    decisions: int
-    entries: int
-    own_ledgers: Sequence[str]
-    absent: Mapping[str, str] = {}
-    """The banks that were not read, with the reasons. Their databases are older, and must be rolled forward."""
-
-    @classmethod
-    def of(cls, report: AuditReport) -> "Contents":
-        """Return the part of a clean report that a backup records."""
-        return cls(report.money, report.decisions, report.entries, report.own_ledgers, report.absent)
 
 
 class CheckpointMismatch(CommandError):

@@ -15,15 +15,11 @@ from orchestrator.config.users import read_users
 from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import list_leaves
 from orchestrator.pki.key_file import RELATIVE, Files, is_saved, list_credential_files
-from orchestrator.pki.revocation import encode_revocations, known_revocations
+from nodes.security.revocation_list import encode_revocations
+from orchestrator.pki.revocation import known_revocations
 from orchestrator.pki.x509 import certificate_pem, load_certificates
-from orchestrator.backup.keys import (
-    Keys,
-    install_hmac_keys,
-    learn_logged_revocations,
-    read_trust_records,
-    update_certificates,
-)
+from orchestrator.backup.keys import Keys, install_hmac_keys, learn_logged_revocations, update_certificates
+from nodes.security.trust_record import read_trust_records
 from nodes.recovery.manifest import Backup
 
 _WITH_CONFIGURATION = b"with the configuration\n"
@@ -175,7 +171,7 @@ def _stage_keys(
     hmac_keys = Keys(None, None) if unauthenticated else keys
     yield from install_hmac_keys(folder, staged, hmac_keys, unauthenticated=unauthenticated)
     logs = [location.folder for location in config.commit_logs(folder)]
-    records = list(read_trust_records(logs, keys, unauthenticated=unauthenticated))
+    records = list(read_trust_records(logs, keys.commit_log, unauthenticated=unauthenticated))
     known_until = "the commit log was copied" if records else "the backup was taken"
     yield f"If you revoked a certificate or replaced the CA after {known_until}, repeat that before `cluster up`."
     records.append(TrustRecord([], known_revocations(folder)))

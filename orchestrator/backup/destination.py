@@ -18,7 +18,7 @@ from tempfile import gettempdir, mkdtemp
 
 from nodes.common.platform import fsync, fsync_directory
 from nodes.common.lock import file_lock, is_held
-from orchestrator.config.paths import MANIFEST
+from nodes.common.location import MANIFEST
 from orchestrator.admin.doctor import DISK_FULL
 from nodes.control.codes import BackupWarning
 from nodes.common.errors import CommandError

@@ -5,6 +5,7 @@ public files in the backup, and the record next to the commit log (`nodes.securi
 a CA that any of them has withdrawn stays withdrawn, so it does not matter which source is the newest.
 """
 
+from nodes.security.trust_record import read_trust_records
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -85,28 +86,13 @@ def install_hmac_keys(
             yield f"{name} is new: run `cluster keys save FILE`, and take a new backup."
 
 
-def read_trust_records(logs: Sequence[Path], keys: Keys, *, unauthenticated: bool) -> Iterator[TrustRecord]:
-    """Yield the records in these commit log directories. Raises `CommandError` if one cannot be verified."""
-    for path in (log / TRUST_RECORD_NAME for log in logs):
-        try:
-            content = within_timeout(path, path.read_bytes)
-            # A record can only withdraw trust, so an unverified record is safer than none.
-            yield decode_trust_record(None if unauthenticated else keys.commit_log, content)
-        except FileNotFoundError:
-            continue
-        except ValueError as error:
-            raise CommandError(
-                f"{path} cannot be used, because {error}: check that the commit log and the keys belong together."
-                " If they do, move the file away, and afterwards repeat every certificate revocation since the"
-                " backup"
-            ) from error
 
 
 def learn_logged_revocations(config: ClusterConfig, keys: Keys) -> None:
     """Add the commit logs' revocations to a surviving certs/, which may be an old copy."""
     for log in config.commit_logs() if keys.commit_log else ():
         with suppress(CommandError, OSError):  # A recovery must remain possible without the log's disk.
-            for record in read_trust_records([log.folder], keys, unauthenticated=False):
+            for record in read_trust_records([log.folder], keys.commit_log, unauthenticated=False):
                 if not covers(known := known_revocations(config.folder), record.revoked):
                     write_revocations(config.folder, merge([known, record.revoked]))
                     _discard_revoked_essentials(config)
@@ -117,7 +103,7 @@ def find_lost_revocations(folder: ClusterFolder, keys: Keys, heads: Heads) -> li
     lists = [known_revocations(folder)]
     for log in heads.locations if keys.commit_log else ():  # A dry run has not added these to ``folder``.
         with suppress(CommandError, OSError):
-            lists += [record.revoked for record in read_trust_records([log.folder], keys, unauthenticated=False)]
+            lists += [record.revoked for record in read_trust_records([log.folder], keys.commit_log, unauthenticated=False)]
     if TrustRecord(load_trusted(folder), merge(lists)).version >= heads.trust_version:
         return []
     return [
@@ -195,3 +181,5 @@ def _discard_revoked_essentials(config: ClusterConfig) -> None:
     for leaf in list_leaves(config):
         if leaf.name in (GATEWAY, "operator") and is_leaf_revoked(leaf):
             leaf.certificate.unlink()
+
+

@@ -1,5 +1,6 @@
 """Moving a node to PostgreSQL is a recovery into an empty database, which starts from the node's SQLite file."""
 
+from nodes.recovery.copies import set_aside
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -42,16 +43,10 @@ def retire_file(folder: ClusterFolder, node: str, location: Location) -> Path:
     return kept
 
 
-def set_aside(file: Path) -> Path:
-    """Rename a SQLite file and its companions as a replaced database, and return the file's new path."""
-    kept = file.with_name(f"{file.name}.before-recovery-{time.time_ns()}")
-    for suffix in ("", "-wal", "-shm", ".damaged"):
-        if (part := Path(f"{file}{suffix}")).exists():
-            part.rename(f"{kept}{suffix}")
-    fsync_directory(file.parent)
-    return kept
 
 
 def mark_database(folder: ClusterFolder, node: str, location: Location) -> None:
     """Record that a node's data is in PostgreSQL, so that the node never starts on an empty SQLite file."""
     atomic_write(folder.database_marker(node), f"{location}\n".encode())
+
+

@@ -25,7 +25,7 @@ from nodes.common.errors import CommandError
 from orchestrator.backup.keys import find_keys
 from nodes.recovery.manifest import BackupError, find_backups
 from orchestrator.backup.moving import find_former_files, mark_database, retire_file
-from orchestrator.backup.recover_cluster import RecoveryOptions
+from nodes.recovery.options import RecoveryOptions
 from nodes.control.client import fetch_nodes, is_responding
 from orchestrator.supervisor.maintenance import KeepStopped, bank_stopped, wait_for_bank
 from orchestrator.supervisor.planner import node_command

@@ -1,5 +1,6 @@
 """Runs `cluster recover` on a cluster's directory, or rehearses it in a temporary directory."""
 
+from nodes.recovery.options import RecoveryOptions
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,7 +24,8 @@ from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.common.lock import cluster_lock, is_held
-from orchestrator.config.paths import MANIFEST, ClusterFolder
+from nodes.common.location import MANIFEST
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.users import read_users
 from orchestrator.admin.client import connect_bank
 from nodes.common.errors import CommandError
@@ -39,50 +41,6 @@ from orchestrator.supervisor import postgres
 from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
 
 
-class RecoveryOptions(Struct, frozen=True, kw_only=True):
-    """The options of `cluster recover`. `RecoveryOrder` describes most of them."""
-
-    actor: str
-    reason: str
-    backup: Path | None = None
-    keys: Path | None = None
-    to_us: int | None = None
-    is_unauthenticated: bool = False
-    dry_run: bool = False
-    announce: Callable[[str], None] = lambda _: None
-    confirm: Callable[[RecoveryResult], None] = lambda _: None
-
-    def find_backups(
-        self, default: Path, key: bytes | None, cluster_id: str, *, is_required: bool = False
-    ) -> list[Backup]:
-        """Return the usable backups, newest first. Raises `CommandError` if a chosen or required one is absent."""
-        path = self.backup or default
-        backups, errors = find_backups(path, key, cluster_id, unauthenticated=self.is_unauthenticated)
-        if not backups and (self.backup or is_required):
-            if errors:
-                raise errors[-1]
-            raise CommandError(
-                f"there is no backup with a {MANIFEST} in {path}: pass another directory with --backup. To start"
-                " from plain copies of the databases, put them into state/ instead"
-            )
-        for error in errors:  # Nobody should be advised to give up authentication while a usable backup exists.
-            self.announce(f"skipping a backup: {error.cause if backups else error}")
-        return backups
-
-    def order(self, heads: Heads, backups: Sequence[Backup], *, reports: Path) -> RecoveryOrder:
-        """Return the order for these options, to which the caller adds what it knows about the cluster."""
-        return RecoveryOrder(
-            actor=self.actor,
-            reason=self.reason,
-            heads=heads,
-            reports=reports,
-            backups=backups,
-            needs_backup=self.backup is not None,
-            to_us=self.to_us,
-            dry_run=self.dry_run,
-            announce=self.announce,
-            confirm=self.confirm,
-        )
 
 
 @contextmanager
@@ -246,3 +204,5 @@ def _recover(locations: Mapping[str, Location], outbox: Path, order: RecoveryOrd
         raise CommandError(str(error)) from error
     result.duration_s = round(time.monotonic() - started_s, 3)
     return result
+
+

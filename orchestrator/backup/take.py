@@ -246,7 +246,7 @@ def _attempt(
     staging.root.mkdir(mode=0o700)
     staging.state.mkdir(mode=0o700)
     if previous:
-        previous.copy_databases(previous.nodes, staging, sync=False)
+        previous.copy_databases(previous.nodes, staging.database, sync=False)
     copied = AuditCheckpoint(previous.manifest.heads) if previous else None
     gateway = _copy_cluster(config, staging, copied, skipped)
     for bank in gateway.absent:

@@ -27,7 +27,7 @@ from orchestrator.output.console import print_result
 from nodes.common.errors import CommandError
 
 if TYPE_CHECKING:
-    from orchestrator.backup.recover_cluster import RecoveryOptions
+    from nodes.recovery.options import RecoveryOptions
     from nodes.recovery.roll_forward import RecoveryResult
 
 _BACKUP_DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
@@ -165,7 +165,7 @@ def restore(**values: Any) -> None:
 def read_options(values: dict[str, Any]) -> "RecoveryOptions":
     """Convert the values of the command-line options. Raises `click.UsageError`."""
     from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
-    from orchestrator.backup.recover_cluster import RecoveryOptions
+    from nodes.recovery.options import RecoveryOptions
 
     if not is_valid_justification(values["reason"]):
         raise click.UsageError(f"--reason must be one line of 1 to {JUSTIFICATION_MAX} characters")

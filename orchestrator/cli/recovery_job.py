@@ -1,5 +1,6 @@
 """The program of the exported job that recovers the gateway."""
 
+from orchestrator.admin.client import AdminClient
 import os
 import shlex
 import sys
@@ -40,6 +41,7 @@ def job(arguments: tuple[str, ...], **values: Any) -> None:
         backups=values["scheduled_backups"],
         backup_key=values["backup_key"],
         banks=dict(values["bank_address"]),
+        connect=AdminClient,
         replicas=values["replicas"],
         other_logs=values["replica_log"],
     )
@@ -54,3 +56,5 @@ if __name__ == "__main__":
     except ValueError as error:
         sys.exit(f"error: RECOVER_OPTIONS must be quoted as in a shell: {error}")
     main(job)
+
+

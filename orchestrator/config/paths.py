@@ -3,6 +3,7 @@
 The names of banks and clients are safe to use in paths, because `interbank.names` restricts their characters.
 """
 
+from nodes.common.location import MANIFEST
 from nodes.core.process_names import POSTGRES, LEDGER, WEB, API, CONSOLE
 import json
 import os
@@ -23,8 +24,6 @@ PROXY = "proxy"
 """The name of Envoy's certificate."""
 COMMIT_LOG = "commit-log"
 """The default directory for the gateway's commit logs."""
-MANIFEST = "backup.json"
-"""The file that marks a directory as a backup, and lists its contents."""
 README = "README.md"
 """A file that certs/ and logs/ contain in a checkout, even before the first start. A wipe does not delete it."""
 _TEMPLATES = (CONFIG_NAME, "users.json")
@@ -478,5 +477,7 @@ def _adapt_template(text: str, *, has_web: bool, has_own_ledger: bool) -> str:
     text = _DEMO_SETTING.sub(r"\1# ", text)
     text = _FIRST_BANK.sub(rf"\g<0>{_EXAMPLE_LEDGER}", text) if has_own_ledger else text
     return text if has_web else _WEB_SECTION.sub("", text)
+
+
 
 

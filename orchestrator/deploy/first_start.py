@@ -14,7 +14,7 @@ from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.warning_codes import WarningCode
 from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.common.files import atomic_write
-from orchestrator.config.paths import MANIFEST
+from nodes.common.location import MANIFEST
 from orchestrator.admin.client import connect_member
 from orchestrator.admin.apply import Applied, apply_declarations
 from nodes.common.errors import CommandError

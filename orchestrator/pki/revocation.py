@@ -6,6 +6,7 @@ list over the network.
 An entry is never removed. To readmit a bank or client, ``cluster certs rotate NAME`` issues a newer certificate.
 """
 
+from nodes.security.revocation_list import encode_revocations
 import json
 import time
 from collections.abc import Sequence
@@ -138,7 +139,5 @@ def write_revocations(folder: ClusterFolder, revoked: RevocationList) -> None:
     atomic_write(folder.revoked, encode_revocations(revoked), mode=0o644)
 
 
-def encode_revocations(revoked: RevocationList) -> bytes:
-    """Return the content of revoked.json."""
-    rows = [{"identity": identity.uri, "before": before} for identity, before in revoked.items()]
-    return (json.dumps({"revoked": rows}, indent=2) + "\n").encode()
+
+

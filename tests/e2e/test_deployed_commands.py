@@ -9,7 +9,8 @@ from datetime import timedelta
 
 import pytest
 
-from orchestrator.config.paths import MANIFEST, Deployment
+from nodes.common.location import MANIFEST
+from orchestrator.config.paths import Deployment
 from orchestrator.config.ports import reserve_port
 from orchestrator.deploy.operator_files import operator_files
 from orchestrator.deploy.processes import write_export

@@ -17,7 +17,8 @@ from orchestrator.backup import take as backup_module
 from orchestrator.backup.take import audit_copy, take_backup
 from nodes.recovery.manifest import write_manifest
 from nodes.recovery.point_in_time import END_OF_BACKUP
-from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster
+from nodes.recovery.options import RecoveryOptions
+from orchestrator.backup.recover_cluster import recover_cluster
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import declare_in_file

@@ -20,7 +20,8 @@ from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
 from orchestrator.backup.take import take_backup
 from orchestrator.backup.keys import find_keys
-from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster
+from nodes.recovery.options import RecoveryOptions
+from orchestrator.backup.recover_cluster import recover_cluster
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import log_location, logging_commits, open_store, refuse_losses

@@ -7,7 +7,7 @@ from hashlib import sha256
 import pytest
 from msgspec import json
 
-from orchestrator.config.paths import MANIFEST
+from nodes.common.location import MANIFEST
 from orchestrator.pki.hmac_keys import require_backup_key
 from nodes.recovery.manifest import BackupError, Problem, find_backups, open_backup
 from tests.support.backups import flip_a_byte, read_files, restore_and_audit, restore_backup, save_as

@@ -16,7 +16,8 @@ from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.paths import ClusterFolder
 from nodes.common.errors import CommandError
 from orchestrator.backup.take import audit_copy
-from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster, rehearse
+from nodes.recovery.options import RecoveryOptions
+from orchestrator.backup.recover_cluster import recover_cluster, rehearse
 from tests.support.backups import (
     back_up,
     declare_users,

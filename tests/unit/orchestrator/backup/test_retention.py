@@ -12,7 +12,8 @@ from click.testing import CliRunner
 from orchestrator.cli.backup import backup as backup_command
 from orchestrator.admin.doctor import run_checks
 from nodes.common.errors import CommandError
-from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster
+from nodes.recovery.options import RecoveryOptions
+from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.backup.retention import delete_old_backups
 from tests.support.backups import back_up, pay, restore_backup
 from tests.support.backups import folder as folder

@@ -22,7 +22,8 @@ from nodes.storage.sqlite.bank import SqliteBankStore
 from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.paths import MANIFEST, ClusterFolder
+from nodes.common.location import MANIFEST
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.admin.audit import audit_stopped
 from nodes.common.errors import CommandError
 from orchestrator.backup import take as backup_module

@@ -19,7 +19,8 @@ from nodes.storage.gateway_changes import GatewayChanges
 from orchestrator.cli.recover import restore
 from orchestrator.config.cluster_yaml import load_config
 from nodes.common.lock import file_lock
-from orchestrator.config.paths import MANIFEST, ClusterFolder
+from nodes.common.location import MANIFEST
+from orchestrator.config.paths import ClusterFolder
 from nodes.common.errors import CommandError
 from orchestrator.backup import take as backup_module
 from orchestrator.backup.take import take_backup

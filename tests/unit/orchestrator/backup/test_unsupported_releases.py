@@ -11,7 +11,8 @@ from nodes.storage.webhooks import WebhookStore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.backup.take import audit_copy, take_backup
-from orchestrator.backup.recover_cluster import RecoveryOptions, recover_cluster
+from nodes.recovery.options import RecoveryOptions
+from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.supervisor.up import prepare
 from tests.compatibility import RECORDINGS
 from tests.compatibility.recording import restore

@@ -1,0 +1,55 @@
+"""What an operator asks of a recovery, whether through `cluster recover` or through a deployment's job."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from msgspec import Struct
+from nodes.common.errors import CommandError
+from nodes.common.location import MANIFEST
+from nodes.recovery.manifest import Backup, find_backups
+from nodes.recovery.replay import Heads
+from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult
+
+class RecoveryOptions(Struct, frozen=True, kw_only=True):
+    """The options of `cluster recover`. `RecoveryOrder` describes most of them."""
+
+    actor: str
+    reason: str
+    backup: Path | None = None
+    keys: Path | None = None
+    to_us: int | None = None
+    is_unauthenticated: bool = False
+    dry_run: bool = False
+    announce: Callable[[str], None] = lambda _: None
+    confirm: Callable[[RecoveryResult], None] = lambda _: None
+
+    def find_backups(
+        self, default: Path, key: bytes | None, cluster_id: str, *, is_required: bool = False
+    ) -> list[Backup]:
+        """Return the usable backups, newest first. Raises `CommandError` if a chosen or required one is absent."""
+        path = self.backup or default
+        backups, errors = find_backups(path, key, cluster_id, unauthenticated=self.is_unauthenticated)
+        if not backups and (self.backup or is_required):
+            if errors:
+                raise errors[-1]
+            raise CommandError(
+                f"there is no backup with a {MANIFEST} in {path}: pass another directory with --backup. To start"
+                " from plain copies of the databases, put them into state/ instead"
+            )
+        for error in errors:  # Nobody should be advised to give up authentication while a usable backup exists.
+            self.announce(f"skipping a backup: {error.cause if backups else error}")
+        return backups
+
+    def order(self, heads: Heads, backups: Sequence[Backup], *, reports: Path) -> RecoveryOrder:
+        """Return the order for these options, to which the caller adds what it knows about the cluster."""
+        return RecoveryOrder(
+            actor=self.actor,
+            reason=self.reason,
+            heads=heads,
+            reports=reports,
+            backups=backups,
+            needs_backup=self.backup is not None,
+            to_us=self.to_us,
+            dry_run=self.dry_run,
+            announce=self.announce,
+            confirm=self.confirm,
+        )
