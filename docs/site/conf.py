@@ -30,7 +30,7 @@ include_patterns = [
     "*.md",
     "docs/**.md",
     "integrations/**README.md",
-    *(f"{directory}/README.md" for directory in ("certs", "client", "integrations/ledgers", "logs", "tests/benchmarks")),
+    *(f"{directory}/README.md" for directory in ("certs", "client", "logs", "tests/benchmarks")),
 ]
 exclude_patterns = [".*", "**/.*", "**/node_modules"]
 

@@ -30,8 +30,17 @@ from nodes.audit.unlisted import UnlistedAccount, find_unlisted
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
 from nodes.core.models import Decision
-from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, BankRecords, Chain, GatewayRecords, LogPosition, Recovery, RegistryRecords
 from nodes.core.process_names import GATEWAY
+from nodes.core.records import (
+    CHAIN_PAGE,
+    RECORDS_PAGE,
+    BankRecords,
+    Chain,
+    GatewayRecords,
+    LogPosition,
+    Recovery,
+    RegistryRecords,
+)
 from nodes.storage.copy import copy_node
 from nodes.storage.errors import DAMAGE_REMEDY, DamagedPage, NotInChain
 from nodes.storage.interface import Database

@@ -33,8 +33,8 @@ from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.core.outbox import detach
 from nodes.core.participant import Participant
-from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, is_rebuild_order
 from nodes.core.process_names import GATEWAY
+from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, is_rebuild_order
 from nodes.core.replay import RecoveryError, replay
 from nodes.core.validation import format_payment_id
 from nodes.storage.copy import pages

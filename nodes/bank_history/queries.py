@@ -22,8 +22,8 @@ from nodes.core.models import (
     Record,
     Transaction,
 )
-from nodes.core.records import CHAIN_PAGE, RECORDS_LOST, last_gateway_recovery
 from nodes.core.process_names import GATEWAY
+from nodes.core.records import CHAIN_PAGE, RECORDS_LOST, last_gateway_recovery
 from nodes.storage.interface import GatewayStore
 
 DECISIONS_PAGE = 500

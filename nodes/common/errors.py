@@ -1,12 +1,10 @@
 """Errors that an operator can fix, and how a process reports them."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
 import os
 from abc import ABCMeta
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import NamedTuple, Self
 
 _STDERR = 2
@@ -77,6 +75,8 @@ def print_error(text: str) -> None:
 
 class CommandError(Exception):
     """A command failed. The message is shown to the user, and states the cause and what to do about it."""
+
+
 @contextmanager
 def errors_with_path(path: Path) -> Iterator[None]:
     """Add ``path`` to an `OSError` that names no file: "disk full" alone does not say which disk."""

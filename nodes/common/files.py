@@ -1,11 +1,11 @@
 """Writes files atomically: to a temporary file in the same directory, which is fsynced and then renamed."""
 
-from nodes.common.errors import errors_with_path
 import errno
 import os
 import stat
 from pathlib import Path
 
+from nodes.common.errors import errors_with_path
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import fsync, fsync_directory
 
@@ -50,5 +50,3 @@ def atomic_write(path: Path, content: bytes, *, mode: int | None = 0o600) -> Non
             temporary.unlink(missing_ok=True)
             raise
         fsync_directory(path.parent)
-
-

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
-from nodes.common.platform import process_start
 from nodes.common.errors import CommandError, errors_with_path
+from nodes.common.platform import process_start
 from nodes.common.waiting import Deadline
 
 

@@ -16,11 +16,11 @@ from typing import Any
 import nodes as nodes_package
 import orchestrator
 from interbank.names import match_name
-from nodes.common.platform import peer_credentials, short_socket_path
-from nodes.core.process_names import CONSOLE, WEB
 from nodes.common.errors import CommandError
-from nodes.control.node_status import NodeStatus
+from nodes.common.platform import peer_credentials, short_socket_path
 from nodes.common.waiting import CHECK_INTERVAL_S, TIMEOUT_S, Deadline
+from nodes.control.node_status import NodeStatus
+from nodes.core.process_names import CONSOLE, WEB
 
 Message = dict[str, Any]
 Nodes = Sequence[NodeStatus]

@@ -7,7 +7,6 @@ Do not rely on the declared types. A record that was tampered with can contain a
 place of an enum.
 """
 
-from nodes.core.process_names import GATEWAY
 import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -21,10 +20,10 @@ from nodes.core.hash_chain import HASH_BYTES, ChainHead, PeerCheckpoint, genesis
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, Record
+from nodes.core.process_names import GATEWAY
 from nodes.core.registry import RegistryChange, StoredPassword, UserRow, retired_banks
 from nodes.core.settlement import Window
 from nodes.core.webhooks import Endpoint
-
 
 RECORDS_LOST = "nothing: the gateway's records of it were lost"
 """The ``recorded`` text of a `Contradiction` that marks an attempt as needing a heuristic decision.
@@ -279,5 +278,3 @@ class ClientReceipt(Record, frozen=True):
     amount_minor: int
     currency: str
     outcome: Outcome | None
-
-

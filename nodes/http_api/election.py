@@ -14,9 +14,9 @@ from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.tasks import first_to_end
 from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.lease import LeaseTimer
+from nodes.core.process_names import API
 from nodes.http_api.webhook_sender import Sender
 from nodes.storage.errors import DatabaseError, LeaseLost
-from nodes.core.process_names import API
 from nodes.storage.interface import Database, LeasedExecutor
 from nodes.storage.webhooks import WebhookStore
 from nodes.telemetry.logs import EventLog

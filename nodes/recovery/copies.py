@@ -5,8 +5,6 @@ copied record by record, which rebuilds its indexes and drops its sessions, and 
 """
 
 import time
-from pathlib import Path
-from nodes.common.platform import fsync_directory
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import tzinfo
@@ -17,15 +15,16 @@ from msgspec.structs import replace
 
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.bank.recover import copy_current_ledger
+from nodes.common.platform import fsync_directory
 from nodes.core.hash_chain import genesis_head
 from nodes.core.process_names import GATEWAY
 from nodes.core.replay import RecoveryError
+from nodes.recovery.manifest import Backup
 from nodes.storage import SqliteDatabase
 from nodes.storage.copy import copy_node, read_node
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import RECENT_COMMIT, UNCHAINED
 from nodes.storage.interface import Database
-from nodes.recovery.manifest import Backup
 
 Copy = Backup | Database | None
 """A backup, the node's own database, or None for an empty database."""

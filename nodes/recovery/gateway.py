@@ -20,10 +20,6 @@ from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import LogPosition, Recovery, encode_checkpoints
 from nodes.core.validation import format_payment_id
-from nodes.storage.commit_log import Fault
-from nodes.storage.gateway_changes import GatewayChanges, RowChange
-from nodes.storage.gateway_tables import with_serial
-from nodes.storage.interface import Database, GatewayStore
 from nodes.recovery.access import end_sessions
 from nodes.recovery.copies import Copy
 from nodes.recovery.manifest import Backup
@@ -36,6 +32,10 @@ from nodes.recovery.replay import (
 )
 from nodes.recovery.rescue import BuildTrial, Rescue
 from nodes.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
+from nodes.storage.commit_log import Fault
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
+from nodes.storage.gateway_tables import with_serial
+from nodes.storage.interface import Database, GatewayStore
 
 WENT_BACK_NOTE = "went back in epoch"
 """The registry note that marks a step back in time. A start of the gateway raises the epoch, and so voids it."""

@@ -4,13 +4,10 @@ There is no cluster directory, so the gateway's command line locates the databas
 Every bank is remote, and is read with the gateway's certificate.
 """
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
-from nodes.audit.remote import NodeClient
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -23,30 +20,27 @@ from msgspec.structs import replace
 from interbank.deadlines import scale_deadlines
 from interbank.names import PeerKind
 from interbank.tls import Tls
+from nodes.audit.remote import NodeClient
+from nodes.common.errors import CommandError
 from nodes.common.location import LogLocation
+from nodes.common.lock import file_lock, is_held
 from nodes.core.process_names import GATEWAY
 from nodes.core.registry import RegistryChange
 from nodes.gateway.main import GatewayOptions, main
-from nodes.security.certificate_store import CertificateStore
-from nodes.security.hmac_keys import decode_hmac_key, load_hmac_key
-from nodes.security.revocation_list import covers, merge
-from nodes.security.tls import diagnose_certificate
-from nodes.security.trust_record import TrustRecord
-from nodes.storage import STORE_FAILURES, SqliteDatabase, database_at
-from nodes.storage.errors import CorruptDatabase
-from nodes.storage.interface import Database
-from nodes.common.lock import file_lock, is_held
-from orchestrator.admin.client import AdminClient
-from nodes.common.errors import CommandError
-from nodes.security.revocation_list import encode_revocations
-from orchestrator.backup.keys import Keys
-from nodes.security.trust_record import read_trust_records
-from nodes.recovery.manifest import Backup
 from nodes.recovery.copies import set_aside
+from nodes.recovery.manifest import Backup
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.replay import Heads
 from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
 from nodes.recovery.survey import State, Step
+from nodes.security.certificate_store import CertificateStore
+from nodes.security.hmac_keys import decode_hmac_key, load_hmac_key
+from nodes.security.revocation_list import covers, encode_revocations, merge
+from nodes.security.tls import diagnose_certificate
+from nodes.security.trust_record import TrustRecord, read_trust_records
+from nodes.storage import STORE_FAILURES, SqliteDatabase, database_at
+from nodes.storage.errors import CorruptDatabase
+from nodes.storage.interface import Database
 
 _EXPORT_AGAIN = "run `cluster export` again, deliver the files, and repeat this job"
 
@@ -175,5 +169,3 @@ def _check_certificates(tls: Tls, revoked_file: Path | None, heads: Heads) -> li
 def _require_banks(exported: Sequence[str], applied: RegistryChange) -> None:
     if added := [bank.name for bank in applied.banks or () if bank.name not in exported]:
         raise CommandError(f"this job was exported without the bank {added[0]}: {_EXPORT_AGAIN}")
-
-

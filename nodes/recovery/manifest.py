@@ -11,7 +11,7 @@ case, so such a backup is opened only at the operator's explicit request.
 import hmac
 import os
 import stat
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from enum import StrEnum, auto
 from hashlib import file_digest, sha256
@@ -21,20 +21,16 @@ from typing import BinaryIO, NamedTuple
 from msgspec import DecodeError, Raw, Struct, json
 
 from nodes.audit.checkpoint import AuditCheckpoint
-from nodes.audit.checks import AuditReport
+from nodes.audit.checks import AuditReport, MoneyTotals
 from nodes.common.clock import clock
+from nodes.common.errors import CommandError, errors_with_path
+from nodes.common.files import atomic_write
+from nodes.common.location import MANIFEST
 from nodes.common.platform import fsync, reflink
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, genesis_head
-from nodes.core.process_names import GATEWAY
+from nodes.core.process_names import API, GATEWAY
 from nodes.security.hmac_keys import fingerprint
-from nodes.common.files import atomic_write
-from nodes.core.process_names import API
-from nodes.common.location import MANIFEST
-from orchestrator.config.paths import ClusterFolder
-from collections.abc import Callable, Sequence
-from nodes.audit.checks import MoneyTotals
-from nodes.common.errors import CommandError, errors_with_path
 
 OUTBOX = "outbox"
 """The name under which `Backup.copy_database` finds the shell's outbox."""

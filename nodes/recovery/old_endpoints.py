@@ -1,10 +1,10 @@
 """Recovers the webhook endpoints that release 2.0 kept in the HTTP API's database, which no commit log covers."""
 
 from nodes.core.process_names import API
-from nodes.storage.interface import GatewayStore
-from nodes.storage.webhooks import import_old_endpoints
 from nodes.recovery.copies import extracted
 from nodes.recovery.manifest import Backup
+from nodes.storage.interface import GatewayStore
+from nodes.storage.webhooks import import_old_endpoints
 
 
 async def recover_old_endpoints(gateway: GatewayStore, backup: Backup | None) -> None:

@@ -2,12 +2,15 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
+
 from msgspec import Struct
+
 from nodes.common.errors import CommandError
 from nodes.common.location import MANIFEST
 from nodes.recovery.manifest import Backup, find_backups
 from nodes.recovery.replay import Heads
 from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult
+
 
 class RecoveryOptions(Struct, frozen=True, kw_only=True):
     """The options of `cluster recover`. `RecoveryOrder` describes most of them."""

@@ -37,12 +37,6 @@ from nodes.core.registry import (
 from nodes.core.replay import RecoveryError
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.services.retirement import find_obligations
-from nodes.storage.copy import current_totals
-from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import with_serial
-from nodes.storage.interface import Database, GatewayStore
-from nodes.storage.registry_change import store_registry_change
-from nodes.storage.registry_tables import DISPLAY_NAME, RegistryWrites
 from nodes.recovery.access import end_sessions, page_users
 from nodes.recovery.gateway import (
     WENT_BACK_NOTE,
@@ -53,6 +47,12 @@ from nodes.recovery.gateway import (
 )
 from nodes.recovery.manifest import Backup
 from nodes.recovery.replay import next_timeline, raise_epoch
+from nodes.storage.copy import current_totals
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import with_serial
+from nodes.storage.interface import Database, GatewayStore
+from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_tables import DISPLAY_NAME, RegistryWrites
 
 END_OF_BACKUP = -1
 """The target of a step back to the last record of the newest backup, in place of a time."""

@@ -46,12 +46,6 @@ from nodes.core.settlement import Window, Windows
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
-from nodes.storage import Grouping
-from nodes.storage.copy import current_totals, pages
-from nodes.storage.errors import NotInChain
-from nodes.storage.gateway_changes import GatewayChanges, RowChange
-from nodes.storage.interface import Database, GatewayStore
-from nodes.wire.validation import validate_ledger_records
 from nodes.recovery.copies import AlteredDatabase
 from nodes.recovery.rules import (
     RebuiltRecords,
@@ -61,6 +55,12 @@ from nodes.recovery.rules import (
     trace_journals,
 )
 from nodes.recovery.survey import Ledger
+from nodes.storage import Grouping
+from nodes.storage.copy import current_totals, pages
+from nodes.storage.errors import NotInChain
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
+from nodes.storage.interface import Database, GatewayStore
+from nodes.wire.validation import validate_ledger_records
 
 BuildTrial = Callable[[GatewayStore], Awaitable[Mapping[str, tuple[Database, bool]]]]
 """Returns a temporary ledger of each bank at the end of a history, and whether the bank has its own ledger."""

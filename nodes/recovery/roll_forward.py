@@ -31,12 +31,6 @@ from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.readmission import order_rebuild, record_ledger
 from nodes.gateway.logs.commit_log import CommitLog
-from nodes.storage import SqliteDatabase
-from nodes.storage.commit_log import find_timeline
-from nodes.storage.errors import CorruptDatabase, NotInChain
-from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.interface import Database, GatewayStore
-from nodes.storage.registry_tables import RegistryWrites
 from nodes.recovery import point_in_time
 from nodes.recovery.access import list_operators, outdate_users_file, was_users_file_applied_after
 from nodes.recovery.copies import (
@@ -77,6 +71,12 @@ from nodes.recovery.survey import (
     read_ledger,
     survey_gateway,
 )
+from nodes.storage import SqliteDatabase
+from nodes.storage.commit_log import find_timeline
+from nodes.storage.errors import CorruptDatabase, NotInChain
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.interface import Database, GatewayStore
+from nodes.storage.registry_tables import RegistryWrites
 
 _CHECKS_OF_ONE_NODE = "file", "chain", "double entry"
 """The checks of an audit that compare a database only with itself, and so prove which database was altered."""

@@ -20,12 +20,12 @@ from nodes.core.replay import RecoveryError
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint, has_committed
 from nodes.gateway.banks.head_proofs import HeadProofs
-from nodes.storage.commit_log import Fault
-from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase
-from nodes.storage.interface import Database, GatewayStore
 from nodes.recovery.copies import EMPTY, OWN, UnusableBackup, read_checkpoint
 from nodes.recovery.manifest import Backup
 from nodes.recovery.replay import Heads, TrustedLog, examine_logs
+from nodes.storage.commit_log import Fault
+from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase
+from nodes.storage.interface import Database, GatewayStore
 
 
 class State(StrEnum):

@@ -7,11 +7,9 @@ signed revocation list cannot serve this purpose, because a revocation does not 
 The first line is the HMAC-SHA256, under the commit log's key, of the JSON document that follows.
 """
 
+import hmac
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from nodes.common.errors import CommandError
-from nodes.common.hung_disk import within_timeout
-import hmac
 from typing import NamedTuple
 
 from cryptography import x509
@@ -19,6 +17,8 @@ from msgspec import DecodeError, Struct, json
 
 from interbank.names import parse_identity
 from interbank.tls import RevocationList
+from nodes.common.errors import CommandError
+from nodes.common.hung_disk import within_timeout
 
 TRUST_RECORD_NAME = "revocations"
 

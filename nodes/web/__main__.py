@@ -1,4 +1,4 @@
-"""The entry point for ``python -m nodes.web.staff``."""
+"""The entry point for ``python -m nodes.web``."""
 
 from nodes.common.startup import enable_stack_dump, quick_imports
 

@@ -16,8 +16,8 @@ from nodes.common.process import FILE, exit_with_parent, parse_duration, run_nod
 from nodes.common.startup import quick_imports
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebOptions, WebServer, web_options
-from orchestrator.config.cluster_yaml import IDLE_TIMEOUT_DEFAULT_S, ClusterConfig, load_config
 from nodes.web.customers.app import serve_customers
+from orchestrator.config.cluster_yaml import IDLE_TIMEOUT_DEFAULT_S, ClusterConfig, load_config
 
 _Serve = Callable[[ClusterConfig, WebServer, Gateway, float, asyncio.Event], Awaitable[None]]
 

@@ -11,8 +11,8 @@ from interbank import Unavailable
 from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, expected_server_name
-from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.core.process_names import API
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 _NEXT_REPLICA_AFTER_S = 2.0
 """A frozen replica accepts the connection, and never completes the handshake."""

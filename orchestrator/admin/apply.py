@@ -19,19 +19,19 @@ from interbank.deadlines import deadlines
 from interbank.money import parse_amount
 from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
+from nodes.common.errors import CommandError
+from nodes.common.waiting import Deadline, backoff_s
+from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, fetch_nodes, wait_for_nodes
 from nodes.core.providers import STAFF
 from nodes.core.registry import NO_LIMITS, DeclaredUser
+from orchestrator.admin.client import AdminClient, connect_gateway, connect_member
+from orchestrator.admin.providers import declare_provider
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.safeguards import require_choices
 from orchestrator.config.users import parse_declared, refuse_demo_passwords
 from orchestrator.config.users_json import read_users_file
-from orchestrator.admin.client import AdminClient, connect_gateway, connect_member
-from orchestrator.admin.providers import declare_provider
-from nodes.common.errors import CommandError
-from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, fetch_nodes, wait_for_nodes
 from orchestrator.supervisor.example_ledger import link_new_accounts
 from orchestrator.supervisor.planner import bank_addresses
-from nodes.common.waiting import Deadline, backoff_s
 
 _PAGE_USERS, _PAGE_BYTES = 500, 100_000
 _PAUSE_RANGE_S = 0.05, 1.0

@@ -10,39 +10,37 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from msgspec import Struct
 from msgspec.structs import asdict, fields, replace
 
 from interbank import ClientError, Outbox, OutboxState, PaymentOrder
 from interbank.money import format_amount
 from interbank.sanitize import escape_unprintable
 from nodes.audit.checkpoint import CHECKPOINT_KIND, AuditCheckpoint
-from nodes.audit.checks import AuditReport, MoneyTotals, audit
+from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding
 from nodes.audit.remote import read_snapshot, read_unlisted
 from nodes.audit.unlisted import UnlistedAccount, find_unlisted
 from nodes.audit.verify_chain import find_rewritten
-from nodes.common.location import Location
+from nodes.common.errors import CommandError
+from nodes.common.location import MANIFEST, Location
+from nodes.common.lock import cluster_read_lock
 from nodes.core.hash_chain import ChainHead, genesis_head
 from nodes.core.heuristic import Resolution
 from nodes.core.models import Outcome
+from nodes.core.process_names import GATEWAY
 from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
 from nodes.storage import database_at
 from nodes.storage.errors import NotInChain
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
-from nodes.common.lock import cluster_read_lock
-from nodes.common.location import MANIFEST
-from orchestrator.admin.client import connect_bank, connect_gateway
 from orchestrator.admin.audit_commit_log import audit_commit_logs
 from orchestrator.admin.checked_files import read_checked, write_checked
+from orchestrator.admin.client import connect_bank, connect_gateway
 from orchestrator.admin.drift import check_drift
 from orchestrator.admin.reconcile import audit_own_ledger
 from orchestrator.admin.status import describe_nodes, is_down
-from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.output.formats import pluralize
 from orchestrator.output.local_time import to_local
-from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor import postgres
 
 _ATTEMPTS = 3
@@ -50,8 +48,6 @@ _TIME_MAX_S = 10**11
 """A tampered record can hold a time that `datetime` rejects."""
 _OUTCOMES = {OutboxState.COMMITTED: Outcome.COMMITTED, OutboxState.DECLINED: Outcome.DECLINED}
 """Every other final state of an outbox item means that the payment was never started."""
-
-
 
 
 class CheckpointMismatch(CommandError):

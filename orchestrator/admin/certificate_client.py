@@ -13,16 +13,15 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from interbank.deadlines import Deadlines
-from interbank.names import Identity
+from interbank.names import Identity, split_address
 from interbank.sanitize import escape_unprintable
 from interbank.tls import NO_REVOCATIONS, Tls, dial_blocking
 from interbank.v1 import certificate_pb2 as pb
 from nodes.security.proofs import PROOF_HEADER, call_statement, prove, verify_proof
 from nodes.security.revocation_list import SignedList
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.admin.deployment import web_url
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.pki.x509 import certificate_pem
-from interbank.names import split_address
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["CertificateService"]
 _DEADLINES = Deadlines()

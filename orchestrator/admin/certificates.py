@@ -20,11 +20,13 @@ from cryptography import x509
 from interbank import ClientError
 from interbank.names import Identity
 from interbank.tls import CertificateError, certificate_identity, is_issued_by, load_revocations
-from nodes.security.revocation_list import SignedList, verify_list
-from orchestrator.config.cluster_yaml import ClusterConfig, Member, delivery_hint, export_hint
-from orchestrator.admin.client import connect_member, load_operator_tls
-from orchestrator.admin.certificate_client import CallFailed, CertificateClient, Unreachable
 from nodes.common.errors import CommandError
+from nodes.common.waiting import Deadline
+from nodes.core.process_names import GATEWAY
+from nodes.security.revocation_list import SignedList, verify_list
+from orchestrator.admin.certificate_client import CallFailed, CertificateClient, Unreachable
+from orchestrator.admin.client import connect_member, load_operator_tls
+from orchestrator.config.cluster_yaml import ClusterConfig, Member, delivery_hint, export_hint
 from orchestrator.pki import authority
 from orchestrator.pki.certificates import (
     RENEWAL_WINDOW,
@@ -49,8 +51,6 @@ from orchestrator.pki.rotation import (
 )
 from orchestrator.pki.signing_requests import public_key_of, read_request
 from orchestrator.pki.x509 import KeyPair, diagnose_validity, get_extension, serial_of, valid_from
-from nodes.core.process_names import GATEWAY
-from nodes.common.waiting import Deadline
 
 
 class Process(NamedTuple):

@@ -10,8 +10,8 @@ from typing import TypeVar
 
 from msgspec import DecodeError, Raw, Struct, json
 
-from nodes.common.files import atomic_write
 from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
 
 Content = TypeVar("Content", bound=Struct)
 

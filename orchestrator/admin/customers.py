@@ -11,10 +11,10 @@ from interbank.names import PeerKind, is_bank_name
 from interbank.tls import Tls, TlsFiles
 from interbank.v1 import customer_pb2 as pb
 from interbank.v1 import customer_pb2_grpc
+from nodes.common.errors import CommandError
 from nodes.core.enrolment import BATCH_MAX
 from nodes.security.certificate_store import RENEWED_NAME, CertificateStore
 from orchestrator.config.paths import ClusterFolder
-from nodes.common.errors import CommandError
 
 _Response = TypeVar("_Response")
 

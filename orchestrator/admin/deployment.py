@@ -5,12 +5,12 @@ from dataclasses import replace
 
 from interbank.tls import Tls
 from nodes.common.warning_codes import NodeWarning, WarningCode
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
+from nodes.control.client import Nodes
+from nodes.control.node_status import Health, NodeStatus
 from nodes.core.process_names import WEB
 from orchestrator.admin.client import load_operator_tls
-from nodes.control.client import Nodes
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.supervisor.health_check import check_once
-from nodes.control.node_status import Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec
 
 

@@ -5,8 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from nodes.common.files import atomic_write
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.config.paths import ClusterFolder
 
 

@@ -19,36 +19,35 @@ from interbank.tls import CertificateError, check_key_permissions
 from interbank.v1.access_pb2 import ROLE_CUSTOMER, ROLE_OPERATOR
 from interbank.v1.admin_pb2 import CheckProviderRequest, ProviderFinding
 from nodes.audit.unlisted import UnlistedAccount
-from nodes.common.errors import ConfigError
+from nodes.common.errors import CommandError, ConfigError
 from nodes.common.hung_disk import within_timeout
+from nodes.common.lock import LockHeld, file_lock, is_held
 from nodes.common.outgoing_proxy import Proxy
-from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
+from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.core.process_names import GATEWAY
+from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.core.roles import Role
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError
-from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig, load_config
-from nodes.common.lock import LockHeld, file_lock, is_held
-from orchestrator.config.passkey_hosts import check_passkey_hosts
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.config.ports import bind_error
-from orchestrator.config.safeguards import require_choices
-from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
-from orchestrator.admin.client import connect_gateway, load_operator_tls
 from orchestrator.admin.audit import find_unlisted_running, find_unlisted_stopped
+from orchestrator.admin.client import connect_gateway, load_operator_tls
 from orchestrator.admin.disks import explain_misplaced_backups, is_beside_databases, read_backup_place
 from orchestrator.admin.drift import check_drift
 from orchestrator.admin.providers import declare_provider
 from orchestrator.admin.status import describe_nodes, exit_code, is_down, list_warnings, summarize
 from orchestrator.admin.users import has_served, is_running, list_users
-from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig, load_config
+from orchestrator.config.passkey_hosts import check_passkey_hosts
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.ports import bind_error
+from orchestrator.config.safeguards import require_choices
+from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
 from orchestrator.output.formats import format_size
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
 from orchestrator.pki.key_file import unsaved_keys_warning
 from orchestrator.supervisor import preflight
-from nodes.control.client import Nodes, SupervisorTimeout
 from orchestrator.supervisor.postmaster import find_programs
 
 DISK_FULL = 16 * 1024**2

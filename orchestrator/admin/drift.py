@@ -6,9 +6,9 @@ Each difference is reported as a message of the form ``problem: remedy``.
 from collections.abc import Iterator
 from contextlib import suppress
 
+from nodes.control.client import Nodes, SupervisorNotRunning, fetch_supervisor
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.passkey_hosts import check_passkey_hosts
-from nodes.control.client import Nodes, SupervisorNotRunning, fetch_supervisor
 from orchestrator.supervisor.planner import addable_banks, cluster_settings
 
 _RESTART = "run `cluster down` and then `cluster up` to apply cluster.yaml"

@@ -23,15 +23,15 @@ from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1.checkout_pb2 import PaymentRequest
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
+from nodes.common.errors import CommandError
+from nodes.control.codes import EventCode, ReasonCode
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FUNDING, GATEWAY_ONLY, ORDERED_BY_PAYER, STATUS_CHANGES
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Outcome, Reason
 from nodes.core.process_names import GATEWAY
 from nodes.telemetry.archives import list_files, list_files_near, list_logs, read_lines
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.admin.client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.admin.logs import LogFilter, LogLine, read_last
-from nodes.control.codes import EventCode, ReasonCode
-from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
 REPLICA_SUFFIX = re.compile(r"-[0-9]+$")

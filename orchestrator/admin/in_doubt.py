@@ -8,9 +8,9 @@ from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.core.models import IdempotencyKey, Kind
 from nodes.core.validation import format_payment_id
-from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.admin.client import AdminClient, connect_bank, connect_gateway, query_banks
 from orchestrator.admin.audit import require_known_banks
+from orchestrator.admin.client import AdminClient, connect_bank, connect_gateway, query_banks
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 
 class InDoubtTransaction(NamedTuple):

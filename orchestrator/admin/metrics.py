@@ -8,12 +8,12 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from interbank.v1.operator_pb2 import GetStatusResponse
-from nodes.telemetry.monitoring import METRICS, Sample, SampleCollector, status_samples
-from nodes.core.process_names import WEB
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.admin.status import describe_nodes, find_warnings
 from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.control.node_status import NodeStatus
+from nodes.core.process_names import WEB
+from nodes.telemetry.monitoring import METRICS, Sample, SampleCollector, status_samples
+from orchestrator.admin.status import describe_nodes, find_warnings
+from orchestrator.config.paths import ClusterFolder
 
 _METRICS = METRICS | {
     "supervisor_responding": "0 if the supervisor is running but does not respond, otherwise 1.",

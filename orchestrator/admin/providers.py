@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from interbank.v1 import admin_pb2 as pb
-from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig
 from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig
 
 
 def declare_provider(config: ClusterConfig, name: str, oidc: OidcConfig) -> pb.DeclaredProvider:

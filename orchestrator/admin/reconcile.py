@@ -13,11 +13,11 @@ from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from interbank.v1.bank_pb2 import ReconcileResponse
 from nodes.audit.reconcile import Finding
-from nodes.core.own_ledger import BACKLOG_AGE_MAX_US
-from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.admin.client import AdminClient, connect_bank
-from orchestrator.output.console import render_table
 from nodes.common.errors import CommandError
+from nodes.core.own_ledger import BACKLOG_AGE_MAX_US
+from orchestrator.admin.client import AdminClient, connect_bank
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
 
 _ATTEMPTS = 3

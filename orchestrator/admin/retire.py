@@ -13,15 +13,15 @@ from interbank import ClientError
 from interbank.names import Identity, PeerKind
 from interbank.sanitize import decode_text
 from interbank.v1 import admin_pb2 as pb
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock
-from orchestrator.admin.client import connect_bank, connect_gateway
+from nodes.control.client import SupervisorNotRunning, require_nodes, send_command
 from orchestrator.admin.certificates import deliver_revocations, survey
-from nodes.common.errors import CommandError
+from orchestrator.admin.client import connect_bank, connect_gateway
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.pki.authority import require_signing_key
 from orchestrator.pki.revocation import revoke_all
-from nodes.control.client import SupervisorNotRunning, require_nodes, send_command
 
 _RETIRED_BANKS = re.compile(r"(?m)^retired_banks:.*(\n[ -].*)*\n?")
 

@@ -10,8 +10,8 @@ from interbank.money import format_amount, format_money
 from interbank.v1 import settlement_pb2 as pb
 from nodes.core.settlement import Positions, check_positions
 from nodes.wire.codec import positions_from_proto
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.admin.client import connect_gateway
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
 from orchestrator.output.local_time import format_local

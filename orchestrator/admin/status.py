@@ -12,14 +12,14 @@ import click
 
 from interbank.money import format_amount
 from nodes.common.warning_codes import NodeWarning, WarningCode
+from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, is_leader
+from nodes.control.codes import ReasonCode
+from nodes.control.node_status import Counters, Health, NodeStatus, OwnLedgerCounters
 from nodes.core.process_names import WEB
 from orchestrator.config.paths import ClusterFolder
-from nodes.control.codes import ReasonCode
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.output.formats import pluralize
-from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, is_leader
-from nodes.control.node_status import Counters, Health, NodeStatus, OwnLedgerCounters
 
 GATEWAY_DOWN = 1
 BANK_DOWN = 2
@@ -55,8 +55,8 @@ def describe_nodes(folder: ClusterFolder) -> Nodes:
     If no supervisor is running, the local nodes in cluster.yaml are reported as STOPPED.
     """
     if folder.read_deployment():
-        from orchestrator.config.cluster_yaml import load_config
         from orchestrator.admin.deployment import probe_nodes
+        from orchestrator.config.cluster_yaml import load_config
 
         return probe_nodes(load_config(folder.config))
     try:

@@ -41,12 +41,12 @@ from interbank.spreadsheets import (
 )
 from interbank.v1 import admin_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
-from nodes.core.display_names import parse_display_name
-from orchestrator.config.cluster_yaml import ClusterConfig
+from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
+from nodes.core.display_names import parse_display_name
 from orchestrator.admin.client import AdminClient, query_banks
 from orchestrator.admin.users import INVITED, LINK_EXPIRED, confirm, describe_link, describe_status, list_users
-from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 _PENDING = "pending:"
 _LINK_COLUMNS = ["name", "link", "expires_at"]

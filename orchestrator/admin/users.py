@@ -17,17 +17,17 @@ from interbank import OutcomeUnknown, Unavailable, retry
 from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2, checkout_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
-from nodes.core.merchants import MerchantNames, takes_new_name
-from nodes.core.registry import RegistryError
-from orchestrator.config.cluster_yaml import ClusterConfig
+from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock
+from nodes.common.waiting import Deadline
+from nodes.control.client import is_responding
+from nodes.core.merchants import MerchantNames, takes_new_name
+from nodes.core.registry import RegistryError
+from orchestrator.admin.client import connect_gateway
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.users import read_users, refuse_demo_passwords
 from orchestrator.config.users_json import parse_users, read_users_file
-from orchestrator.admin.client import connect_gateway
-from nodes.common.errors import CommandError
-from nodes.control.client import is_responding
-from nodes.common.waiting import Deadline
 
 _LOCK_TIMEOUT_S = 60.0
 INVITED = "invited"

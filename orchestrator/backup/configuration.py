@@ -7,20 +7,19 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.security.trust_record import TrustRecord
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
+from nodes.recovery.manifest import Backup
+from nodes.security.revocation_list import encode_revocations
+from nodes.security.trust_record import TrustRecord, read_trust_records
+from orchestrator.backup.keys import Keys, install_hmac_keys, learn_logged_revocations, update_certificates
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.paths import ClusterFolder, is_unedited_template
 from orchestrator.config.users import read_users
-from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import list_leaves
 from orchestrator.pki.key_file import RELATIVE, Files, is_saved, list_credential_files
-from nodes.security.revocation_list import encode_revocations
 from orchestrator.pki.revocation import known_revocations
 from orchestrator.pki.x509 import certificate_pem, load_certificates
-from orchestrator.backup.keys import Keys, install_hmac_keys, learn_logged_revocations, update_certificates
-from nodes.security.trust_record import read_trust_records
-from nodes.recovery.manifest import Backup
 
 _WITH_CONFIGURATION = b"with the configuration\n"
 """Written to `ClusterFolder.restoring`, to tell a repeated command that the users file came from a backup."""

@@ -16,13 +16,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import gettempdir, mkdtemp
 
-from nodes.common.platform import fsync, fsync_directory
-from nodes.common.lock import file_lock, is_held
-from nodes.common.location import MANIFEST
-from orchestrator.admin.doctor import DISK_FULL
-from nodes.control.codes import BackupWarning
 from nodes.common.errors import CommandError
+from nodes.common.location import MANIFEST
+from nodes.common.lock import file_lock, is_held
+from nodes.common.platform import fsync, fsync_directory
+from nodes.control.codes import BackupWarning
 from nodes.recovery.manifest import Backup, create_private
+from orchestrator.admin.doctor import DISK_FULL
 
 _PREFIX, _SUFFIX = ".cluster-backup-", ".part"
 _LOCK = "lock"

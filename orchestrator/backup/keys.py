@@ -5,7 +5,6 @@ public files in the backup, and the record next to the commit log (`nodes.securi
 a CA that any of them has withdrawn stays withdrawn, so it does not matter which source is the newest.
 """
 
-from nodes.security.trust_record import read_trust_records
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -13,14 +12,15 @@ from pathlib import Path
 
 from cryptography import x509
 
-from nodes.common.hung_disk import within_timeout
+from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
+from nodes.core.process_names import GATEWAY
+from nodes.recovery.replay import Heads
 from nodes.security.hmac_keys import decode_hmac_key, fingerprint
 from nodes.security.revocation_list import covers, merge
-from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord, decode_trust_record
+from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord, read_trust_records
 from orchestrator.config.cluster_yaml import ClusterConfig
-from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
-from nodes.common.errors import CommandError
 from orchestrator.pki.authority import install_new_authority, load_trusted
 from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, is_leaf_revoked, list_leaves
 from orchestrator.pki.hmac_keys import read_hmac_key, write_hmac_key
@@ -28,8 +28,6 @@ from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.key_file import RELATIVE, Files, read_key_file
 from orchestrator.pki.revocation import known_revocations, write_revocations
 from orchestrator.pki.x509 import load_certificate, valid_from
-from nodes.core.process_names import GATEWAY
-from nodes.recovery.replay import Heads
 
 
 @dataclass(frozen=True, repr=False)
@@ -86,8 +84,6 @@ def install_hmac_keys(
             yield f"{name} is new: run `cluster keys save FILE`, and take a new backup."
 
 
-
-
 def learn_logged_revocations(config: ClusterConfig, keys: Keys) -> None:
     """Add the commit logs' revocations to a surviving certs/, which may be an old copy."""
     for log in config.commit_logs() if keys.commit_log else ():
@@ -103,7 +99,10 @@ def find_lost_revocations(folder: ClusterFolder, keys: Keys, heads: Heads) -> li
     lists = [known_revocations(folder)]
     for log in heads.locations if keys.commit_log else ():  # A dry run has not added these to ``folder``.
         with suppress(CommandError, OSError):
-            lists += [record.revoked for record in read_trust_records([log.folder], keys.commit_log, unauthenticated=False)]
+            lists += [
+                record.revoked
+                for record in read_trust_records([log.folder], keys.commit_log, unauthenticated=False)
+            ]
     if TrustRecord(load_trusted(folder), merge(lists)).version >= heads.trust_version:
         return []
     return [
@@ -181,5 +180,3 @@ def _discard_revoked_essentials(config: ClusterConfig) -> None:
     for leaf in list_leaves(config):
         if leaf.name in (GATEWAY, "operator") and is_leaf_revoked(leaf):
             leaf.certificate.unlink()
-
-

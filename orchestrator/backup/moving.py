@@ -1,15 +1,13 @@
 """Moving a node to PostgreSQL is a recovery into an empty database, which starts from the node's SQLite file."""
 
-from nodes.recovery.copies import set_aside
-import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from nodes.common.location import Location
-from nodes.common.platform import fsync_directory
-from nodes.common.files import atomic_write
-from orchestrator.config.paths import ClusterFolder
 from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
+from nodes.common.location import Location
+from nodes.recovery.copies import set_aside
+from orchestrator.config.paths import ClusterFolder
 
 
 def find_former_files(folder: ClusterFolder, locations: Mapping[str, Location]) -> dict[str, Path]:
@@ -43,10 +41,6 @@ def retire_file(folder: ClusterFolder, node: str, location: Location) -> Path:
     return kept
 
 
-
-
 def mark_database(folder: ClusterFolder, node: str, location: Location) -> None:
     """Record that a node's data is in PostgreSQL, so that the node never starts on an empty SQLite file."""
     atomic_write(folder.database_marker(node), f"{location}\n".encode())
-
-

@@ -10,14 +10,14 @@ from pathlib import Path
 
 from interbank import Outbox, OutboxError
 from nodes.core.validation import format_payment_id
-from nodes.storage import SqliteDatabase
-from nodes.storage.copy import pages
-from nodes.storage.interface import Database
-from orchestrator.admin.audit import read_receipts
 from nodes.recovery.copies import extracted, name_copy
 from nodes.recovery.manifest import OUTBOX, Backup, BackupError
 from nodes.recovery.roll_forward import RecoveryOrder
 from nodes.recovery.survey import State, Step
+from nodes.storage import SqliteDatabase
+from nodes.storage.copy import pages
+from nodes.storage.interface import Database
+from orchestrator.admin.audit import read_receipts
 
 
 def recover_outbox(path: Path, backups: Sequence[Backup], order: RecoveryOrder) -> Step:

@@ -15,22 +15,21 @@ from pathlib import Path
 
 from interbank import OutcomeUnknown, Unavailable
 from interbank.v1.operator_pb2 import ReadmitBankResponse
-from nodes.core.process_names import GATEWAY
+from nodes.common.errors import CommandError
+from nodes.common.waiting import Deadline
+from nodes.control.client import fetch_nodes, is_responding
+from nodes.core.process_names import GATEWAY, POSTGRES
+from nodes.recovery.manifest import BackupError, find_backups
+from nodes.recovery.options import RecoveryOptions
 from nodes.storage import database_at
 from nodes.storage.errors import CorruptDatabase
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
-from nodes.core.process_names import POSTGRES
 from orchestrator.admin.client import AdminClient, connect_gateway, query_banks
-from nodes.common.errors import CommandError
 from orchestrator.backup.keys import find_keys
-from nodes.recovery.manifest import BackupError, find_backups
 from orchestrator.backup.moving import find_former_files, mark_database, retire_file
-from nodes.recovery.options import RecoveryOptions
-from nodes.control.client import fetch_nodes, is_responding
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
 from orchestrator.supervisor.maintenance import KeepStopped, bank_stopped, wait_for_bank
 from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.process import Lifeline, child_environment
-from nodes.common.waiting import Deadline
 
 _STDERR_FD = 2
 

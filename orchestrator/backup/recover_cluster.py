@@ -1,9 +1,8 @@
 """Runs `cluster recover` on a cluster's directory, or rehearses it in a temporary directory."""
 
-from nodes.recovery.options import RecoveryOptions
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import dropwhile
@@ -11,36 +10,32 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from zoneinfo import ZoneInfo
 
-from msgspec import Struct
 from msgspec.structs import replace
 
-from nodes.common.errors import ConfigError
-from nodes.common.location import Location
-from nodes.core.providers import STAFF
+from nodes.common.errors import CommandError, ConfigError
+from nodes.common.location import MANIFEST, Location
+from nodes.common.lock import cluster_lock, is_held
 from nodes.core.process_names import GATEWAY
+from nodes.core.providers import STAFF
 from nodes.core.registry import DeclaredUser, RegistryChange
 from nodes.core.replay import RecoveryError
-from nodes.storage import STORE_FAILURES, database_at
-from nodes.storage.commit_log import LogDamaged
-from orchestrator.config.cluster_yaml import ClusterConfig
-from nodes.common.lock import cluster_lock, is_held
-from nodes.common.location import MANIFEST
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.config.users import read_users
-from orchestrator.admin.client import connect_bank
-from nodes.common.errors import CommandError
-from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.backup.outbox import forget_dropped, recover_outbox
-from orchestrator.backup.configuration import Filled, fill_directory
-from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
-from nodes.recovery.manifest import OUTBOX, Backup, find_backups
-from orchestrator.backup.moving import find_former_files, retire_file
+from nodes.recovery.manifest import OUTBOX, Backup
+from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.replay import Heads
 from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
+from nodes.storage import STORE_FAILURES, database_at
+from nodes.storage.commit_log import LogDamaged
+from orchestrator.admin.client import connect_bank
+from orchestrator.backup.configuration import Filled, fill_directory
+from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
+from orchestrator.backup.moving import find_former_files, retire_file
+from orchestrator.backup.outbox import forget_dropped, recover_outbox
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.users import read_users
+from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
-
-
 
 
 @contextmanager
@@ -204,5 +199,3 @@ def _recover(locations: Mapping[str, Location], outbox: Path, order: RecoveryOrd
         raise CommandError(str(error)) from error
     result.duration_s = round(time.monotonic() - started_s, 3)
     return result
-
-

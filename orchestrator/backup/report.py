@@ -4,11 +4,11 @@ import time
 from collections.abc import Collection, Iterator
 from itertools import islice
 
-from orchestrator.output.formats import pluralize
 from nodes.recovery.manifest import OUTBOX
 from nodes.recovery.point_in_time import format_time
 from nodes.recovery.roll_forward import RecoveryResult
 from nodes.recovery.survey import State
+from orchestrator.output.formats import pluralize
 
 _NAMES_SHOWN = 20
 _UNITS_S = {"day": 86_400, "hour": 3600, "minute": 60}

@@ -13,22 +13,22 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from nodes.common.errors import CommandError
 from nodes.common.hung_disk import within_timeout
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import LogPosition
+from nodes.recovery.manifest import Backup, Problem, find_backups, open_backup
+from nodes.storage.commit_log import list_timelines
 from nodes.storage.commit_log_files import LogFiles
 from nodes.storage.commit_log_process import ProcessCaller
-from nodes.storage.commit_log import list_timelines
 from nodes.storage.log_retention import Horizon
-from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.admin.disks import find_missing_mount
 from orchestrator.admin.users import is_running
-from nodes.common.errors import CommandError
+from orchestrator.backup.destination import discard
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.formats import format_size, pluralize
 from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
-from orchestrator.backup.destination import discard
-from nodes.recovery.manifest import Backup, Problem, find_backups, open_backup
 from orchestrator.supervisor.preflight import own_commit_logs
 
 _NAME_PATTERN = "????-??-??T??-??-??Z"

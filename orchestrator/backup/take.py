@@ -29,8 +29,15 @@ from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding, summarize_findings
 from nodes.audit.remote import DamagedNode
+from nodes.common.errors import CommandError
 from nodes.common.location import Location
+from nodes.common.lock import cluster_read_lock
+from nodes.control.client import is_responding
+from nodes.control.codes import BackupWarning
+from nodes.core.process_names import API, GATEWAY
 from nodes.core.records import BankRecords, GatewayRecords
+from nodes.recovery.manifest import Backup, BackupError, Problem, find_backups, write_manifest
+from nodes.recovery.point_in_time import find_step_back
 from nodes.storage import database_at
 from nodes.storage.commit_log import read_head
 from nodes.storage.copy import copy_node
@@ -38,11 +45,6 @@ from nodes.storage.errors import CorruptDatabase, DatabaseError, NotInChain, Sch
 from nodes.storage.interface import Database
 from nodes.storage.log_retention import Horizon
 from nodes.storage.webhooks import import_old_endpoints
-from orchestrator.config.cluster_yaml import ClusterConfig
-from nodes.common.lock import cluster_read_lock
-from nodes.core.process_names import API
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.audit import (
     CheckpointMismatch,
     audit_files,
@@ -52,17 +54,14 @@ from orchestrator.admin.audit import (
     read_running,
     read_stopped,
 )
-from nodes.control.codes import BackupWarning
-from nodes.common.errors import CommandError
-from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.pki.hmac_keys import require_backup_key
-from nodes.core.process_names import GATEWAY
+from orchestrator.admin.client import connect_gateway
 from orchestrator.backup.configuration import copy_configuration
 from orchestrator.backup.destination import Destination
-from nodes.recovery.manifest import Backup, BackupError, Problem, find_backups, write_manifest
-from nodes.recovery.point_in_time import find_step_back
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.errors import sigterm_as_ctrl_c
+from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.supervisor import postgres
-from nodes.control.client import is_responding
 
 NAME_FORMAT = "%Y-%m-%dT%H-%M-%SZ"
 """The default name of a backup, which is its time in UTC."""

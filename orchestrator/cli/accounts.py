@@ -16,13 +16,13 @@ from interbank.names import (
     split_name,
     transaction_id_from_key,
 )
+from nodes.common.errors import CommandError
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import BY_OPERATOR, Kind, Reason
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import DECLINED, FAILED, OK
-from nodes.common.errors import CommandError
 
 _RETRY_FOR_S = 30.0
 _SUMS = "posted", "held", "reserved", "available"
@@ -65,8 +65,8 @@ def account_ls(*, bank: str, user: str, status: str | None, output: str, folder:
       cluster account ls --bank HDFC --status frozen -o json
     """
     from nodes.core.ledger import AccountStatus
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.client import connect_gateway
+    from orchestrator.config.cluster_yaml import load_config
 
     with connect_gateway(load_config(folder.config)) as gateway:
         listed = gateway.list_accounts(bank=bank, user=user, status=status and AccountStatus[status.upper()])
@@ -111,8 +111,8 @@ def _add_change(name: str, kind: Kind, summary: str, details: str, example: str)
     def change(*, amount: str = "0", output: str, folder: ClusterFolder, **fields: Any) -> None:
         from interbank.v1.account_pb2 import ChangeAccountRequest
         from interbank.v1.payment_pb2 import TransactionKind
-        from orchestrator.config.cluster_yaml import load_config
         from orchestrator.admin.client import connect_gateway
+        from orchestrator.config.cluster_yaml import load_config
 
         config = load_config(folder.config)
         try:
@@ -203,8 +203,8 @@ def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **
       cluster payment void order-1042 --of alice --reason "the shop has closed"
     """
     from interbank.v1.account_pb2 import VoidAuthorizationRequest
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.client import connect_gateway
+    from orchestrator.config.cluster_yaml import load_config
 
     try:
         found_id, key = split_name(name)

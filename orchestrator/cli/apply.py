@@ -67,8 +67,8 @@ def apply(
     from interbank import OutcomeUnknown, TlsError, Unavailable
     from interbank.errors import SnapshotExpired
     from nodes.common.process import exit_with_parent
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.apply import apply_declarations, wait_for_gateway
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.first_start import apply_first_start
 
     if backups and dry_run:

@@ -10,6 +10,8 @@ from pathlib import Path
 import click
 
 from interbank.names import fold_user
+from nodes.common.errors import CommandError
+from nodes.common.waiting import TIMEOUT_S
 from orchestrator.cli.options import (
     FILE,
     Duration,
@@ -23,8 +25,6 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import Progress, render_table
 from orchestrator.output.errors import FAILED, OK
-from nodes.common.errors import CommandError
-from nodes.common.waiting import TIMEOUT_S
 
 _LOADS_HERE = ("one", "unary", "callers", "batch")
 """The loads that need only a user with two accounts."""
@@ -259,11 +259,11 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
       cluster demo
     """
     from interbank import ClientError
+    from nodes.control.client import all_ready
+    from orchestrator.admin.status import exit_code, print_status
+    from orchestrator.config.safeguards import require_safeguards
     from orchestrator.lab.demo import Demo, choose_accounts
     from orchestrator.lab.harness.cluster import ClusterHandle
-    from orchestrator.config.safeguards import require_safeguards
-    from orchestrator.admin.status import exit_code, print_status
-    from nodes.control.client import all_ready
     from orchestrator.supervisor.preflight import require_databases
     from orchestrator.supervisor.up import bring_up
 

@@ -16,6 +16,17 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from interbank.names import fold_bank, fold_node, fold_user, match_name
+from nodes.common.errors import CommandError
+from nodes.control.client import (
+    RESPONSE_TIMEOUT_S,
+    SupervisorNotRunning,
+    fetch_nodes,
+    fetch_supervisor,
+    find_process,
+    send_command,
+    stream_command,
+)
+from nodes.control.faults import ANY, SHIFT_UNITS_S, FaultKind
 from orchestrator.cli.options import (
     DURATION,
     FILE,
@@ -33,18 +44,7 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import FAILED, OK
-from nodes.common.errors import CommandError
 from orchestrator.output.formats import pluralize
-from nodes.control.faults import ANY, SHIFT_UNITS_S, FaultKind
-from nodes.control.client import (
-    RESPONSE_TIMEOUT_S,
-    SupervisorNotRunning,
-    fetch_nodes,
-    fetch_supervisor,
-    find_process,
-    send_command,
-    stream_command,
-)
 
 if TYPE_CHECKING:
     from orchestrator.lab.chaos.nemesis import Schedule
@@ -643,9 +643,9 @@ def run(
     """
     from tempfile import mkdtemp
 
-    from orchestrator.lab.harness.cluster import ClusterHandle, TempCluster
     from orchestrator.lab.chaos.nemesis import KINDS, UNSUPPORTED_KINDS, Schedule, validate_kind
     from orchestrator.lab.chaos.run import BANKS, cluster_spec, run_chaos, validate_existing
+    from orchestrator.lab.harness.cluster import ClusterHandle, TempCluster
     from orchestrator.output.errors import sigterm_as_ctrl_c
 
     if here and replicated:

@@ -17,11 +17,11 @@ from interbank.spreadsheets import (
     detect_separator,
     fold_column_name,
 )
+from nodes.common.errors import CommandError
 from nodes.core.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
 from orchestrator.cli.options import Group, display_name_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
-from nodes.common.errors import CommandError
 
 if TYPE_CHECKING:
     from interbank.v1.customer_pb2 import Customer
@@ -225,8 +225,8 @@ def customer_remove(*, name: str, reason: str, output: str, **options: Any) -> N
 
 
 def _connect(*, folder: Path, bank: str | None, gateway: str | None) -> "CustomerClient":
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.customers import CustomerClient, load_bank_tls
+    from orchestrator.config.cluster_yaml import load_config
 
     paths = ClusterFolder(folder.absolute())
     tls = load_bank_tls(paths, bank)

@@ -249,8 +249,8 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
       cluster export SBI && scp -rp SBI sbi.example.org:
       cluster export bank SBI /mnt/sbi
     """
-    from orchestrator.deploy.remote_host import export_bank
     from orchestrator.deploy.firewall import FIREWALL_SCRIPT, needs_firewall
+    from orchestrator.deploy.remote_host import export_bank
 
     config = _load_exportable(folder)
     remote = {member.name: member for member in config.remote_members}

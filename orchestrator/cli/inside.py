@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from orchestrator.cli.main import main
 from nodes.common.errors import CommandError
+from orchestrator.cli.main import main
 from orchestrator.config.links import OVERRIDES
 
 

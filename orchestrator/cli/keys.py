@@ -4,10 +4,10 @@ from pathlib import Path
 
 import click
 
+from nodes.common.errors import CommandError
 from orchestrator.cli.options import Group, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.console import print_result
-from nodes.common.errors import CommandError
 
 keys_option = click.option(
     "--keys",
@@ -40,8 +40,8 @@ def save(*, target: Path, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster keys save /media/usb/keys.tar.gz
     """
-    from orchestrator.config.cluster_yaml import load_config
     from nodes.common.lock import cluster_lock
+    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.paths import require_certificates
     from orchestrator.pki.key_file import save_keys
 
@@ -71,10 +71,10 @@ def rotate(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster down && cluster keys rotate && cluster up
     """
-    from orchestrator.config.cluster_yaml import delivery_hint, export_hint, load_config
-    from orchestrator.pki.hmac_keys import write_hmac_key
     from nodes.core.process_names import GATEWAY
     from orchestrator.backup.recover_cluster import stopped
+    from orchestrator.config.cluster_yaml import delivery_hint, export_hint, load_config
+    from orchestrator.pki.hmac_keys import write_hmac_key
     from orchestrator.supervisor.preflight import explain_missing_databases
 
     config = load_config(folder.config)

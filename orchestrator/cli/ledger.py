@@ -15,6 +15,7 @@ import click
 
 from interbank.money import format_money
 from interbank.names import fold_node, fold_user, format_transaction_id, id_from_name, split_transaction_id
+from nodes.common.errors import CommandError
 from orchestrator.cli.accounts import payment_void
 from orchestrator.cli.options import (
     PAYMENT_ID,
@@ -28,7 +29,6 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import AUDIT_FAILED, FAILED, INCOMPLETE, OK
-from nodes.common.errors import CommandError
 from orchestrator.output.local_time import format_local, to_local
 from orchestrator.output.pipes import exit_with_reader
 
@@ -110,7 +110,6 @@ def audit(
     """
     from interbank import ClientError
     from nodes.storage.errors import DamagedPage
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.audit import (
         audit_running,
         audit_stopped,
@@ -118,6 +117,7 @@ def audit(
         describe_report,
         report_to_json,
     )
+    from orchestrator.config.cluster_yaml import load_config
 
     if bank_files and not files:
         raise click.UsageError("--bank needs --files: without it, the running banks are queried")
@@ -197,8 +197,8 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
       cluster payment ls
       cluster payment ls --of alice -n 1000
     """
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.payments import WITHOUT_PAYER, fetch_latest, read_latest
+    from orchestrator.config.cluster_yaml import load_config
 
     is_deployed = folder.read_deployment()
     payments = (
@@ -257,8 +257,8 @@ def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
     from google.protobuf.json_format import MessageToDict
 
     from interbank.models import errors_naming
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.client import connect_gateway
+    from orchestrator.config.cluster_yaml import load_config
 
     with errors_naming(name, "ID"), connect_gateway(load_config(folder.config)) as gateway:
         response = gateway.show_payment(id_from_name(name))
@@ -309,8 +309,8 @@ def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
       cluster payment explain salary-2026-12 -o json
     """
     from interbank.models import errors_naming
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.explain import conclude, describe_transaction, gather_evidence, make_timeline
+    from orchestrator.config.cluster_yaml import load_config
 
     payment_uuid = UUID(split_transaction_id(id_from_name(name))[0])
     with errors_naming(name, "ID"):
@@ -358,8 +358,8 @@ def indoubt_ls(*, output: str, folder: ClusterFolder) -> None:
       cluster indoubt ls
       cluster indoubt ls -o json | jq '.in_doubt[], .errors'
     """
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.in_doubt import list_in_doubt
+    from orchestrator.config.cluster_yaml import load_config
 
     transactions, errors = list_in_doubt(load_config(folder.config))
     if output == "json":
@@ -394,8 +394,8 @@ def indoubt_retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder)
       cluster indoubt retry
       cluster indoubt retry HDFC
     """
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.in_doubt import retry_in_doubt
+    from orchestrator.config.cluster_yaml import load_config
 
     counts, errors = retry_in_doubt(load_config(folder.config), banks)
     for bank, (asked, answered) in counts.items():
@@ -441,8 +441,8 @@ def indoubt_resolve(
     Examples:
       cluster indoubt resolve HDFC txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU --abort --reason "restored"
     """
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.in_doubt import resolve_in_doubt
+    from orchestrator.config.cluster_yaml import load_config
 
     if commit is None:
         # With `required`, click would mention only --commit.

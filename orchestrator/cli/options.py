@@ -20,9 +20,8 @@ from interbank.names import (
     parse_transaction_id,
 )
 from interbank.sanitize import decode_text
-from nodes.common.errors import ConfigError
+from nodes.common.errors import CommandError, ConfigError
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, find_config, has_content
-from nodes.common.errors import CommandError
 from orchestrator.output.formats import parse_duration
 
 _SUMMARY_MAX = 1000
@@ -159,8 +158,8 @@ def reach_pods(ctx: click.Context, folder: ClusterFolder) -> ClusterFolder:
     """Route all calls through the operator's pod if the cluster runs on Kubernetes. Returns ``folder``."""
     if not (deployment := folder.read_deployment()) or not deployment.namespace:
         return folder
-    from orchestrator.deploy.pod_relay import open_relay
     from orchestrator.config.links import OVERRIDES
+    from orchestrator.deploy.pod_relay import open_relay
 
     try:
         OVERRIDES.update(ctx.with_resource(open_relay(deployment.namespace)))

@@ -8,10 +8,10 @@ import click
 
 from interbank.names import fold_bank
 from interbank.sanitize import escape_unprintable
+from nodes.common.errors import CommandError
 from orchestrator.cli.options import by_option, complete_node, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import FAILED, OK
-from nodes.common.errors import CommandError
 from orchestrator.output.formats import pluralize
 
 if TYPE_CHECKING:
@@ -59,10 +59,10 @@ def reconcile(
       cluster reconcile COOP
       cluster reconcile COOP --correct --reason "restored Monday's backup"
     """
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin import reconcile as ops
-    from orchestrator.admin.client import connect_bank
     from orchestrator.admin.audit import require_known_banks
+    from orchestrator.admin.client import connect_bank
+    from orchestrator.config.cluster_yaml import load_config
 
     if correct != bool(reason):
         raise click.UsageError("--correct and --reason must be used together")

@@ -11,6 +11,7 @@ import click
 
 from interbank.names import fold_bank, is_user_name
 from interbank.sanitize import escape_unprintable
+from nodes.common.errors import CommandError
 from orchestrator.cli.keys import keys_option
 from orchestrator.cli.options import (
     FILE,
@@ -24,7 +25,6 @@ from orchestrator.cli.options import (
 )
 from orchestrator.config.paths import COMMIT_LOG, ClusterFolder
 from orchestrator.output.console import print_result
-from nodes.common.errors import CommandError
 
 if TYPE_CHECKING:
     from nodes.recovery.options import RecoveryOptions
@@ -226,8 +226,8 @@ def print_recovery(
 def _recover_bank(
     ctx: click.Context, folder: ClusterFolder, bank: str, options: "RecoveryOptions", output: str
 ) -> None:
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.backup.recover_bank import recover_bank
+    from orchestrator.config.cluster_yaml import load_config
 
     config = load_config(folder.config)
     if bank not in config.banks:

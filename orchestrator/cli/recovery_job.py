@@ -1,6 +1,5 @@
 """The program of the exported job that recovers the gateway."""
 
-from orchestrator.admin.client import AdminClient
 import os
 import shlex
 import sys
@@ -9,10 +8,11 @@ from typing import Any
 
 import click
 
+from nodes.recovery.in_place import Surroundings, read_gateway_options, recover_gateway
+from orchestrator.admin.client import AdminClient
 from orchestrator.cli.main import main
 from orchestrator.cli.recover import print_recovery, read_options, recovery_options, to_option
 from orchestrator.output.errors import sigterm_as_ctrl_c
-from nodes.recovery.in_place import Surroundings, read_gateway_options, recover_gateway
 
 _DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
 
@@ -56,5 +56,3 @@ if __name__ == "__main__":
     except ValueError as error:
         sys.exit(f"error: RECOVER_OPTIONS must be quoted as in a shell: {error}")
     main(job)
-
-

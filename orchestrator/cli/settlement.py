@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from nodes.common.errors import CommandError
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE
-from nodes.common.errors import CommandError
 
 if TYPE_CHECKING:
     from interbank.v1.settlement_pb2 import Window, WindowBalance
@@ -59,8 +59,8 @@ def positions(*, output: str, folder: ClusterFolder) -> None:
       cluster settlement positions -o json
     """
     from nodes.core.settlement import check_positions
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.settlement import current_settlement
+    from orchestrator.config.cluster_yaml import load_config
 
     result = current_settlement(load_config(folder.config))
     click.echo(
@@ -213,8 +213,8 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
 
 
 def _connect(folder: ClusterFolder) -> "AdminClient":
-    from orchestrator.config.cluster_yaml import load_config
     from orchestrator.admin.client import connect_gateway
+    from orchestrator.config.cluster_yaml import load_config
 
     return connect_gateway(load_config(folder.config))
 

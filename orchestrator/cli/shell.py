@@ -13,10 +13,10 @@ import click
 from interbank.deadlines import deadlines
 from interbank.names import fold_user
 from interbank.sanitize import detect_encoding
+from nodes.common.errors import CommandError
 from orchestrator.cli.options import DURATION, folder_option, password_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import OK
-from nodes.common.errors import CommandError
 from orchestrator.output.local_time import load_zone
 
 if TYPE_CHECKING:

@@ -38,13 +38,15 @@ from interbank.names import (
     normalize_bank,
     normalize_bic,
     parse_time_zone,
+    split_address,
 )
 from interbank.sanitize import decode_text
-from nodes.common.errors import ConfigError
+from nodes.common.errors import CommandError, ConfigError
 from nodes.common.location import Location, LogLocation, PostgresLocation, parse_postgres_url
 from nodes.common.outgoing_proxy import parse_proxy_url
 from nodes.core.clocks import MAX_OFFSET_DEFAULT_S
 from nodes.core.passkeys import passkey_host
+from nodes.core.process_names import API, CONSOLE, GATEWAY, LEDGER, POSTGRES
 from nodes.core.providers import (
     DEFAULT_CLAIM,
     DISCOVERY_RULE,
@@ -57,14 +59,10 @@ from nodes.core.providers import (
     is_scope,
 )
 from orchestrator.config.ledger import ExampleLedgerConfig, LedgerConfig, parse_ledger
-from nodes.core.process_names import API, CONSOLE, LEDGER, POSTGRES
+from orchestrator.config.links import OVERRIDES, Link, list_routes
 from orchestrator.config.paths import COMMIT_LOG, ClusterFolder, Deployment, ExampleLedger
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
-from nodes.common.errors import CommandError
 from orchestrator.output.formats import parse_duration
-from nodes.core.process_names import GATEWAY
-from orchestrator.config.links import OVERRIDES, Link, list_routes
-from interbank.names import split_address
 
 URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 """The parameters of a PostgreSQL URL whose values are paths."""

@@ -4,11 +4,6 @@ import errno
 import os
 from pathlib import Path
 
-from nodes.common.files import atomic_write
-from nodes.common.errors import errors_with_path
-
-
-
 
 def chmod_own(path: Path, mode: int) -> bool:
     """Change the mode of a path, and return whether that was possible.

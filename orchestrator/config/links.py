@@ -1,14 +1,13 @@
 """Network addresses, and the links of a test cluster, where every connection passes through the fault proxy."""
 
-from nodes.core.process_names import GATEWAY
 from collections.abc import Sequence
 from dataclasses import dataclass
+
+from nodes.core.process_names import GATEWAY
 
 CLIENT = "client"
 OVERRIDES: dict[str, str] = {}
 """The addresses at which this command reaches containers, by process name. They override cluster.yaml."""
-
-
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,5 +33,3 @@ class Link:
 def list_routes(banks: Sequence[str]) -> list[tuple[str, str]]:
     """Return the caller and the server of each link in a cluster, starting with the client's link."""
     return [(CLIENT, GATEWAY), *((GATEWAY, bank) for bank in banks), *((bank, GATEWAY) for bank in banks)]
-
-

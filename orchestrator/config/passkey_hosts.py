@@ -6,8 +6,8 @@ A passkey works only at the host name where it was added, so the operator is war
 from collections.abc import Iterator
 from contextlib import suppress
 
-from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.common.files import atomic_write
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 
 def check_passkey_hosts(config: ClusterConfig) -> Iterator[str]:

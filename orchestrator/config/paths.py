@@ -3,8 +3,6 @@
 The names of banks and clients are safe to use in paths, because `interbank.names` restricts their characters.
 """
 
-from nodes.common.location import MANIFEST
-from nodes.core.process_names import POSTGRES, LEDGER, WEB, API, CONSOLE
 import json
 import os
 import re
@@ -15,9 +13,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from interbank.names import is_bank_name
-from nodes.common.lock import is_held
 from nodes.common.errors import CommandError
-from nodes.core.process_names import GATEWAY
+from nodes.common.location import MANIFEST
+from nodes.common.lock import is_held
+from nodes.core.process_names import API, GATEWAY, LEDGER, POSTGRES
 
 CONFIG_NAME = "cluster.yaml"
 PROXY = "proxy"
@@ -477,7 +476,3 @@ def _adapt_template(text: str, *, has_web: bool, has_own_ledger: bool) -> str:
     text = _DEMO_SETTING.sub(r"\1# ", text)
     text = _FIRST_BANK.sub(rf"\g<0>{_EXAMPLE_LEDGER}", text) if has_own_ledger else text
     return text if has_web else _WEB_SECTION.sub("", text)
-
-
-
-

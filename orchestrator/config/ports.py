@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 import psutil
 
+from interbank.names import split_address
 from interbank.sanitize import escape_unprintable
 from nodes.common.platform import listening_pid
-from interbank.names import split_address
 
 _TEMPLATE_ADDRESS = re.compile(r"localhost:[0-9]+")
 _RESERVABLE_PORTS = range(12_000, 30_000)

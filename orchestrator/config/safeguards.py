@@ -1,8 +1,8 @@
 """The check that an exposed cluster has every safeguard, unless its operator has explicitly declined it."""
 
+from nodes.common.errors import CommandError
 from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.users import refuse_demo_passwords
-from nodes.common.errors import CommandError
 
 
 def require_safeguards(config: ClusterConfig, *, is_export: bool = False) -> None:

@@ -2,9 +2,9 @@
 
 import re
 
+from nodes.common.errors import CommandError
 from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
 from orchestrator.deploy.firewall import needs_firewall
-from nodes.common.errors import CommandError
 
 NOT_SUPERVISED = {
     SUPERVISED: "is `supervised`, which works only with `cluster up` or Compose: write the URL of a PostgreSQL"

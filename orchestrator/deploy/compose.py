@@ -7,9 +7,11 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
+from interbank.names import split_address
+from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
-from nodes.core.process_names import API
+from nodes.core.process_names import API, GATEWAY
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
 from orchestrator.deploy.checks import (
     NOT_LOOPBACK,
     reject_databases,
@@ -25,6 +27,7 @@ from orchestrator.deploy.containers import (
     prepare_containers,
     scrape,
 )
+from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
 from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS, operator_files
 from orchestrator.deploy.processes import (
     BACKUPS_PATH,
@@ -36,10 +39,6 @@ from orchestrator.deploy.processes import (
 )
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.deploy.systemd import renewal_timer
-from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
-from nodes.common.errors import CommandError
-from nodes.core.process_names import GATEWAY
-from interbank.names import split_address
 
 _BACKUP_KEY = PurePosixPath("/etc/interbank-recovery/backup.key")
 _INSTALL_FIREWALL = "install-firewall"

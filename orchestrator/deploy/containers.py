@@ -7,9 +7,10 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from orchestrator.config.cluster_yaml import ClusterConfig, Member, ReplicaConfig
+from interbank.names import split_address
 from nodes.common.files import atomic_write
-from nodes.core.process_names import API, CONSOLE
+from nodes.core.process_names import API, CONSOLE, GATEWAY
+from orchestrator.config.cluster_yaml import ClusterConfig, Member, ReplicaConfig
 from orchestrator.deploy.processes import (
     Files,
     monitoring_files,
@@ -17,8 +18,6 @@ from orchestrator.deploy.processes import (
     relocate,
     replace_nodes,
 )
-from nodes.core.process_names import GATEWAY
-from interbank.names import split_address
 
 GRPC_PORT = 50052
 MONITORING_PORT = 9464

@@ -11,16 +11,15 @@ from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2
 
 from interbank.connection import REQUEST_BYTES_MAX
-from interbank.names import Identity, PeerKind
+from interbank.names import Identity, PeerKind, split_address
 from interbank.tls import direct_name, expected_server_name, load_revocations
 from interbank.v1 import api_key_pb2, checkout_pb2, feed_pb2, file_pb2, payment_pb2
-from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.common.lock import cluster_lock
+from nodes.core.process_names import GATEWAY
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import PROXY
 from orchestrator.deploy.processes import prepare_sources, render, write_export
 from orchestrator.pki.certificates import ensure_proxy_certificate
-from nodes.core.process_names import GATEWAY
-from interbank.names import split_address
 
 _SERVICES = (
     payment_pb2.DESCRIPTOR.services_by_name["PaymentService"],

@@ -9,10 +9,9 @@ import shlex
 from collections.abc import Sequence
 from ipaddress import ip_address
 
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from nodes.core.process_names import CONSOLE
-from nodes.core.process_names import GATEWAY
 from interbank.names import split_address
+from nodes.core.process_names import CONSOLE, GATEWAY
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
 
 FIREWALL_SCRIPT = "firewall"
 

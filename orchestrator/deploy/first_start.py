@@ -11,15 +11,15 @@ from pathlib import Path
 
 from interbank import OutcomeUnknown, Unavailable
 from interbank.v1.operator_pb2 import GetStatusResponse
-from nodes.common.warning_codes import WarningCode
-from orchestrator.config.cluster_yaml import ClusterConfig
+from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.location import MANIFEST
-from orchestrator.admin.client import connect_member
-from orchestrator.admin.apply import Applied, apply_declarations
-from nodes.common.errors import CommandError
-from nodes.core.process_names import GATEWAY
 from nodes.common.waiting import backoff_s
+from nodes.common.warning_codes import WarningCode
+from nodes.core.process_names import GATEWAY
+from orchestrator.admin.apply import Applied, apply_declarations
+from orchestrator.admin.client import connect_member
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 _MARKER = ".applied"
 _EMPTY = {WarningCode.NOT_APPLIED, WarningCode.DATABASE_DIVERGED}

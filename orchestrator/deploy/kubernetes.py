@@ -6,8 +6,8 @@ from pathlib import Path, PurePosixPath
 
 import yaml
 
+from nodes.core.process_names import CONSOLE, GATEWAY
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from nodes.core.process_names import CONSOLE
 from orchestrator.deploy.checks import NOT_LOOPBACK, NOT_SUPERVISED, reject_databases, reject_ledgers
 from orchestrator.deploy.containers import (
     CONTAINER,
@@ -17,11 +17,10 @@ from orchestrator.deploy.containers import (
     prepare_containers,
     scrape,
 )
+from orchestrator.deploy.firewall import list_callers
 from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS, operator_files
 from orchestrator.deploy.processes import BACKUPS_PATH, Files, Process, describe_process, render, write_export
 from orchestrator.deploy.recovery import recovery_arguments
-from orchestrator.deploy.firewall import list_callers
-from nodes.core.process_names import GATEWAY
 
 _BACKUP_KEY = PurePosixPath("/etc/interbank-backups/backup.key")
 

@@ -14,12 +14,12 @@ from typing import cast
 import click
 
 from interbank.tls import is_issued_by
-from orchestrator.config.cluster_yaml import ClusterConfig
+from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, Deployment
 from orchestrator.deploy.processes import BACKUPS_PATH, Files
 from orchestrator.deploy.remote_host import mark_deployed
-from nodes.common.errors import CommandError
 from orchestrator.pki.authority import require_signing_ca
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_held_leaves, sign_certificate
 from orchestrator.pki.hmac_keys import require_backup_key

@@ -20,8 +20,8 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import IO
 
-from nodes.common.errors import CommandError
 from interbank.names import split_address
+from nodes.common.errors import CommandError
 
 _HEADER = struct.Struct("!II")
 _CONNECT_TIMEOUT_S = 5.0

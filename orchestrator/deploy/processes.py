@@ -16,7 +16,11 @@ import jinja2
 import yaml
 from pydantic import BaseModel
 
+from interbank.names import split_address
+from nodes.common.files import atomic_write
 from nodes.common.location import PostgresLocation
+from nodes.common.lock import cluster_lock
+from nodes.core.process_names import API, CONSOLE, GATEWAY, WEB
 from nodes.security.certificate_store import RENEWED_NAME
 from nodes.security.signing_keys import retired_keys_path
 from nodes.telemetry.logs import STDOUT
@@ -29,17 +33,12 @@ from orchestrator.config.cluster_yaml import (
     Member,
     ReplicaConfig,
 )
-from nodes.common.files import atomic_write
-from nodes.common.lock import cluster_lock
-from nodes.core.process_names import API, CONSOLE, WEB
 from orchestrator.config.paths import COMMIT_LOG
 from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
 from orchestrator.deploy.remote_host import require_private
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import require_hmac_key
-from nodes.core.process_names import GATEWAY
-from interbank.names import split_address
 from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.up import refresh
 

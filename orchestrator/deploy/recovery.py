@@ -2,8 +2,8 @@
 
 from pathlib import PurePosixPath
 
-from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.core.process_names import GATEWAY
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 
 def recovery_arguments(

@@ -10,18 +10,18 @@ import os
 import shlex
 from pathlib import Path
 
+from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
+from nodes.core.process_names import GATEWAY
 from nodes.security.signing_keys import retired_keys_path
 from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder, Deployment, has_content, require_certificates
 from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers, needs_firewall
-from nodes.common.errors import CommandError
 from orchestrator.pki.authority import load_authority, load_trusted, require_signing_key
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves
 from orchestrator.pki.hmac_keys import require_backup_key, require_hmac_key
 from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.x509 import certificate_pem, load_pair
-from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor.planner import node_command
 
 

@@ -6,7 +6,9 @@ import re
 import shlex
 from pathlib import Path
 
+from nodes.common.errors import CommandError
 from nodes.common.process import EXIT_CONFIG, EXIT_RECOVER, EXIT_TEMPFAIL
+from nodes.core.process_names import GATEWAY
 from orchestrator.config.cluster_yaml import ClusterConfig, ReplicaConfig
 from orchestrator.deploy.checks import (
     NOT_SUPERVISED,
@@ -14,6 +16,7 @@ from orchestrator.deploy.checks import (
     reject_ledgers,
     select_for_firewall,
 )
+from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
 from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS
 from orchestrator.deploy.processes import (
     BACKUPS_PATH,
@@ -27,10 +30,7 @@ from orchestrator.deploy.processes import (
     write_export,
 )
 from orchestrator.deploy.recovery import recovery_arguments
-from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
-from nodes.common.errors import CommandError
 from orchestrator.pki.hmac_keys import require_hmac_key
-from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor.planner import renewal_command
 from orchestrator.supervisor.process import module_command
 

@@ -30,18 +30,18 @@ from interbank.connector import CLEARING, SUSPENSE
 from interbank.money import format_money
 from interbank.names import transaction_id_from_key
 from interbank.v1.operator_pb2 import GetStatusResponse, OwnLedgerStatus
+from nodes.common.errors import CommandError
+from nodes.common.waiting import TIMEOUT_S
+from nodes.control.client import describe_unready, stream_command
+from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.settlement import check_positions, sum_paid_in
+from orchestrator.admin.client import connect_bank
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.users import read_example_balances, read_users
 from orchestrator.lab.harness.checker import snapshot_positions
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.harness.workload import COMMITTED
-from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.users import read_example_balances, read_users
-from orchestrator.admin.client import connect_bank
-from nodes.common.errors import CommandError
-from nodes.core.process_names import GATEWAY
-from nodes.control.client import describe_unready, stream_command
-from nodes.common.waiting import TIMEOUT_S
 
 _AMOUNT_MINOR = 10_000
 

@@ -22,9 +22,9 @@ from typing import cast
 
 import click
 
-from orchestrator.config.links import Link
 from interbank.names import split_address
 from nodes.control.faults import HEALTHY, Fault, Impairment, combine
+from orchestrator.config.links import Link
 
 _MAX_QUEUED_BYTES = 1024 * 1024
 _NO_LINGER = struct.pack("ii", 1, 0)

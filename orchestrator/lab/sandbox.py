@@ -20,10 +20,10 @@ from uuid import uuid4
 
 import psutil
 
-from orchestrator.config.paths import ClusterFolder, init_folder
 from nodes.common.errors import CommandError
-from orchestrator.output.errors import sigterm_as_ctrl_c
 from nodes.control.client import require_nodes
+from orchestrator.config.paths import ClusterFolder, init_folder
+from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.process import child_environment, module_command
 

@@ -4,7 +4,6 @@ import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 OK = 0
 FAILED = 1
@@ -31,10 +30,6 @@ INCOMPLETE = 9
 STATUS_UNKNOWN = 64
 """`cluster status` could not determine the state of the nodes. This is not a sum of its bits."""
 INTERRUPTED = 130
-
-
-
-
 
 
 @contextmanager

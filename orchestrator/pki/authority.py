@@ -20,12 +20,12 @@ from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 
+from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
+from nodes.common.files import atomic_write
 from nodes.security.private_keys import key_pem
 from orchestrator.config.cluster_yaml import ClusterConfig
-from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
-from nodes.common.errors import CommandError
 from orchestrator.pki.x509 import (
     BACKDATE,
     KeyPair,

@@ -12,8 +12,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.pki.certificates import host_names, leaf_names, list_leaves
 from orchestrator.pki.x509 import BACKDATE, KeyPair, Validity, certificate_builder
 

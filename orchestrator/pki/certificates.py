@@ -26,7 +26,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from interbank.names import Identity, PeerKind
+from interbank.names import Identity, PeerKind, split_address
 from interbank.tls import (
     NO_REVOCATIONS,
     RevocationList,
@@ -39,15 +39,15 @@ from interbank.tls import (
     load_revocations,
     reissued_name,
 )
+from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
 from nodes.common.hung_disk import within_timeout
+from nodes.core.process_names import API, CONSOLE, GATEWAY
 from nodes.security.private_keys import generate_key, key_pem
 from nodes.security.trust_record import TRUST_RECORD_NAME
 from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
-from nodes.common.files import atomic_write
 from orchestrator.config.files import chmod_own, is_folder_exposed
-from nodes.core.process_names import API, CONSOLE
 from orchestrator.config.paths import PROXY, ClusterFolder
-from nodes.common.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.hmac_keys import create_hmac_keys, explain_lost_key, read_hmac_key, require_hmac_key
 from orchestrator.pki.issued_keys import is_key_revoked, record_keys
@@ -72,8 +72,6 @@ from orchestrator.pki.x509 import (
     valid_from,
     write_pair,
 )
-from nodes.core.process_names import GATEWAY
-from interbank.names import split_address
 
 LEAF_LIFETIME = timedelta(days=365)
 RENEWAL_WINDOW = timedelta(days=30)

@@ -12,10 +12,10 @@ import secrets
 from contextlib import suppress
 from pathlib import Path
 
-from nodes.security.hmac_keys import KEY_BYTES, decode_hmac_key, encode_hmac_key, fingerprint
-from nodes.common.files import atomic_write
-from orchestrator.config.paths import ClusterFolder, require_certificates
 from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
+from nodes.security.hmac_keys import KEY_BYTES, decode_hmac_key, encode_hmac_key, fingerprint
+from orchestrator.config.paths import ClusterFolder, require_certificates
 
 
 def read_hmac_key(folder: ClusterFolder, path: Path) -> bytes | None:

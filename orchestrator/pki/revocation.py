@@ -6,8 +6,6 @@ list over the network.
 An entry is never removed. To readmit a bank or client, ``cluster certs rotate NAME`` issues a newer certificate.
 """
 
-from nodes.security.revocation_list import encode_revocations
-import json
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -15,15 +13,14 @@ from functools import partial
 
 from interbank.names import Identity, PeerKind, match_name, parse_identity
 from interbank.tls import RevocationList, certificate_identity, load_revocations
+from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.hung_disk import within_timeout
-from nodes.security.revocation_list import SignedList, covers, load_lists, merge, sign_list
+from nodes.core.process_names import API, CONSOLE
+from nodes.security.revocation_list import SignedList, covers, encode_revocations, load_lists, merge, sign_list
 from nodes.security.trust_record import TRUST_RECORD_NAME, encode_trust_record
 from orchestrator.config.cluster_yaml import ClusterConfig
-from nodes.common.files import atomic_write
-from nodes.core.process_names import API, CONSOLE
 from orchestrator.config.paths import PROXY, ClusterFolder
-from nodes.common.errors import CommandError
 from orchestrator.pki import authority
 from orchestrator.pki.hmac_keys import read_hmac_key
 from orchestrator.pki.issued_keys import learn_keys
@@ -137,7 +134,3 @@ def _load_signed(folder: ClusterFolder) -> list[SignedList]:
 def write_revocations(folder: ClusterFolder, revoked: RevocationList) -> None:
     """Replace the revocation list."""
     atomic_write(folder.revoked, encode_revocations(revoked), mode=0o644)
-
-
-
-

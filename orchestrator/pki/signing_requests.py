@@ -16,10 +16,10 @@ from cryptography.x509.oid import NameOID
 
 from interbank.names import is_bank_name, is_client_name
 from interbank.sanitize import quote
+from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
 from nodes.security.private_keys import generate_key, key_pem, signing_request
 from orchestrator.config.cluster_yaml import ClusterConfig
-from nodes.common.files import atomic_write
-from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import LeafSpec, leaf_names, next_start, sign_certificate
 from orchestrator.pki.x509 import BACKDATE, KeyPair, PublicKey, certificate_pem
 

@@ -18,8 +18,8 @@ from cryptography.x509.oid import NameOID
 from interbank.sanitize import decode_text
 from interbank.tls import PRIVATE_KEY_BLOCK
 from nodes.common.failpoints import failpoint
-from nodes.security.private_keys import generate_key, key_pem
 from nodes.common.files import atomic_write
+from nodes.security.private_keys import generate_key, key_pem
 
 PrivateKey = ec.EllipticCurvePrivateKey
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey

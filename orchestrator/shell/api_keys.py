@@ -1,8 +1,8 @@
 """The shell's command `key`, which creates, lists and revokes API keys."""
 
 from interbank.money import parse_amount
-from orchestrator.output.api_keys import api_key_to_json, render_api_keys
 from nodes.common.errors import CommandError
+from orchestrator.output.api_keys import api_key_to_json, render_api_keys
 from orchestrator.shell.parser import CreateKey, ListKeys, RevokeKey
 from orchestrator.shell.rendering import Output
 from orchestrator.shell.session import ShellSession

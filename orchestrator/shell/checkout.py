@@ -14,9 +14,9 @@ import click
 from interbank import Checkout, ClientError, Event, MandateTerms, PaymentRequestView, new_payment_id
 from interbank.money import format_money, parse_amount
 from interbank.sanitize import quote
+from nodes.common.errors import CommandError
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import DECLINED, OK
-from nodes.common.errors import CommandError
 from orchestrator.output.local_time import format_local
 from orchestrator.output.mandates import describe_terms, render_mandates
 from orchestrator.shell import parser

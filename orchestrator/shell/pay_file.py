@@ -12,10 +12,10 @@ from interbank import ClientError, DuplicateFile, FileResult, InvalidFile, Payme
 from interbank.file_payer import summarize
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
+from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from orchestrator.output.console import Progress
 from orchestrator.output.errors import DECLINED, FAILED, OK, OUTCOME_UNKNOWN
-from nodes.common.errors import CommandError
 from orchestrator.output.formats import pluralize
 from orchestrator.shell.parser import PayFile
 from orchestrator.shell.rendering import Output

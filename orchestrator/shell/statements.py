@@ -16,8 +16,8 @@ import click
 from interbank import Client, Movement, StatementPart, StatementSummary
 from interbank.money import format_money
 from interbank.statement_formats import create_encoder
-from orchestrator.output.console import fit_terminal, render_long_table
 from nodes.common.errors import CommandError
+from orchestrator.output.console import fit_terminal, render_long_table
 from orchestrator.shell.parser import ShowStatement
 from orchestrator.shell.session import ShellSession
 

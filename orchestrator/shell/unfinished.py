@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from nodes.common.files import atomic_write
 from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
 
 _KEPT_S = 5 * 24 * 3600
 """Longer than a long weekend, and shorter than the interval of a weekly script."""

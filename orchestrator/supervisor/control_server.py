@@ -12,8 +12,8 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from pathlib import Path
 
-from nodes.common.platform import peer_credentials, short_socket_path
 from nodes.common.errors import CommandError
+from nodes.common.platform import peer_credentials, short_socket_path
 from nodes.control.client import Message
 
 Responses = AsyncGenerator[Message, None]

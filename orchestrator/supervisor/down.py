@@ -11,11 +11,10 @@ from pathlib import Path
 
 import psutil
 
+from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
 from nodes.common.lock import is_held, owner_pid
-from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
-from nodes.common.errors import CommandError
-from nodes.core.process_names import GATEWAY
+from nodes.common.waiting import Deadline, poll
 from nodes.control.client import (
     Nodes,
     SupervisorNotRunning,
@@ -23,7 +22,8 @@ from nodes.control.client import (
     read_nodes,
     stream_command,
 )
-from nodes.common.waiting import Deadline, poll
+from nodes.core.process_names import GATEWAY
+from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
 
 _RESPONSE_TIMEOUT_S = 3.0
 

@@ -13,9 +13,9 @@ from dataclasses import asdict
 from typing import NamedTuple
 
 from nodes.common.files import atomic_write
+from nodes.control.client import Message
 from nodes.control.codes import EventCode
 from nodes.control.faults import ANY, Fault, FaultKind
-from nodes.control.client import Message
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import HelperProcess

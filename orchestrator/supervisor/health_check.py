@@ -35,7 +35,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S, deadlines, scale_deadlines
 from interbank.money import EXPONENTS
-from interbank.names import Identity, PeerKind
+from interbank.names import Identity, PeerKind, split_address
 from interbank.sanitize import escape_unprintable
 from interbank.tls import Tls, TlsFiles, dial, load_tls
 from interbank.v1 import operator_pb2, operator_pb2_grpc
@@ -43,11 +43,10 @@ from nodes.common.errors import print_error
 from nodes.common.file_watch import POLL_INTERVAL_S, FileWatch
 from nodes.common.polling import until_tick_s
 from nodes.common.tasks import cancel_all
-from nodes.common.warning_codes import read_warnings
-from nodes.security.tls import diagnose_certificate, reload_server_tls
-from interbank.names import split_address
-from nodes.control.client import Message
 from nodes.common.waiting import backoff_s
+from nodes.common.warning_codes import read_warnings
+from nodes.control.client import Message
+from nodes.security.tls import diagnose_certificate, reload_server_tls
 
 _STARTUP_INTERVAL_PER_NODE_S = 0.0125
 """The shortest interval between the checks of a starting node, for each node in the cluster."""

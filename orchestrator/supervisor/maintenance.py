@@ -8,10 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
-from nodes.common.lock import file_lock
 from nodes.common.errors import CommandError
-from orchestrator.output.errors import sigterm_as_ctrl_c
+from nodes.common.lock import file_lock
 from nodes.control.client import (
     PROGRAM_CHANGED,
     Nodes,
@@ -21,6 +19,8 @@ from nodes.control.client import (
     require_nodes,
     send_command,
 )
+from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor.planner import make_plan
 
 

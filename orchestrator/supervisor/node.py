@@ -16,17 +16,17 @@ from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
+from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import uptime_s
 from nodes.common.polling import until_tick_s
 from nodes.common.startup import STACK_SIGNAL
+from nodes.control.client import Message
 from nodes.control.codes import EventCode, ReasonCode
-from nodes.common.errors import CommandError
+from nodes.control.node_status import Health, NodeStatus
 from orchestrator.output.formats import format_time
 from orchestrator.supervisor.activity import Activity
-from nodes.control.client import Message
 from orchestrator.supervisor.events import RecordEvent
-from nodes.control.node_status import Health, NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.postmaster import read_state
 from orchestrator.supervisor.process import ChildProcess, HelperProcess, Postmaster, ProcessUsage, trim_output

@@ -9,8 +9,8 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Self
 
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.links import Link
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor.restart_policy import RestartPolicy
 
 

@@ -23,19 +23,19 @@ from pathlib import Path
 from cryptography.x509 import ExtendedKeyUsage
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
 from nodes.common.platform import fsync_directory
+from nodes.common.waiting import backoff_s
+from nodes.control.client import is_responding
+from nodes.core.process_names import POSTGRES
 from nodes.security.private_keys import key_pem
 from nodes.storage.provisioning import provisioning_script
 from orchestrator.config.cluster_yaml import ClusterConfig, role_name
-from nodes.common.files import atomic_write
-from nodes.core.process_names import POSTGRES
-from nodes.common.errors import CommandError
 from orchestrator.pki import x509
-from nodes.control.client import is_responding
 from orchestrator.supervisor.planner import postgres_command
 from orchestrator.supervisor.postmaster import find_programs, read_state
 from orchestrator.supervisor.process import module_command, open_output
-from nodes.common.waiting import backoff_s
 
 _CERTIFICATE_LIFETIME = timedelta(days=100 * 365)
 """The lifetime is long because the certificate is never renewed. Its key never leaves the data directory."""

@@ -20,9 +20,9 @@ from pathlib import Path
 import click
 import psutil
 
+from nodes.common.errors import CommandError
 from nodes.common.exit_reason import exit_reason_option, report_exit
 from nodes.common.platform import IS_LINUX, descriptor_path, set_parent_death_signal
-from nodes.common.errors import CommandError
 
 _SETTINGS = (
     "listen_addresses=localhost",

@@ -14,31 +14,13 @@ from dataclasses import asdict
 
 import click
 
-from interbank.names import match_name
+from interbank.names import match_name, split_address
+from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
-from nodes.common.warning_codes import WarningCode
-from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock, is_held, owner_pid
-from orchestrator.config.passkey_hosts import record_passkey_hosts
-from nodes.core.process_names import LEDGER, POSTGRES, WEB
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.config.ports import BindError, bind_error, reserve_port
-from orchestrator.config.users import read_users
-from orchestrator.output.console import Progress
-from nodes.common.errors import CommandError
-from orchestrator.output.formats import summarize_names
-from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
-from orchestrator.pki.certificates import (
-    ensure_certificates,
-    ensure_token_key,
-    renew_leaves,
-    require_local_keys,
-    review_hmac_keys,
-)
-from nodes.core.process_names import GATEWAY
-from interbank.names import split_address
-from orchestrator.supervisor.activity import Activity, read_cpu
+from nodes.common.waiting import backoff_s
+from nodes.common.warning_codes import WarningCode
 from nodes.control.client import (
     PROGRAM_CHANGED,
     Nodes,
@@ -52,9 +34,26 @@ from nodes.control.client import (
     send_command,
     wait_for_nodes,
 )
+from nodes.control.node_status import NodeStatus
+from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES, WEB
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.passkey_hosts import record_passkey_hosts
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.ports import BindError, bind_error, reserve_port
+from orchestrator.config.users import read_users
+from orchestrator.output.console import Progress
+from orchestrator.output.formats import summarize_names
+from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
+from orchestrator.pki.certificates import (
+    ensure_certificates,
+    ensure_token_key,
+    renew_leaves,
+    require_local_keys,
+    review_hmac_keys,
+)
+from orchestrator.supervisor.activity import Activity, read_cpu
 from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.example_ledger import ensure_example_ledgers
-from nodes.control.node_status import NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.planner import addable_banks, cluster_settings, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
@@ -65,7 +64,6 @@ from orchestrator.supervisor.preflight import (
     restrict_access,
 )
 from orchestrator.supervisor.process import child_environment, module_command, open_output
-from nodes.common.waiting import backoff_s
 
 _DAEMON_START_TIMEOUT_S = 15.0
 _PORT_RELEASE_TIMEOUT_S = 1.5

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import click
 import uvloop
 
-from orchestrator.lab.bench.run import BenchLoad, bench_cluster, describe_machine
-from orchestrator.lab.bench.generator import CallStyle
 from nodes.common.errors import CommandError
+from orchestrator.lab.bench.generator import CallStyle
+from orchestrator.lab.bench.run import BenchLoad, bench_cluster, describe_machine
 from tests.benchmarks.chart import draw_chart
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.distance import run_relay

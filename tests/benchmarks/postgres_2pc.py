@@ -23,9 +23,9 @@ import asyncpg
 import msgspec
 from uuid_utils import uuid7
 
+from nodes.common.errors import CommandError
 from orchestrator.lab.bench.generator import GeneratorConfig, Samples, arrive_randomly
 from orchestrator.lab.harness.workload import COMMITTED
-from nodes.common.errors import CommandError
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.postgres_servers import Server
 

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import asyncpg
 
+from nodes.common.waiting import Deadline
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.postmaster import find_programs
-from nodes.common.waiting import Deadline
 
 _USER = "postgres"
 

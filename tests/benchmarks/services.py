@@ -16,8 +16,8 @@ import uvloop
 from interbank.connection import REQUEST_ID_KEY
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from orchestrator.config.paths import ClusterFolder
 from nodes.common.errors import CommandError
+from orchestrator.config.paths import ClusterFolder
 
 SESSION_LIFETIME = timedelta(hours=1)
 

@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 
-from orchestrator.lab.bench.generator import Samples
 from nodes.common.errors import CommandError
+from orchestrator.lab.bench.generator import Samples
 from tests.benchmarks.slices import Slice, System, alternate, median_ratio
 
 

@@ -7,8 +7,8 @@ from enum import StrEnum
 from pathlib import Path
 from random import Random
 
-from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.cluster_yaml import role_name
+from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.cluster_files import lose_database, run_sql
 
 _COPIES = 4

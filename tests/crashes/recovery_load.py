@@ -26,8 +26,8 @@ from interbank import (
 from interbank.session import Session, SessionState
 from interbank.v1 import access_pb2, admin_pb2
 from nodes.security.passwords import hash_password
-from orchestrator.lab.harness.cluster import ClusterHandle, ClusterSpec
 from orchestrator.admin.client import AdminClient, connect_gateway
+from orchestrator.lab.harness.cluster import ClusterHandle, ClusterSpec
 
 _BANKS = "HDFC", "ICICI"
 _PAYER, _CUSTOMER, _MERCHANT = _USERS = "payer", "customer", "merchant"

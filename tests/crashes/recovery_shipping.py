@@ -13,13 +13,13 @@ from pathlib import Path
 
 from interbank.names import format_transaction_id
 from nodes.core.models import Outcome
+from nodes.core.process_names import GATEWAY
 from nodes.core.validation import format_payment_id
 from nodes.storage import database_at
-from orchestrator.lab.harness.cluster import ClusterHandle
-from orchestrator.config.paths import COMMIT_LOG
 from orchestrator.admin.client import connect_bank
 from orchestrator.admin.in_doubt import resolve_in_doubt
-from nodes.core.process_names import GATEWAY
+from orchestrator.config.paths import COMMIT_LOG
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.supervisor import postgres
 from tests.crashes.recovery_load import Receipt
 

@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 import click
 
-from orchestrator.lab.harness.cluster import TempCluster
-from orchestrator.lab.harness.report import percentile
 from orchestrator.lab.chaos.nemesis import Schedule
 from orchestrator.lab.chaos.run import BANKS, cluster_spec, run_chaos
+from orchestrator.lab.harness.cluster import TempCluster
+from orchestrator.lab.harness.report import percentile
 from orchestrator.output.errors import FAILED, OK
 
 _KINDS = ("kill", "kill", "kill", "kill", "kill-all", "kill-supervisor", "kill-client")

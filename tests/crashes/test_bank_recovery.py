@@ -12,11 +12,11 @@ import pytest
 from interbank import PaymentOrder, PaymentResult
 from nodes.bank.batch import Received, load_state, process_batch
 from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
+from nodes.control.client import send_command
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage
-from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
-from nodes.control.client import send_command
+from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.failpoints import held_at
 from tests.support.in_process_cluster import complete
 from tests.support.load import Load

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from orchestrator.lab.chaos.failpoints import FAILPOINTS, Crash, Scenario, get_failpoint, match_failpoints
-from orchestrator.config.paths import ClusterFolder
 from nodes.common.errors import CommandError
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.lab.chaos.failpoints import FAILPOINTS, Crash, Scenario, get_failpoint, match_failpoints
 from tests.crashes import matrix
 from tests.crashes.matrix import CaseResult, Matrix, make_cases, summarize
 from tests.crashes.scenarios import BANKS, SCENARIOS

@@ -7,11 +7,11 @@ import pytest
 
 from interbank import Client, Unauthenticated, Unavailable, new_payment_id
 from interbank.v1.account_pb2 import ChangeAccountRequest
-from nodes.common.warning_codes import WarningCode
-from orchestrator.config.cluster_yaml import load_config
 from nodes.common.files import atomic_write
-from orchestrator.admin.client import connect_gateway
 from nodes.common.waiting import poll
+from nodes.common.warning_codes import WarningCode
+from orchestrator.admin.client import connect_gateway
+from orchestrator.config.cluster_yaml import load_config
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 

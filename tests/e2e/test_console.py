@@ -16,10 +16,10 @@ from playwright.sync_api import expect
 
 from interbank import MandateTerms
 from interbank.models import new_payment_id
+from orchestrator.admin.client import connect_bank
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.chaos.failpoints import Crash, armed, get_failpoint
 from orchestrator.lab.harness.cluster import ClusterHandle
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.admin.client import connect_bank
 from tests.support.browser import assert_accessible, assert_finished, button
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.silent_proxy import SilentProxy

@@ -26,10 +26,10 @@ from nodes.core.models import Kind, Reason, Vote, VoteKind
 from nodes.rpc.clock_service import describe_time
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 from nodes.wire.codec import prepares_from_proto, votes_to_proto
-from orchestrator.lab.harness.cluster import ClusterHandle
+from orchestrator.admin.client import connect_gateway
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.admin.client import connect_gateway
+from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.prepares import acknowledge
 from tests.support.raw_grpc import CODE, audited, call, dial, pems
 from tests.support.running_cluster import DEADLINE_S, RunningCluster

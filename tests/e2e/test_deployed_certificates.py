@@ -22,11 +22,11 @@ from starlette.responses import Response
 from interbank.names import Identity, PeerKind
 from interbank.tls import TlsFiles, load_tls
 from nodes.security.proofs import PROOF_HEADER, call_statement, prove
-from orchestrator.admin.client import load_operator_tls
+from nodes.web.customers.cookies import Cookie, write_cookie
 from orchestrator.admin.certificate_client import CallFailed, CertificateClient
 from orchestrator.admin.certificates import ask_processes
+from orchestrator.admin.client import load_operator_tls
 from orchestrator.pki import certificates
-from nodes.web.customers.cookies import Cookie, write_cookie
 from tests.support.deployed import Deployed
 from tests.support.running_cluster import DEADLINE_S, call, environment
 from tests.support.timing import wait_until

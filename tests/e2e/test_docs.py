@@ -36,7 +36,7 @@ from tests.support.tools import require_programs
 
 PAGES = sorted(
     {*ROOT.glob("*.md"), *ROOT.glob("*/README.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*/README.md")}
-    | {*ROOT.glob("integrations/*/README.md")}
+    | {*ROOT.glob("integrations/shops/*/README.md")}
 )
 PAGES = [page for page in PAGES if not page.parent.name.startswith(".")]
 
@@ -60,7 +60,7 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     (tmp_path / "payments/.venv").symlink_to(sys.prefix)
     if "--own-ledger" in commands:  # The bank's tutorial also uses these parts of a checkout.
         require_postgres()
-        (tmp_path / "payments/integrations/ledgers").symlink_to(ROOT / "integrations/ledgers")
+        (tmp_path / "payments/integrations").symlink_to(ROOT / "integrations")
     is_web = re.search(r"localhost:(5443|5080)", page.read_text()) is not None
     with RunningCluster(tmp_path / "payments", is_web=is_web) as cluster:
         config = cluster.folder / "cluster.yaml"  # as a reader has it

@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner
 
 from interbank import MandateTerms, Outbox, PaymentOrder, Unavailable, new_payment_id
+from nodes.common.errors import CommandError
+from orchestrator.admin.payments import fetch_latest
 from orchestrator.cli.main import cluster as cluster_command
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.admin.payments import fetch_latest
-from nodes.common.errors import CommandError
 from orchestrator.shell.session import connect
 from tests.support.databases import alter
 from tests.support.running_cluster import DEADLINE_S, RunningCluster

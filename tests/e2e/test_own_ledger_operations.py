@@ -13,10 +13,10 @@ import psycopg
 import pytest
 from playwright.sync_api import expect
 
-from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.admin.client import connect_bank
 from orchestrator.admin.status import leaders
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from tests.support.browser import assert_accessible
 from tests.support.failpoints import held_at
 from tests.support.own_ledger import wait_for_outbox

@@ -31,13 +31,13 @@ from interbank import DeadlineExceeded, MandateTerms, NotStarted, PaymentOrder
 from interbank.v1.admin_pb2 import AddUserRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from nodes.http_server.statements import read_parts
-from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.ports import reserve_port
-from nodes.web.staff.app import ALL_SCREENS
-from orchestrator.admin.client import connect_gateway
-from orchestrator.admin.apply import apply_declarations
 from nodes.web.customers.app import create_app
 from nodes.web.customers.cookie_jar import flow_cookie_name
+from nodes.web.staff.app import ALL_SCREENS
+from orchestrator.admin.apply import apply_declarations
+from orchestrator.admin.client import connect_gateway
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.ports import reserve_port
 from tests.support.authenticator import Authenticator
 from tests.support.fake_provider import fake_provider
 from tests.support.pages import HOSTILE, Visitor, activate, open_link, read_events, serve_console

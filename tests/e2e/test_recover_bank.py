@@ -8,8 +8,8 @@ from threading import Event
 
 import pytest
 
-from orchestrator.config.paths import ClusterFolder
 from nodes.control.client import send_command
+from orchestrator.config.paths import ClusterFolder
 from tests.support.cluster_files import set_database
 from tests.support.failpoints import held_at
 from tests.support.running_cluster import RunningCluster

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from interbank import AsyncClient, Client, NotFound
 from interbank.names import transaction_id_from_key
-from orchestrator.cli.users import user
 from orchestrator.admin.client import connect_gateway
+from orchestrator.cli.users import user
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 

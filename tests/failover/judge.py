@@ -6,12 +6,12 @@ from itertools import pairwise
 from math import inf
 from pathlib import Path
 
+from nodes.core.process_names import GATEWAY
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.lab.chaos.run import HOT_USER
 from orchestrator.lab.harness import checker
 from orchestrator.lab.harness.checker import Verdict
 from orchestrator.lab.harness.workload import COMMITTED, UNKNOWN, Attempt, History
-from orchestrator.lab.chaos.run import HOT_USER
-from orchestrator.config.cluster_yaml import ClusterConfig
-from nodes.core.process_names import GATEWAY
 
 
 def judge(

@@ -11,9 +11,9 @@ from typing import Any
 import yaml
 
 from interbank import Client
-from orchestrator.config.cluster_yaml import load_config
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.customers import CustomerClient, load_bank_tls
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.connector import create_test_certificates
 from tests.support.cluster_files import set_database
 from tests.support.http_api import Customer

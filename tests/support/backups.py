@@ -6,19 +6,19 @@ import apsw
 import pytest
 from msgspec.structs import replace
 
+from nodes.recovery.manifest import write_manifest
+from nodes.recovery.options import RecoveryOptions
+from nodes.recovery.point_in_time import END_OF_BACKUP
 from nodes.storage import database_at
+from orchestrator.admin.audit import read_stopped
+from orchestrator.backup import take as backup_module
+from orchestrator.backup.recover_cluster import recover_cluster
+from orchestrator.backup.take import audit_copy, take_backup
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.admin.audit import read_stopped
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
-from orchestrator.backup import take as backup_module
-from orchestrator.backup.take import audit_copy, take_backup
-from nodes.recovery.manifest import write_manifest
-from nodes.recovery.point_in_time import END_OF_BACKUP
-from nodes.recovery.options import RecoveryOptions
-from orchestrator.backup.recover_cluster import recover_cluster
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import declare_in_file

@@ -10,10 +10,10 @@ from datetime import timedelta
 import pytest
 import yaml
 
+from orchestrator.admin.certificates import ask_processes
+from orchestrator.admin.client import connect_member
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
-from orchestrator.admin.client import connect_member
-from orchestrator.admin.certificates import ask_processes
 from orchestrator.pki import certificates
 from tests.support.running_cluster import RunningCluster, call, environment
 from tests.support.safeguards import decline_safeguards

@@ -10,11 +10,11 @@ from pathlib import Path
 import psutil
 
 from nodes.common.lock import owner_pid
+from nodes.control.client import fetch_nodes, is_responding, require_nodes, send_command
+from nodes.control.node_status import NodeStatus
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from nodes.control.client import fetch_nodes, is_responding, require_nodes, send_command
 from orchestrator.supervisor.down import stop_cluster
-from nodes.control.node_status import NodeStatus
 from orchestrator.supervisor.plan import NodeSpec, Plan
 from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.timing import wait_until

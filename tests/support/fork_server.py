@@ -33,7 +33,7 @@ from nodes.common.startup import quick_imports
 from orchestrator.cli.main import main
 from orchestrator.supervisor.process import module_command
 
-_PRELOADED_PACKAGES = ("cli", "config", "deploy", "ops", "output", "pki", "shell", "supervisor")
+_PRELOADED_PACKAGES = ("admin", "cli", "config", "deploy", "output", "pki", "shell", "supervisor")
 _READ_AT_START = ("PYTHON", "GRPC_", "INTERBANK_PORTABLE", "LANG", "LC_")
 """The prefixes of the variables that take effect while Python starts or imports, and so not after a fork."""
 _DESCRIPTORS_MAX = 32

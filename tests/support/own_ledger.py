@@ -6,10 +6,10 @@ from pathlib import Path
 import psycopg
 
 from interbank.v1.bank_pb2 import ReconcileResponse
-from orchestrator.lab.harness.cluster import ClusterHandle
+from orchestrator.admin.client import connect_bank
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.admin.client import connect_bank
+from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.timing import wait_until
 
 

@@ -22,9 +22,9 @@ from interbank.v1 import access_pb2, oidc_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.gateway import Gateway, Stubs
 from nodes.http_server.server import WebServer
-from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.web.main import ConsoleOptions, main
 from nodes.web.staff.app import serve_everyone
+from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.supervisor.planner import node_command
 from tests.support.timing import wait_until
 

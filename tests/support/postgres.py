@@ -17,9 +17,9 @@ import psycopg
 import pytest
 
 from interbank.names import PeerKind
+from nodes.common.errors import CommandError
 from nodes.common.location import PostgresLocation
 from orchestrator.config.ports import reserve_port
-from nodes.common.errors import CommandError
 from orchestrator.supervisor.postmaster import find_programs, read_state
 from orchestrator.supervisor.process import module_command
 from tests.support.credentials import Authority

@@ -16,13 +16,13 @@ from nodes.core.records import Recovery, encode_checkpoints
 from nodes.core.registry import Bank
 from nodes.core.replay import RecoveryError
 from nodes.gateway.logs.commit_log import CommitLog
+from nodes.recovery.gateway import GatewayRecoveryResult
+from nodes.recovery.replay import Heads
+from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_change import store_registry_change
-from nodes.recovery.gateway import GatewayRecoveryResult
-from nodes.recovery.replay import Heads
-from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, complete
 from tests.support.registry import declare, seed_registry

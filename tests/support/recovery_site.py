@@ -9,19 +9,19 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.common.errors import CommandError
 from nodes.core.registry import Bank
+from nodes.recovery.options import RecoveryOptions
 from nodes.storage import SqliteDatabase
+from orchestrator.backup.keys import find_keys
+from orchestrator.backup.recover_cluster import recover_cluster
+from orchestrator.backup.take import take_backup
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.users import read_users
-from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
-from orchestrator.backup.take import take_backup
-from orchestrator.backup.keys import find_keys
-from nodes.recovery.options import RecoveryOptions
-from orchestrator.backup.recover_cluster import recover_cluster
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
 from tests.support.recovery import log_location, logging_commits, open_store, refuse_losses

@@ -9,10 +9,10 @@ from typing import Any, Self
 
 from interbank import Client
 from interbank.testing import write_ledger
-from orchestrator.lab.harness.cluster import ClusterHandle
+from nodes.common.errors import CommandError
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.config.ports import reserve_port
-from nodes.common.errors import CommandError
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.process import Lifeline
 from tests.support import fork_server

@@ -27,12 +27,12 @@ from nodes.audit.remote import read_snapshot
 from nodes.bank.batch import load_state
 from nodes.bank.roll_forward import OpeningAccounts, open_all_accounts
 from nodes.common.location import Location
+from nodes.common.waiting import poll
 from nodes.core.registry import Bank
 from nodes.core.roles import Role
 from nodes.storage import database_at
-from orchestrator.config.ports import reserve_port
 from orchestrator.admin.client import AdminClient
-from nodes.common.waiting import poll
+from orchestrator.config.ports import reserve_port
 from tests.support.credentials import Authority, make_token_key
 from tests.support.registry import ACTOR, banks_request, declare, seed_registry, users_request
 from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until

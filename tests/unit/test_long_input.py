@@ -10,9 +10,9 @@ from interbank.tls import PRIVATE_KEY_BLOCK
 from nodes.common.errors import ConfigError
 from nodes.security.passwords import validate_new_password
 from nodes.security.tls import read_forwarded_peer
+from orchestrator.admin import logs
 from orchestrator.config.strict_yaml import YamlDocument
 from orchestrator.config.users_json import parse_users
-from orchestrator.admin import logs
 from orchestrator.shell.parser import ParseError, parse
 
 LENGTH = 2_000_000

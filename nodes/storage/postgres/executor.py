@@ -5,9 +5,9 @@ import math
 import time
 
 from nodes.common.location import PostgresLocation
+from nodes.core.process_names import API
 from nodes.storage.columns import Row
 from nodes.storage.errors import DatabaseError, LeaseLost
-from nodes.core.process_names import API
 from nodes.storage.interface import Executor, LeasedExecutor, Statement
 from nodes.storage.postgres import schema
 from nodes.storage.postgres.connection import Connection

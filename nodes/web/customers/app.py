@@ -11,8 +11,6 @@ from nodes.http_server.gateway import Gateway, PasskeyPrompt
 from nodes.http_server.problems import EXPECTED_ERRORS
 from nodes.http_server.server import WebServer
 from nodes.rpc.errors import PASSKEY_FIELD
-from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.output.html import STATIC_FOLDER
 from nodes.web.customers import (
     account,
     activation,
@@ -35,6 +33,8 @@ from nodes.web.customers.pages import load_templates, respond_with_error
 from nodes.web.customers.problems import localize
 from nodes.web.customers.state import Console
 from nodes.web.customers.trimming import with_trimmed_fields
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.output.html import STATIC_FOLDER
 
 
 class Screens(NamedTuple):

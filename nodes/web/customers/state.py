@@ -8,8 +8,8 @@ from fastapi import Depends, Request
 from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebServer
-from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.web.customers.link_watcher import LinkWatcher
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,12 +18,12 @@ from interbank import ClientError, Unauthenticated, Unavailable
 from interbank.models import EVENT_TYPES
 from interbank.v1 import webhook_pb2
 from nodes.http_server.problems import Problem
-from orchestrator.admin.api_client import request_api
 from nodes.web.customers.i18n import _
 from nodes.web.customers.pages import load_page, page, receipt, toast
 from nodes.web.customers.problems import localize
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.customers.state import Console, CurrentConsole
+from orchestrator.admin.api_client import request_api
 
 _Id = Annotated[str, Path(pattern="^[0-9A-Za-z_-]{1,64}$")]
 

@@ -4,9 +4,11 @@ import asyncio
 from contextlib import AsyncExitStack, aclosing
 
 from nodes.common.tasks import first_to_end
+from nodes.core.process_names import GATEWAY
 from nodes.http_server.gateway import Gateway, Proposed
 from nodes.http_server.server import WebServer
-from orchestrator.config.cluster_yaml import ClusterConfig
+from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
+from nodes.web.customers.demo_users import read_demo_users
 from nodes.web.staff import (
     accounts,
     audit_log,
@@ -21,9 +23,7 @@ from nodes.web.staff import (
 from nodes.web.staff.demo_load import DemoLoad
 from nodes.web.staff.monitor import Monitor
 from nodes.web.staff.state import StaffConsole
-from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
-from nodes.web.customers.demo_users import read_demo_users
-from nodes.core.process_names import GATEWAY
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 _STAFF_SCREENS = Screens(
     "nodes.web.staff",

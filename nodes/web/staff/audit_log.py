@@ -17,9 +17,9 @@ from pydantic import BaseModel, BeforeValidator
 from interbank import InvalidArgument, OutcomeUnknown, Unavailable
 from interbank.deadlines import deadlines
 from interbank.v1 import operator_pb2 as pb
-from nodes.web.staff.state import CurrentStaffConsole
 from nodes.web.customers.pages import page
 from nodes.web.customers.sessions import CurrentSession
+from nodes.web.staff.state import CurrentStaffConsole
 
 _PAGE_SIZE = 50
 

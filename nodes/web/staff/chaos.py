@@ -14,15 +14,7 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 
 from interbank.v1.operator_pb2 import AuthorizeChaosRequest
-from nodes.http_server.problems import Problem, invalid_request
-from nodes.web.staff.monitor import PAYMENT_ROLES
-from nodes.web.staff.overview import show_cluster, stream_cluster
-from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 from nodes.common.errors import CommandError
-from nodes.web.customers.pages import toast
-from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
-from nodes.core.process_names import GATEWAY
-from nodes.control.faults import ANY, FaultKind
 from nodes.control.client import (
     RESPONSE_TIMEOUT_S,
     Message,
@@ -31,7 +23,15 @@ from nodes.control.client import (
     send_command,
     stream_command,
 )
+from nodes.control.faults import ANY, FaultKind
 from nodes.control.node_status import NodeStatus
+from nodes.core.process_names import GATEWAY
+from nodes.http_server.problems import Problem, invalid_request
+from nodes.web.customers.pages import toast
+from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.staff.monitor import PAYMENT_ROLES
+from nodes.web.staff.overview import show_cluster, stream_cluster
+from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 
 _LEASE_S = 60
 _AIM_S = 1.3

@@ -19,8 +19,8 @@ from interbank.v1 import payment_pb2 as pb
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
-from orchestrator.config.cluster_yaml import ClusterConfig
 from nodes.web.customers.demo_users import working_demo_users
+from orchestrator.config.cluster_yaml import ClusterConfig
 
 _PAYMENTS_PER_S = 30
 _RETRY_INTERVAL_S = 0.25

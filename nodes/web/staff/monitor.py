@@ -19,20 +19,19 @@ from typing import NamedTuple
 from interbank.tls import Tls
 from nodes.common.platform import short_socket_path
 from nodes.common.tasks import first_to_end
-from nodes.telemetry.metrics import BUCKETS_MS
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
-from nodes.core.process_names import LEDGER, POSTGRES
-from orchestrator.admin.status import leaders
-from nodes.control.codes import EventCode
-from nodes.core.process_names import GATEWAY
 from nodes.control.client import (
     Message,
     Nodes,
     parse_response,
     read_nodes,
 )
-from orchestrator.supervisor.health_check import HealthProbe, create_probe
+from nodes.control.codes import EventCode
 from nodes.control.node_status import Counters, Health, NodeStatus
+from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES
+from nodes.telemetry.metrics import BUCKETS_MS
+from orchestrator.admin.status import leaders
+from orchestrator.config.cluster_yaml import ClusterConfig, Member
+from orchestrator.supervisor.health_check import HealthProbe, create_probe
 from orchestrator.supervisor.plan import NodeSpec
 
 PAYMENT_ROLES = (GATEWAY, "bank", POSTGRES, LEDGER)

@@ -6,9 +6,9 @@ from typing import Annotated
 from fastapi import Depends
 
 from nodes.http_server.gateway import Gateway
+from nodes.web.customers.state import Console, current_console
 from nodes.web.staff.demo_load import DemoLoad
 from nodes.web.staff.monitor import Monitor
-from nodes.web.customers.state import Console, current_console
 
 
 @dataclass(frozen=True, slots=True)

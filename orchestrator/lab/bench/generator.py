@@ -33,10 +33,10 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import TlsFiles, dial, load_tls
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from nodes.core.models import Reason
-from orchestrator.lab.harness.workload import COMMITTED
 from nodes.common.errors import CommandError
 from nodes.common.waiting import CHECK_INTERVAL_S, Deadline, poll
+from nodes.core.models import Reason
+from orchestrator.lab.harness.workload import COMMITTED
 
 SLOTS_PER_S = 10
 _FAILED = "failed: "

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from interbank.names import parse_time_zone
 from nodes.bank.batch import BankState, load_state
 from nodes.bank.roll_forward import OpeningAccounts, open_all_accounts
-from nodes.common.errors import ConfigError
+from nodes.common.errors import CommandError, ConfigError
 from nodes.common.process import exit_with_parent
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import HashChain
@@ -43,10 +43,9 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
-from orchestrator.lab.bench.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
 from orchestrator.config.cluster_yaml import ClusterConfig, load_config
 from orchestrator.config.users import read_users
-from nodes.common.errors import CommandError
+from orchestrator.lab.bench.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
 from orchestrator.pki.hmac_keys import require_hmac_key
 from orchestrator.supervisor import postgres
 

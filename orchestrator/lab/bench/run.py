@@ -26,9 +26,13 @@ from typing import Any
 
 import psutil
 
+from nodes.common.errors import CommandError
 from nodes.common.platform import IS_LINUX, fsync, written_bytes
-from orchestrator.lab.harness import checker
-from orchestrator.lab.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
+from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES, WEB
+from orchestrator.admin.audit import audit_files, audit_running, bank_databases
+from orchestrator.admin.client import connect_member
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.ports import reserve_port
 from orchestrator.lab.bench.generator import (
     SLOTS_PER_S,
     CallStyle,
@@ -37,17 +41,12 @@ from orchestrator.lab.bench.generator import (
     Samples,
     Window,
 )
-from orchestrator.lab.harness.report import percentile, render_page
 from orchestrator.lab.bench.shoppers import SHOP, CheckoutStyle, Shoppers
+from orchestrator.lab.harness import checker
+from orchestrator.lab.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
+from orchestrator.lab.harness.report import percentile, render_page
 from orchestrator.lab.harness.workload import COMMITTED
-from nodes.core.process_names import LEDGER, POSTGRES, WEB
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.config.ports import reserve_port
-from orchestrator.admin.client import connect_member
-from orchestrator.admin.audit import audit_files, audit_running, bank_databases
-from nodes.common.errors import CommandError
 from orchestrator.output.formats import format_time
-from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
 

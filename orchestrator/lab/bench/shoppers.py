@@ -20,13 +20,13 @@ from uuid import uuid4
 
 import httpx
 
+from nodes.common.errors import CommandError
 from nodes.common.platform import IS_LINUX, raise_descriptor_limit
 from nodes.common.tasks import cancel_all
+from orchestrator.lab.bench.generator import Samples
 from orchestrator.lab.harness.authenticator import Authenticator
 from orchestrator.lab.harness.cluster import ClusterHandle
-from orchestrator.lab.bench.generator import Samples
 from orchestrator.lab.harness.workload import COMMITTED
-from nodes.common.errors import CommandError
 
 SHOP = "shop"
 _SHOP_CONNECTIONS = 16

@@ -19,13 +19,13 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 from uuid import uuid4
 
-from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
-from orchestrator.lab.harness.cluster import ClusterHandle
-from orchestrator.config.cluster_yaml import ClusterConfig, require_test_profile
 from nodes.common.errors import CommandError
-from nodes.core.process_names import GATEWAY
-from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, fetch_supervisor
+from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
 from nodes.common.waiting import Deadline, poll
+from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, fetch_supervisor
+from nodes.core.process_names import GATEWAY
+from orchestrator.config.cluster_yaml import ClusterConfig, require_test_profile
+from orchestrator.lab.harness.cluster import ClusterHandle
 
 SHELL = "shell"
 _RAISE_EXIT_TIMEOUT_S = 3.0

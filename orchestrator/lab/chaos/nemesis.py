@@ -31,12 +31,9 @@ from typing import Self
 
 import psutil
 
-from nodes.common.platform import IS_LINUX, limit_file_size
-from orchestrator.lab.harness.cluster import ClusterHandle
-from nodes.core.process_names import POSTGRES, WEB
 from nodes.common.errors import CommandError
-from orchestrator.config.links import CLIENT
-from nodes.core.process_names import GATEWAY
+from nodes.common.platform import IS_LINUX, limit_file_size
+from nodes.common.waiting import poll
 from nodes.control.client import (
     RESPONSE_TIMEOUT_S,
     SupervisorNotRunning,
@@ -45,7 +42,9 @@ from nodes.control.client import (
     fetch_supervisor,
     stream_command,
 )
-from nodes.common.waiting import poll
+from nodes.core.process_names import GATEWAY, POSTGRES, WEB
+from orchestrator.config.links import CLIENT
+from orchestrator.lab.harness.cluster import ClusterHandle
 
 NODE_KINDS = ("kill", "restart", "pause", "disk-full")
 LINK_KINDS = ("cut", "partition", "delay", "drop", "reset")

@@ -23,6 +23,14 @@ from pathlib import Path
 from random import Random
 
 from interbank import PaymentOrder
+from nodes.common.errors import CommandError
+from nodes.common.waiting import poll
+from nodes.control.client import SupervisorNotRunning, SupervisorTimeout
+from nodes.core.process_names import GATEWAY, POSTGRES
+from orchestrator.admin.audit import audit_running, bank_databases
+from orchestrator.admin.logs import LogFilter, parse_since, read_last
+from orchestrator.config.cluster_yaml import require_test_profile
+from orchestrator.lab.chaos.nemesis import FaultEvent, Nemesis, Schedule
 from orchestrator.lab.harness import checker, checkout, kinds
 from orchestrator.lab.harness.checker import Verdict
 from orchestrator.lab.harness.cluster import ClusterHandle, ClusterSpec
@@ -43,16 +51,7 @@ from orchestrator.lab.harness.workload import (
     Workload,
     new_request,
 )
-from orchestrator.lab.chaos.nemesis import FaultEvent, Nemesis, Schedule
-from orchestrator.config.cluster_yaml import require_test_profile
-from nodes.core.process_names import POSTGRES
-from orchestrator.admin.audit import audit_running, bank_databases
-from orchestrator.admin.logs import LogFilter, parse_since, read_last
-from nodes.common.errors import CommandError
-from nodes.core.process_names import GATEWAY
 from orchestrator.supervisor import postgres
-from nodes.control.client import SupervisorNotRunning, SupervisorTimeout
-from nodes.common.waiting import poll
 
 BANKS = ("HDFC", "ICICI", "SBI")
 TRANSFER_USERS = tuple(f"transfer-{number}" for number in range(4))

@@ -15,7 +15,16 @@ from typing import TypeVar
 
 from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting, Transfer
 from nodes.core.outbox import PAGE
-from orchestrator.lab.conform.probe import APPLIED, CannotRun, Case, Failure, Probe, case, describe, expect_unchanged
+from orchestrator.lab.conform.probe import (
+    APPLIED,
+    CannotRun,
+    Case,
+    Failure,
+    Probe,
+    case,
+    describe,
+    expect_unchanged,
+)
 
 _Result = TypeVar("_Result")
 

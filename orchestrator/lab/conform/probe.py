@@ -10,9 +10,9 @@ from itertools import cycle, pairwise, zip_longest
 from typing import Any, NamedTuple
 
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, Account, Posting, Refusal, Transfer
+from nodes.common import waiting
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.outbox import PAGE
-from nodes.common import waiting
 from orchestrator.lab.conform.settings import HINTS
 from orchestrator.lab.conform.target import LOG_NAME, Target
 

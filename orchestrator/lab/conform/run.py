@@ -9,12 +9,12 @@ from typing import Literal, NamedTuple
 from interbank import ClientError
 from interbank.connector import CLEARING, OWN_ACCOUNTS, Connector
 from interbank.http_connector import HttpConnectorError
+from nodes.common.errors import CommandError
 from nodes.core.outbox import PAGE
 from orchestrator.lab.conform import concurrent, outages, sequential
 from orchestrator.lab.conform.probe import CannotRun, Case, Failure, NotApplicable, Probe, TimedOut, case
 from orchestrator.lab.conform.target import Target
 from orchestrator.lab.conform.whole_cluster import cluster
-from nodes.common.errors import CommandError
 
 _TIMEOUTS_MAX = 3
 _NODES_REFERENCE = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12} ")

@@ -11,7 +11,16 @@ from interbank.connector import CLEARING, OWN_ACCOUNTS, SETTLEMENT, SUSPENSE, UN
 from interbank.money import AMOUNT_MAX
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.outbox import PAGE
-from orchestrator.lab.conform.probe import APPLIED, CannotRun, Case, Failure, Probe, case, describe, expect_unchanged
+from orchestrator.lab.conform.probe import (
+    APPLIED,
+    CannotRun,
+    Case,
+    Failure,
+    Probe,
+    case,
+    describe,
+    expect_unchanged,
+)
 
 _REFERENCE_MAX = 255
 _NAME_MAX = 64

@@ -15,10 +15,9 @@ from pydantic import (
 
 from interbank.money import normalize_currency
 from interbank.names import normalize_user
-from nodes.common.errors import ConfigError
+from nodes.common.errors import CommandError, ConfigError
 from orchestrator.config.ledger import LedgerConfig
 from orchestrator.config.strict_yaml import YamlDocument
-from nodes.common.errors import CommandError
 from orchestrator.pki.connector import create_test_certificates
 
 FILE_NAME = "conform.yaml"

@@ -20,13 +20,13 @@ from typing import IO, NamedTuple
 
 from interbank.connector import Connector
 from interbank.http_connector import BODY_MAX, HttpConnector
+from nodes.common.errors import CommandError
+from nodes.common.waiting import CHECK_INTERVAL_S, TIMEOUT_S, communicate, poll
 from orchestrator.config.ledger import LedgerConfig
 from orchestrator.config.ports import reserve_port
 from orchestrator.lab.conform.settings import Accounts, Settings
-from nodes.common.errors import CommandError
 from orchestrator.pki.connector import create_test_certificates
 from orchestrator.supervisor.process import module_command
-from nodes.common.waiting import CHECK_INTERVAL_S, TIMEOUT_S, communicate, poll
 
 LOG_NAME = "conform.log"
 
@@ -159,7 +159,7 @@ class _Worker:
     def start(self) -> None:
         command, pipe = module_command("orchestrator.lab.conform.worker"), subprocess.PIPE
         process = self._running.enter_context(
-            subprocess.Popen(command, cwd=self._folder, stdin=pipe, stdout=pipe, stderr=self._log, text=True)  # noqa: S603
+            subprocess.Popen(command, cwd=self._folder, stdin=pipe, stdout=pipe, stderr=self._log, text=True)
         )
         self._running.callback(process.kill)
         assert process.stdin

@@ -14,12 +14,12 @@ from interbank.connector import CLEARING, OWN_ACCOUNTS, Account, Posting
 from interbank.http_connector import HttpConnector
 from interbank.v1.bank_pb2 import ReconcileResponse
 from interbank.v1.operator_pb2 import BankStatus
-from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
+from nodes.common.waiting import TIMEOUT_S, Deadline, poll
+from nodes.core.process_names import GATEWAY
+from orchestrator.admin.client import connect_bank
 from orchestrator.lab.conform.concurrent import repeating
 from orchestrator.lab.conform.probe import Failure, Probe, case
-from orchestrator.admin.client import connect_bank
-from nodes.core.process_names import GATEWAY
-from nodes.common.waiting import TIMEOUT_S, Deadline, poll
+from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
 
 _OWN, _OTHER = "OWN", "OTHER"
 _FUNDS_MINOR = 10**8

@@ -11,11 +11,11 @@ from typing import Any
 from interbank.api_key_format import as_api_key
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
-from orchestrator.config.cluster_yaml import ClusterConfig
-from orchestrator.config.ports import bind_error
+from nodes.common.errors import CommandError
 from orchestrator.admin.api_client import request_api
 from orchestrator.admin.users import is_running, list_users
-from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.ports import bind_error
 
 MERCHANT = "shop"
 _SCOPES = ["requests", "refunds", "charge"]

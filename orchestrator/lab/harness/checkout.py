@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 
 from interbank import Client, MandateTerms, PaymentRequestView, PaymentView, Unavailable, new_payment_id
 from interbank.v1 import payment_pb2
+from orchestrator.admin.client import connect_gateway
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.harness.workload import CURRENCY, CheckoutCall, History, Worker
-from orchestrator.admin.client import connect_gateway
 from orchestrator.output.mandates import PERIODS
 
 MERCHANT, CUSTOMERS, PENNILESS = "merchant", ("customer-0", "customer-1"), "penniless"

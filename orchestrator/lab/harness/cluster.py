@@ -26,18 +26,8 @@ from interbank.names import PeerKind
 from interbank.retry import is_transient
 from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1.operator_pb2 import GetStatusResponse
-from nodes.security.passwords import hash_password
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
-from orchestrator.config.ledger import EXAMPLE
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.config.ports import reserve_port
-from orchestrator.config.users import read_users
-from orchestrator.admin.client import connect_member
-from orchestrator.admin.status import describe_nodes
 from nodes.common.errors import CommandError
-from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.config.links import CLIENT
-from nodes.core.process_names import GATEWAY
+from nodes.common.waiting import TIMEOUT_S, Deadline, communicate, poll
 from nodes.control.client import (
     Nodes,
     SupervisorNotRunning,
@@ -50,12 +40,22 @@ from nodes.control.client import (
     require_nodes,
     send_command,
 )
-from orchestrator.supervisor.down import stop_cluster
 from nodes.control.node_status import NodeStatus
+from nodes.core.process_names import GATEWAY
+from nodes.security.passwords import hash_password
+from orchestrator.admin.client import connect_member
+from orchestrator.admin.status import describe_nodes
+from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
+from orchestrator.config.ledger import EXAMPLE
+from orchestrator.config.links import CLIENT
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.ports import reserve_port
+from orchestrator.config.users import read_users
+from orchestrator.output.errors import sigterm_as_ctrl_c
+from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import Lifeline, module_command
 from orchestrator.supervisor.up import is_settled, join_or_start, prepare
-from nodes.common.waiting import TIMEOUT_S, Deadline, communicate, poll
 
 FULL_SCAN_TIMEOUT_S = 3600.0
 """For `ClusterHandle.run`, if the command reads the whole history of a long run, as an audit does."""

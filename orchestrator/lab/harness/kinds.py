@@ -23,9 +23,9 @@ from interbank.names import transaction_id_from_key
 from interbank.v1 import account_pb2, settlement_pb2
 from interbank.v1.payment_pb2 import TransactionKind
 from nodes.core.models import BY_OPERATOR, Decision, Kind
+from orchestrator.admin.client import AdminClient, connect_gateway
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.harness.workload import COMMITTED, CURRENCY, History, Transaction, Worker
-from orchestrator.admin.client import AdminClient, connect_gateway
 
 BUYER, SHOP, LEAVER = "buyer", "shop", "leaver"
 OPENING_MINOR = {BUYER: 1_000_000_000, SHOP: 1_000_000_000, LEAVER: 0}

@@ -19,11 +19,11 @@ from pathlib import Path
 import click
 
 from interbank import ClientError, DeliveryError, Outbox, OutboxItem, OutboxSender, OutboxState
+from nodes.common.waiting import poll, while_shrinking
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, new_request
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor.process import child_environment, module_command, open_output
-from nodes.common.waiting import poll, while_shrinking
 
 _SAVES_PER_S = 8.0
 _MAX_BACKLOG = 100

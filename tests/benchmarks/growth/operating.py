@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from pathlib import Path
 
-from nodes.telemetry.archives import list_logs
 from nodes.core.process_names import GATEWAY
+from nodes.telemetry.archives import list_logs
 from tests.benchmarks.growth.figures import Figure, Settings, by_title
 from tests.benchmarks.growth.memory import Cost, NodeMemory, describe_largest, run_command
 from tests.benchmarks.growth.paying import make_orders

@@ -35,8 +35,8 @@ from nodes.audit.remote import download_ledger
 from nodes.core.limits import UserLimits
 from nodes.core.registry import Bank
 from nodes.storage import database_at
-from orchestrator.config.ports import reserve_port
 from orchestrator.admin.client import AdminClient
+from orchestrator.config.ports import reserve_port
 from tests.support.authenticator import Authenticator, read_challenge
 from tests.support.registry import cached_hash
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines

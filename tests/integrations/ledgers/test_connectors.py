@@ -106,7 +106,10 @@ def test_the_connector_of_the_plain_table_conforms(institution):
 def test_the_connector_of_hordak_conforms(institution):
     if not (ROOT / ".venv-peers" / ".stamp").exists():
         skip_for_lack_of("django-hordak: run `make .venv-peers/.stamp`")
-    program, port = [ROOT / ".venv-peers/bin/python", ROOT / "integrations/ledgers/hordak/hordak_ledger.py"], reserve_port()
+    program, port = (
+        [ROOT / ".venv-peers/bin/python", ROOT / "integrations/ledgers/hordak/hordak_ledger.py"],
+        reserve_port(),
+    )
     subprocess.run([*program, "setup"], env=institution.environment, check=True)
     serve = [*program, "serve", "127.0.0.1", str(port), "ca.crt", "server.crt", "server.key"]
     with institution.serving(serve, port):

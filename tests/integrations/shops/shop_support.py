@@ -29,8 +29,8 @@ from playwright.sync_api import Page
 from interbank import TransactionResult
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles
-from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.browser import button
 from tests.support.credentials import Authority
 from tests.support.failpoints import held_at

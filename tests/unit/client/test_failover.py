@@ -16,13 +16,13 @@ from interbank.errors import NotStarted
 from interbank.names import PeerKind
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
+from nodes.control.faults import Fault, FaultKind
 from nodes.rpc.context import Principal
 from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import open_event_log
-from orchestrator.config.ports import reserve_port
 from orchestrator.config.links import Link
-from nodes.control.faults import Fault, FaultKind
+from orchestrator.config.ports import reserve_port
 from orchestrator.lab.fault_proxy import Relay
 from tests.support.credentials import Authority
 from tests.support.timing import until

@@ -21,12 +21,12 @@ from nodes.gateway.codecs import checkout as checkout_codec
 from nodes.gateway.codecs.payments import payment_to_proto
 from nodes.gateway.queries import events, views
 from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
-from orchestrator.lab.harness import checker
-from orchestrator.lab.harness import kinds as harness
-from orchestrator.cli import accounts as account_commands
+from nodes.web.customers.pages import load_templates
 from nodes.web.staff import accounts as account_pages
 from orchestrator.admin import explain
-from nodes.web.customers.pages import load_templates
+from orchestrator.cli import accounts as account_commands
+from orchestrator.lab.harness import checker
+from orchestrator.lab.harness import kinds as harness
 from orchestrator.shell import rendering
 from tests.simulation.simulator import rules
 from tests.support.openapi import current_document

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from interbank import Unauthenticated, Unavailable
-from nodes.common.platform import IS_LINUX, run_queue_delays_s, uptime_s
 from nodes.common import waiting
-from orchestrator.lab.harness import cluster
-from orchestrator.config.paths import ClusterFolder
+from nodes.common.platform import IS_LINUX, run_queue_delays_s, uptime_s
 from nodes.common.waiting import Deadline, communicate, poll, while_shrinking
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.lab.harness import cluster
 from tests.support.described import node
 
 

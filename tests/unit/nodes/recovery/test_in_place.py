@@ -8,13 +8,13 @@ import pytest
 from click.testing import CliRunner
 
 from interbank import Unavailable
+from nodes.recovery import in_place
 from nodes.security.hmac_keys import load_hmac_key
 from nodes.security.trust_record import encode_trust_record
 from orchestrator.cli.recovery_job import job
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity, revoke_all
-from nodes.recovery import in_place
 from orchestrator.supervisor.planner import node_command
 from tests.support.in_process_cluster import complete
 from tests.support.recovery import log_location, logging_commits, open_store

@@ -14,15 +14,15 @@ from nodes.audit.checks import AuditReport
 from nodes.common.errors import ConfigError
 from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.records import LogPosition
+from nodes.recovery.replay import Heads, examine_logs, next_timeline
 from nodes.storage import commit_log
 from nodes.storage.commit_log import Commit, Fault, HeadFile, LogDamaged, LogWriter, read_heads, read_log
 from nodes.storage.gateway_changes import RowChange, Session
 from nodes.telemetry.archives import Archiver, list_archives, list_files, open_file
-from orchestrator.config.cluster_yaml import load_config
 from orchestrator.admin import audit
 from orchestrator.admin.audit_commit_log import check_commit_log
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.hmac_keys import write_hmac_key
-from nodes.recovery.replay import Heads, examine_logs, next_timeline
 from tests.support.commit_logs import Logged, full_disk
 from tests.support.credentials import COMMIT_LOG_KEY as KEY
 from tests.support.recovery import log_location

@@ -8,8 +8,8 @@ import pytest
 from msgspec import json
 
 from nodes.common.location import MANIFEST
-from orchestrator.pki.hmac_keys import require_backup_key
 from nodes.recovery.manifest import BackupError, Problem, find_backups, open_backup
+from orchestrator.pki.hmac_keys import require_backup_key
 from tests.support.backups import flip_a_byte, read_files, restore_and_audit, restore_backup, save_as
 from tests.support.backups import folder as folder
 from tests.support.in_process_cluster import InProcessCluster

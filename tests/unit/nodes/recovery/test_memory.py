@@ -9,8 +9,8 @@ import pytest
 
 from nodes.common.progress import Progress
 from nodes.core.followups import refund_of
-from nodes.storage.gateway_tables import TableReader
 from nodes.recovery.manifest import open_backup
+from nodes.storage.gateway_tables import TableReader
 from tests.support.backups import save_files
 from tests.support.checkout import approval, reason_of, request
 from tests.support.every_kind import new_id

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
+from nodes.common.errors import CommandError
 from nodes.core import mandates
 from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.models import Kind, Reason
@@ -32,7 +33,6 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
 from orchestrator.cli.backup import backup
 from orchestrator.cli.recover import restore
-from nodes.common.errors import CommandError
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, order, settle
 from tests.support.in_process_cluster import complete

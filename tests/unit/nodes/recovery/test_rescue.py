@@ -10,10 +10,10 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from interbank import FailedPrecondition, Unavailable
+from nodes.common.errors import CommandError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Transaction
 from nodes.core.validation import format_payment_id
 from orchestrator.cli.recover import recover
-from nodes.common.errors import CommandError
 from tests.support.checkout import reason_of
 from tests.support.databases import alter
 from tests.support.every_kind import close, settle

@@ -10,18 +10,18 @@ import pytest
 
 from interbank.v1.activation_pb2 import ActivateRequest
 from interbank.v1.admin_pb2 import ChangeUserRequest
+from nodes.common.errors import CommandError
 from nodes.core.mandates import revocation_of
 from nodes.core.models import Kind
 from nodes.core.registry import Bank
 from nodes.core.roles import Role
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.activation import ActivationService
+from nodes.recovery.access import end_sessions
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated
 from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import load_config
-from nodes.common.errors import CommandError
 from orchestrator.pki.hmac_keys import write_hmac_key
-from nodes.recovery.access import end_sessions
 from orchestrator.supervisor.preflight import explain_missing_databases
 from tests.support.backups import folder as folder
 from tests.support.backups import restore_backup, save, saved_keys

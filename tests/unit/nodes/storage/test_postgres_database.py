@@ -12,7 +12,7 @@ import pytest
 from nodes.common.tasks import cancel_all
 from nodes.core.ledger import Account
 from nodes.core.models import Kind
-from nodes.core.process_names import GATEWAY
+from nodes.core.process_names import API, GATEWAY
 from nodes.storage import database_at
 from nodes.storage.errors import (
     CorruptDatabase,
@@ -22,7 +22,6 @@ from nodes.storage.errors import (
     TamperDetected,
 )
 from nodes.storage.gateway_changes import GatewayChanges
-from nodes.core.process_names import API
 from nodes.storage.postgres import bank, reader, schema
 from nodes.storage.webhooks import WebhookStore
 from tests.support.credentials import Authority

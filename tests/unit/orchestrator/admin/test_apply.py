@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodes.rpc.errors import FailedPrecondition
-from orchestrator.config.cluster_yaml import load_config
-from orchestrator.admin import apply as module
 from nodes.common.errors import CommandError
+from nodes.rpc.errors import FailedPrecondition
+from orchestrator.admin import apply as module
+from orchestrator.config.cluster_yaml import load_config
 from tests.support.gateway.fixtures import administered as administered
 from tests.support.gateway.fixtures import open_store as open_store
 from tests.support.gateway.fixtures import store as store

@@ -9,9 +9,9 @@ import pytest
 from interbank import Outbox, PaymentOrder, Unavailable, new_payment_id
 from nodes.audit.checks import AuditReport, MoneyTotals
 from nodes.audit.reconcile import Finding
-from orchestrator.config.cluster_yaml import load_config
 from nodes.common.lock import is_held
 from orchestrator.admin import audit
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.certificates import ensure_certificates
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.processes import DROP_CAPABILITIES

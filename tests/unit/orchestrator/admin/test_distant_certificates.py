@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from orchestrator.config.cluster_yaml import load_config
 from orchestrator.admin import certificates
 from orchestrator.admin.certificate_client import CallFailed, Unreachable
+from orchestrator.config.cluster_yaml import load_config
 from tests.support.running_cluster import RunningCluster
 from tests.support.safeguards import decline_safeguards
 

@@ -16,15 +16,15 @@ from click.testing import CliRunner
 
 from interbank.v1.admin_pb2 import User
 from nodes.audit.unlisted import UnlistedAccount
+from nodes.common.lock import file_lock
 from nodes.security.passwords import hash_password
 from nodes.storage.sqlite.database import configure
-from orchestrator.cli.monitoring import doctor
-from orchestrator.config.cluster_yaml import load_config
-from nodes.common.lock import file_lock
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.config.ports import reserve_port
 from orchestrator.admin import doctor as checks
 from orchestrator.admin.doctor import run_checks
+from orchestrator.cli.monitoring import doctor
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.ports import reserve_port
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.key_file import save_keys
 from tests.support.described import node

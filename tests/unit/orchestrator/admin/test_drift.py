@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.config.cluster_yaml import load_config
 from orchestrator.admin.drift import check_drift
+from orchestrator.config.cluster_yaml import load_config
 from tests.support.described import node
 
 UP = {"gateway": "localhost:1000", "HDFC": "localhost:1001", "SBI": "localhost:1002"}

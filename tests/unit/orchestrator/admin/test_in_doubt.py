@@ -10,9 +10,9 @@ import pytest
 from interbank import OutcomeUnknown, PermissionDenied, Unavailable
 from interbank.names import Identity, PeerKind, format_transaction_id
 from interbank.v1 import bank_pb2
-from orchestrator.config.cluster_yaml import load_config
 from orchestrator.admin.client import NO_RESPONSE, AdminClient
 from orchestrator.admin.in_doubt import list_in_doubt, retry_in_doubt
+from orchestrator.config.cluster_yaml import load_config
 
 ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")
 BANKS = ["HDFC", "ICICI", "SBI"]

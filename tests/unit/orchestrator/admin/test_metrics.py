@@ -10,16 +10,16 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from interbank.v1.operator_pb2 import GetStatusResponse
+from nodes.control.client import SupervisorTimeout
+from nodes.control.node_status import Health
 from nodes.telemetry.metrics import BUCKETS_MS
 from nodes.telemetry.monitoring import METRICS, status_samples
 from orchestrator import deploy
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.deploy.dashboard import dashboard
 from orchestrator.admin import metrics
 from orchestrator.admin.status import status_rows
-from nodes.control.client import SupervisorTimeout
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.deploy.dashboard import dashboard
 from orchestrator.supervisor.health_check import _status_from_proto
-from nodes.control.node_status import Health
 from tests.support.described import node, stopped
 from tests.support.tools import require_programs
 

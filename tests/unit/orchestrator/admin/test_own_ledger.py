@@ -22,10 +22,10 @@ from nodes.core.replay import RecoveryError
 from nodes.core.validation import ProtocolError
 from nodes.storage import database_at
 from nodes.wire.validation import validate_reconciliation
+from orchestrator.admin import client as admin_client
+from orchestrator.admin import reconcile
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.admin import client as admin_client
-from orchestrator.ops import reconcile
 from orchestrator.pki.certificates import ensure_certificates
 from tests.support.cluster_files import set_database
 from tests.support.every_kind import opening

@@ -3,8 +3,8 @@
 import json
 from uuid import UUID
 
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.admin.payments import read_latest
+from orchestrator.config.paths import ClusterFolder
 from tests.support.archives import archive_now
 
 

@@ -7,9 +7,9 @@ import pytest
 
 from interbank.tls import load_revocations
 from interbank.v1.admin_pb2 import RetireBankResponse
+from orchestrator.admin import retire
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
-from orchestrator.admin import retire
 from orchestrator.pki.certificates import ensure_certificates
 
 pytestmark = pytest.mark.slow

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from interbank import Unavailable
 from interbank.v1 import bank_pb2, operator_pb2, settlement_pb2
 from nodes.core.settlement import Clearing
-from orchestrator.cli.settlement import settlement
 from orchestrator.admin.settlement import Settlement
+from orchestrator.cli.settlement import settlement
 
 BALANCED, IMBALANCED = -5, -4
 

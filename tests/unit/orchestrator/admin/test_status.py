@@ -12,6 +12,7 @@ import pytest
 
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.warning_codes import NodeWarning, WarningCode
+from nodes.control.node_status import Health
 from orchestrator.admin.status import (
     exit_code,
     exit_code_of_start,
@@ -25,7 +26,6 @@ from orchestrator.admin.status import (
     summarize,
 )
 from orchestrator.supervisor.health_check import _status_from_proto
-from nodes.control.node_status import Health
 from orchestrator.supervisor.plan import NodeSpec
 from tests.support.described import node, stopped
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from interbank import Outbox, PaymentOrder, new_payment_id
-from nodes.common.lock import file_lock
 from nodes.common.errors import CommandError
+from nodes.common.lock import file_lock
 from tests.support.backups import back_up, pay, restore_and_audit
 from tests.support.backups import folder as folder
 

@@ -10,20 +10,20 @@ import pytest
 from click.testing import CliRunner
 
 from interbank.tls import load_revocations
+from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
+from nodes.recovery.manifest import Backup, Manifest
+from orchestrator.backup import configuration
+from orchestrator.backup.configuration import copy_configuration, fill_directory
+from orchestrator.backup.keys import find_keys
 from orchestrator.cli.main import cluster
 from orchestrator.config.cluster_yaml import load_config
-from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder, init_folder
 from orchestrator.deploy.remote_host import export_operator
-from nodes.common.errors import CommandError
 from orchestrator.pki import authority, certificates
 from orchestrator.pki.certificates import REVOKED, ensure_certificates, list_certificates
 from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.pki.key_file import read_key_file, unsaved_keys_warning
-from orchestrator.backup import configuration
-from orchestrator.backup.configuration import copy_configuration, fill_directory
-from orchestrator.backup.keys import find_keys
-from nodes.recovery.manifest import Backup, Manifest
 
 PROXY = "\noutgoing_proxy:\n  url: http://localhost:3128\n  credentials_file: proxy.secret\n"
 

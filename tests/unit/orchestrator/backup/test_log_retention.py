@@ -14,19 +14,19 @@ from msgspec.structs import asdict
 from interbank.v1.operator_pb2 import RecordBackupRequest
 from nodes.core.records import LogPosition
 from nodes.gateway.logs.commit_log import CommitLog
-from nodes.storage.commit_log_process import DirectCaller, ProcessCaller
 from nodes.gateway.services.operator import OperatorService
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.commit_log import NO_SERIAL, read_starts
+from nodes.storage.commit_log_process import DirectCaller, ProcessCaller
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.log_retention import Horizon, delete_oldest_segment
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.telemetry import archives
-from orchestrator.cli.backup import backup as backup_command
-from orchestrator.cli.recover import recover as recover_command
 from orchestrator.admin.audit_commit_log import check_commit_log
 from orchestrator.backup import retention
+from orchestrator.cli.backup import backup as backup_command
+from orchestrator.cli.recover import recover as recover_command
 from tests.support.backups import at_gateway, back_up, flip_a_byte
 from tests.support.backups import folder as folder
 from tests.support.commit_logs import Logged

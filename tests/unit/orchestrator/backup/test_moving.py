@@ -8,16 +8,16 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace as replace_fields
 
+from nodes.common.errors import CommandError
 from nodes.common.location import PostgresLocation
 from nodes.storage import database_at
 from nodes.storage.copy import copy_node
 from nodes.storage.errors import TamperDetected
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
+from orchestrator.backup.moving import find_former_files, retire_file
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.backup.moving import find_former_files, retire_file
 from tests.support.backups import at_gateway, declare_users
 from tests.support.cluster_files import set_database
 from tests.support.every_kind import write_history

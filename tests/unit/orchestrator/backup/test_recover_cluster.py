@@ -10,6 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from interbank import Outbox, PaymentOrder, new_payment_id
+from nodes.common.errors import CommandError
+from nodes.common.lock import cluster_lock, file_lock
 from nodes.core.registry import Bank, RegistryChange, StoredPassword, merge, remove
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.security.trust_record import encode_trust_record
@@ -18,16 +20,14 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite import SqliteDatabase, reader
+from orchestrator.backup.keys import find_keys
+from orchestrator.backup.recover_cluster import rehearse
 from orchestrator.cli.main import cluster
 from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
-from nodes.common.lock import cluster_lock, file_lock
 from orchestrator.config.users import read_users
-from nodes.common.errors import CommandError
 from orchestrator.pki.authority import load_trusted
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity
-from orchestrator.backup.keys import find_keys
-from orchestrator.backup.recover_cluster import rehearse
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
 from tests.support.recovery import log_location, logging_commits, open_store

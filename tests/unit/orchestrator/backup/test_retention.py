@@ -9,12 +9,12 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 
-from orchestrator.cli.backup import backup as backup_command
-from orchestrator.admin.doctor import run_checks
 from nodes.common.errors import CommandError
 from nodes.recovery.options import RecoveryOptions
+from orchestrator.admin.doctor import run_checks
 from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.backup.retention import delete_old_backups
+from orchestrator.cli.backup import backup as backup_command
 from tests.support.backups import back_up, pay, restore_backup
 from tests.support.backups import folder as folder
 from tests.support.disks import Disk

@@ -11,6 +11,8 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from nodes.common.errors import CommandError
+from nodes.common.location import MANIFEST
 from nodes.core.followups import refund_of
 from nodes.core.hash_chain import HashChain
 from nodes.core.ledger import LedgerChanges
@@ -19,14 +21,12 @@ from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite.bank import SqliteBankStore
+from orchestrator.admin.audit import audit_stopped
+from orchestrator.backup import take as backup_module
 from orchestrator.cli.backup import backup as backup_command
 from orchestrator.cli.ledger import audit as audit_command
 from orchestrator.config.cluster_yaml import load_config
-from nodes.common.location import MANIFEST
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.admin.audit import audit_stopped
-from nodes.common.errors import CommandError
-from orchestrator.backup import take as backup_module
 from orchestrator.supervisor.preflight import require_databases
 from tests.support.backups import (
     CONFIG,

@@ -12,19 +12,18 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from nodes.common.errors import ConfigError
+from nodes.common.errors import CommandError, ConfigError
+from nodes.common.location import MANIFEST
+from nodes.common.lock import file_lock
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import Contradiction, Reason
+from nodes.recovery.manifest import write_manifest
 from nodes.storage.gateway_changes import GatewayChanges
-from orchestrator.cli.recover import restore
-from orchestrator.config.cluster_yaml import load_config
-from nodes.common.lock import file_lock
-from nodes.common.location import MANIFEST
-from orchestrator.config.paths import ClusterFolder
-from nodes.common.errors import CommandError
 from orchestrator.backup import take as backup_module
 from orchestrator.backup.take import take_backup
-from nodes.recovery.manifest import write_manifest
+from orchestrator.cli.recover import restore
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from tests.support.backups import CONFIG, at_gateway, declare_users, pay, restore_backup, save, saved_keys
 from tests.support.backups import folder as folder
 from tests.support.backups import run_banks as run_banks

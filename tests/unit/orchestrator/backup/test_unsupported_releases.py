@@ -6,13 +6,13 @@ from contextlib import aclosing, closing
 import apsw
 import pytest
 
+from nodes.recovery.options import RecoveryOptions
 from nodes.storage.errors import SchemaVersionError
 from nodes.storage.webhooks import WebhookStore
+from orchestrator.backup.recover_cluster import recover_cluster
+from orchestrator.backup.take import audit_copy, take_backup
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.backup.take import audit_copy, take_backup
-from nodes.recovery.options import RecoveryOptions
-from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.supervisor.up import prepare
 from tests.compatibility import RECORDINGS
 from tests.compatibility.recording import restore

@@ -5,8 +5,8 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from interbank import FailedPrecondition, OutcomeUnknown, Unavailable
-from orchestrator.config.paths import init_folder
 from orchestrator.admin.doctor import CheckResult
+from orchestrator.config.paths import init_folder
 
 
 def checks(*statuses):

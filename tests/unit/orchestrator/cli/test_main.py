@@ -15,9 +15,9 @@ import pytest
 import nodes.storage.sqlite.database  # noqa: F401 - the store registers its driver's disk errors
 from interbank import Unavailable
 from nodes.common.errors import ConfigError
+from nodes.control.client import SupervisorNotRunning
 from orchestrator.cli import main as cli
 from orchestrator.cli.main import COMMANDS, main
-from nodes.control.client import SupervisorNotRunning
 
 ROOT = Path(__file__).parents[4]
 SLOW_IMPORTS = {"asyncio", "concurrent.futures", "email", "http", "importlib.metadata", "json", "logging"}

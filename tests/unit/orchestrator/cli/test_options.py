@@ -8,9 +8,9 @@ import pytest
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner
 
+from nodes.common.errors import CommandError
 from orchestrator.cli import main as cli
 from orchestrator.cli.options import by_option, require_folder
-from nodes.common.errors import CommandError
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.lab import sandbox
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.users import read_users
+from orchestrator.lab import sandbox
 
 
 @pytest.mark.slow

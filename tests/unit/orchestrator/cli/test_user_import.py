@@ -13,13 +13,13 @@ from click.testing import CliRunner
 
 from interbank import errors
 from interbank.v1 import account_pb2, admin_pb2
+from nodes.common.lock import LockHeld, file_lock
 from nodes.core import activation
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
-from orchestrator.cli.users import user
-from nodes.common.lock import LockHeld, file_lock
 from orchestrator.admin import client as admin_client
-from orchestrator.ops import user_import, users
+from orchestrator.admin import user_import, users
+from orchestrator.cli.users import user
 from tests.support.gateway.administered import Administered
 from tests.support.registry import cached_hash
 

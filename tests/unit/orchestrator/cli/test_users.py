@@ -11,9 +11,9 @@ from click.testing import CliRunner
 from interbank import Unavailable
 from nodes.security import passwords
 from nodes.security.passwords import verify_password
+from orchestrator.admin.users import is_running, write_user
 from orchestrator.cli.users import hash_password, user
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.admin.users import is_running, write_user
 from orchestrator.pki.certificates import ensure_certificates
 
 PASSWORD = "correct horse battery"

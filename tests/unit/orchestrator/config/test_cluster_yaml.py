@@ -5,10 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from nodes.common.errors import ConfigError
+from nodes.common.errors import CommandError, ConfigError
 from nodes.rpc.interceptors.limits import Limits
 from orchestrator.config.cluster_yaml import load_config, require_test_profile
-from nodes.common.errors import CommandError
 
 ROOT = Path(__file__).parents[4]
 MINIMAL = "banks:\n  HDFC: {address: localhost:1001}\n"

@@ -4,9 +4,9 @@ import socket
 
 import pytest
 
+from interbank.names import split_address
 from nodes.common.errors import ConfigError
 from orchestrator.config.cluster_yaml import load_config
-from interbank.names import split_address
 from orchestrator.supervisor import up
 from orchestrator.supervisor.planner import node_command
 

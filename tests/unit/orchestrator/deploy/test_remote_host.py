@@ -5,10 +5,10 @@ from itertools import pairwise
 
 import pytest
 
+from nodes.common.errors import CommandError
 from nodes.security.signing_keys import retired_keys_path
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.remote_host import export_bank
-from nodes.common.errors import CommandError
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.supervisor.up import prepare
 

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from nodes.security.passwords import hash_password
-from orchestrator.lab.demo import DemoConfig, choose_accounts, draw_diagram
-from orchestrator.config.cluster_yaml import load_config
 from nodes.common.errors import CommandError
+from nodes.security.passwords import hash_password
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.lab.demo import DemoConfig, choose_accounts, draw_diagram
 
 HASH = hash_password("secret")
 ALICE = ("alice", "customer", {"AXIS": "500.00", "KOTAK": "1.00"})

@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from orchestrator.config.ports import reserve_port
 from orchestrator.config.links import Link
+from orchestrator.config.ports import reserve_port
 from orchestrator.lab.fault_proxy import Relay
 from tests.support.proxy_faults import fault
 from tests.support.timing import until

@@ -7,8 +7,8 @@ import tempfile
 
 import pytest
 
-from orchestrator.lab import sandbox
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.lab import sandbox
 from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.slow

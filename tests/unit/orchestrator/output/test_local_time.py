@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 import pytest
 import tzdata
 
+from nodes.common.errors import CommandError
 from orchestrator.admin.logs import parse_since
 from orchestrator.output import local_time
-from nodes.common.errors import CommandError
 from orchestrator.output.local_time import to_local
 
 JULY = datetime(2026, 7, 1, tzinfo=UTC)

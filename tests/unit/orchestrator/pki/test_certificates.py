@@ -9,8 +9,8 @@ from cryptography import x509
 
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
-from orchestrator.config.cluster_yaml import load_config
 from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki import authority, certificates, revocation
 from orchestrator.pki.certificates import ensure_certificates, list_certificates
 

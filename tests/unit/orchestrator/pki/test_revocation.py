@@ -7,8 +7,8 @@ import pytest
 
 from interbank.names import Identity, PeerKind
 from interbank.tls import CertificateError, TlsFiles, load_revocations, load_tls
-from orchestrator.config.cluster_yaml import load_config
 from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki import revocation
 from orchestrator.pki.authority import load_authority
 from orchestrator.pki.certificates import ensure_certificates, issue_leaf, list_certificates, list_leaves

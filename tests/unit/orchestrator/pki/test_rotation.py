@@ -6,9 +6,9 @@ from contextlib import nullcontext
 import pytest
 
 from interbank.tls import TlsFiles, load_tls
+from nodes.common.errors import CommandError
 from nodes.security.signing_keys import key_id, load_token_keys
 from orchestrator.config.cluster_yaml import load_config
-from nodes.common.errors import CommandError
 from orchestrator.pki import rotation
 from orchestrator.pki.authority import is_rotating, load_authority, load_trusted
 from orchestrator.pki.certificates import diagnose_leaf, ensure_certificates, list_certificates, list_leaves

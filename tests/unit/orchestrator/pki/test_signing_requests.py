@@ -10,11 +10,12 @@ from cryptography import x509
 
 from interbank.names import PeerKind
 from interbank.tls import CertificateError, TlsFiles, load_tls
+from nodes.common.errors import CommandError
 from nodes.security.private_keys import signing_request
+from orchestrator.backup.configuration import copy_configuration
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.deploy.remote_host import export_operator
-from nodes.common.errors import CommandError
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
 from orchestrator.pki.certificates import ensure_certificates, require_local_keys
@@ -22,7 +23,6 @@ from orchestrator.pki.revocation import resolve_identity, revoke_all
 from orchestrator.pki.rotation import select_leaves
 from orchestrator.pki.signing_requests import create_request, sign_request
 from orchestrator.pki.x509 import get_extension, load_certificate
-from orchestrator.backup.configuration import copy_configuration
 from tests.support.tools import require_programs
 
 P256 = "-newkey ec -pkeyopt ec_paramgen_curve:P-256"

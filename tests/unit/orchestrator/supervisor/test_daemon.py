@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodes.common.lock import is_held
 from nodes.common.errors import CommandError
-from orchestrator.supervisor import daemon
+from nodes.common.lock import is_held
 from nodes.control.client import stream_command
+from orchestrator.supervisor import daemon
 from orchestrator.supervisor.up import join_or_start
 from tests.support.fake_cluster import POLICY, TIMEOUT_S
 from tests.support.processes import is_alive

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.config.ports import reserve_port
-from orchestrator.config.links import Link, list_routes
 from interbank.names import split_address
 from nodes.control.client import stream_command
+from orchestrator.config.links import Link, list_routes
+from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.fault_leases import FaultLeases
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.planner import proxy_command

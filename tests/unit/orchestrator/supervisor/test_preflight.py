@@ -5,13 +5,13 @@ import os
 import pytest
 from click.testing import CliRunner
 
+from nodes.common.errors import CommandError
+from nodes.common.lock import cluster_lock
 from nodes.storage.errors import DatabaseError
+from orchestrator.admin.doctor import run_checks
 from orchestrator.cli.lifecycle import down
 from orchestrator.config.cluster_yaml import load_config
-from nodes.common.lock import cluster_lock
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.admin.doctor import run_checks
-from nodes.common.errors import CommandError
 from orchestrator.supervisor.preflight import (
     nodes_with_lost_database,
     record_stores,

@@ -9,15 +9,15 @@ from dataclasses import replace
 
 import pytest
 
-from nodes.common.warning_codes import NodeWarning, WarningCode
-from orchestrator.config.cluster_yaml import load_config
-from nodes.common.lock import file_lock, is_held
-from nodes.common.errors import CommandError
-from orchestrator.pki.authority import stage_next, trust_next
 from interbank.names import split_address
+from nodes.common.errors import CommandError
+from nodes.common.lock import file_lock, is_held
+from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control import client as control
-from orchestrator.supervisor import up
 from nodes.control.client import PROGRAM_CHANGED, SupervisorNotRunning, is_responding, wait_for_nodes
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.pki.authority import stage_next, trust_next
+from orchestrator.supervisor import up
 from orchestrator.supervisor.up import bring_up, is_settled, join_or_start, prepare, refresh, restart_nodes
 from tests.support.described import node
 from tests.support.fake_cluster import TIMEOUT_S

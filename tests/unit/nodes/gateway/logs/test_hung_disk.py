@@ -15,10 +15,9 @@ from nodes.common.errors import RecoveryNeeded, TransientError
 from nodes.common.hung_disk import DiskHung
 from nodes.common.tasks import cancel_all
 from nodes.gateway.logs import commit_log
-from nodes.storage import commit_log_process
-from nodes.storage.commit_log_files import LogFiles
-from nodes.storage import database_at
+from nodes.storage import commit_log_process, database_at
 from nodes.storage.commit_log import HeadFile, recorded_positions
+from nodes.storage.commit_log_files import LogFiles
 from nodes.storage.gateway_changes import GatewayChanges, SessionChanges
 from nodes.telemetry import archives
 from tests.support.credentials import COMMIT_LOG_KEY

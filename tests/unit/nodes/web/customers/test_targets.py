@@ -5,9 +5,9 @@ import re
 import pytest
 from fastapi.routing import iter_route_contexts
 
-from nodes.web.staff.app import ALL_SCREENS
 from nodes.web.customers.app import create_app
 from nodes.web.customers.targets import PAGES, allowed_target
+from nodes.web.staff.app import ALL_SCREENS
 
 LINK = "/pay/" + "A" * 43
 NOT_PAGES = re.compile(r"/activate|/activity|/(login|static|pay)\b.*|.*/(live|actions|attempts|sales|export|_new)")

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from nodes.common.tasks import cancel_all
-from nodes.web.staff.monitor import Fault, History, Monitor, Sample
 from nodes.control.codes import ReasonCode
+from nodes.control.node_status import Health
+from nodes.web.staff.monitor import Fault, History, Monitor, Sample
 from orchestrator.supervisor.control_server import serve_control_socket
 from orchestrator.supervisor.events import EventRecorder
-from nodes.control.node_status import Health
 from orchestrator.supervisor.plan import NodeSpec
 from tests.support.timing import until
 

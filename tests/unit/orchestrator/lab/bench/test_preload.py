@@ -10,10 +10,10 @@ from click.testing import CliRunner
 
 from nodes.core.models import Kind
 from nodes.gateway.logs.transaction_log import TransactionLog
+from orchestrator.admin.audit import audit_files, bank_databases
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.lab.bench.history import DAY_US, NEEDLE_AMOUNT_MINOR, NEEDLE_DECLINE_KEY, NEEDLES_US
 from orchestrator.lab.bench.preload import main
-from orchestrator.config.cluster_yaml import load_config
-from orchestrator.admin.audit import audit_files, bank_databases
 from tests.support.history import write_declarations
 from tests.support.in_process_cluster import complete
 from tests.support.recovery import open_store

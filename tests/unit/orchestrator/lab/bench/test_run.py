@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.lab.bench import run as bench
-from orchestrator.lab.bench.run import BenchResult, ProcessCost, make_loads, summary_rows
 from orchestrator.lab.bench.generator import Window
+from orchestrator.lab.bench.run import BenchResult, ProcessCost, make_loads, summary_rows
 from tests.unit.orchestrator.lab.report_page import ReportPage
 
 MB = 2**20

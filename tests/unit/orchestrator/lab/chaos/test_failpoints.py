@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from nodes.common.errors import CommandError
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.chaos import failpoints
 from orchestrator.lab.chaos.failpoints import FAILPOINTS, Crash, get_failpoint, inject_crash, validate_crash
 from orchestrator.lab.harness.cluster import ClusterHandle
-from orchestrator.config.paths import ClusterFolder
-from nodes.common.errors import CommandError
 from tests.support.described import node
 
 ROOT = Path(__file__).parents[5]

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from orchestrator.lab.chaos import nemesis
-from orchestrator.lab.harness.workload import History
-from orchestrator.lab.chaos.nemesis import KINDS, LINK_KINDS, NODE_KINDS, FaultStep, Nemesis, Schedule
 from nodes.common.errors import CommandError
+from orchestrator.lab.chaos import nemesis
+from orchestrator.lab.chaos.nemesis import KINDS, LINK_KINDS, NODE_KINDS, FaultStep, Nemesis, Schedule
+from orchestrator.lab.harness.workload import History
 from tests.support.described import node
 from tests.support.timing import wait_until
 

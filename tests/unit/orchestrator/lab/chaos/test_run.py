@@ -7,10 +7,10 @@ from uuid import uuid4
 import pytest
 
 from interbank import PaymentOrder
-from orchestrator.lab.harness.checker import Verdict
-from orchestrator.lab.harness.workload import COMMITTED, DECLINED, UNKNOWN, Attempt, History
 from orchestrator.lab.chaos.nemesis import KINDS, FaultEvent, FaultStep, Schedule
 from orchestrator.lab.chaos.run import RecoveryTime, RunResult, compute_stats
+from orchestrator.lab.harness.checker import Verdict
+from orchestrator.lab.harness.workload import COMMITTED, DECLINED, UNKNOWN, Attempt, History
 from tests.unit.orchestrator.lab.report_page import ReportPage
 
 GOOD = Verdict("holds", "nothing is held or in doubt", 12, ())

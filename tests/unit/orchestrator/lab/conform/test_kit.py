@@ -12,14 +12,13 @@ from click.testing import CliRunner
 
 from interbank.connector import CLEARING, Transfer
 from interbank.http_connector import BODY_MAX, HttpConnector
-from nodes.common.errors import ConfigError
+from nodes.common.errors import CommandError, ConfigError
 from orchestrator.cli.conform import conform
 from orchestrator.lab.conform.report import summarize
 from orchestrator.lab.conform.run import CASES, run_cases
 from orchestrator.lab.conform.settings import HINTS, Accounts, Commands, create_folder
 from orchestrator.lab.conform.target import Endpoint
 from orchestrator.lab.examples.plain_ledger import SCHEMA
-from nodes.common.errors import CommandError
 from tests.support.faulty_ledgers import (
     ACCOUNTS,
     FAULTS,

@@ -13,10 +13,10 @@ from interbank.v1.bank_pb2 import CurrencyTotals, GetTotalsResponse
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.audit.checks import AuditReport
 from nodes.audit.reconcile import Finding
+from nodes.common.errors import CommandError
 from orchestrator.lab.harness import checker
 from orchestrator.lab.harness.outbox_client import attempt_from_item
 from orchestrator.lab.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, ReadOp
-from nodes.common.errors import CommandError
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 

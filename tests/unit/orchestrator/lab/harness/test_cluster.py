@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
-from nodes.common.errors import CommandError
 from interbank.names import split_address
+from nodes.common.errors import CommandError
+from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
 
 pytestmark = pytest.mark.slow
 

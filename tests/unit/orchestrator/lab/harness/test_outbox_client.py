@@ -2,9 +2,9 @@
 
 import psutil
 
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.harness.outbox_client import OutboxClients
-from orchestrator.config.paths import ClusterFolder
 from tests.support.processes import is_alive, processes_of
 from tests.support.timing import wait_until
 

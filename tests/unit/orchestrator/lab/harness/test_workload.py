@@ -14,6 +14,8 @@ from interbank import (
     PaymentResult,
     Unauthenticated,
 )
+from nodes.common.errors import CommandError
+from nodes.common.waiting import Deadline
 from orchestrator.lab.harness.workload import (
     COMMITTED,
     DECLINED,
@@ -28,8 +30,6 @@ from orchestrator.lab.harness.workload import (
     Workload,
     new_request,
 )
-from nodes.common.errors import CommandError
-from nodes.common.waiting import Deadline
 from tests.support.timing import wait_until
 
 OPENING = 1000
