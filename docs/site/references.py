@@ -22,7 +22,7 @@ from pydantic import BaseModel
 
 from interbank.v1 import access_pb2
 from nodes.http_api.main import create_app
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.schema import ClusterSettings
 from orchestrator.config.users_json import FileSchema, UserSchema
 
 ROOT = Path(__file__).parents[2]
@@ -332,7 +332,7 @@ def describe_grpc_api(buf: str) -> Blocks:
 def main(buf: str, check: bool) -> None:
     """Regenerate the pages in docs/reference. BUF is the path of the buf program."""
     pages = {
-        "cluster-yaml.md": describe_keys(ClusterConfig),
+        "cluster-yaml.md": describe_keys(ClusterSettings),
         "users-json.md": describe_users_json(),
         "http-api.md": describe_http_api(create_app(None).openapi()),  # type: ignore[arg-type]  # No route is called.
         "grpc.md": describe_grpc_api(buf),

@@ -17,7 +17,9 @@ from nodes.common.startup import quick_imports
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebOptions, WebServer, web_options
 from nodes.web.customers.app import serve_customers
-from orchestrator.config.cluster_yaml import IDLE_TIMEOUT_DEFAULT_S, ClusterConfig, load_config
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.schema import IDLE_TIMEOUT_DEFAULT_S
+from orchestrator.config.topology import ClusterConfig
 
 _Serve = Callable[[ClusterConfig, WebServer, Gateway, float, asyncio.Event], Awaitable[None]]
 

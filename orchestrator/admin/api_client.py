@@ -12,7 +12,7 @@ from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, expected_server_name
 from nodes.core.process_names import API
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 _NEXT_REPLICA_AFTER_S = 2.0
 """A frozen replica accepts the connection, and never completes the handshake."""

@@ -26,8 +26,8 @@ from nodes.core.providers import STAFF
 from nodes.core.registry import NO_LIMITS, DeclaredUser
 from orchestrator.admin.client import AdminClient, connect_gateway, connect_member
 from orchestrator.admin.providers import declare_provider
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.safeguards import require_choices
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import parse_declared, refuse_demo_passwords
 from orchestrator.config.users_json import read_users_file
 from orchestrator.supervisor.example_ledger import link_new_accounts

@@ -38,7 +38,8 @@ from orchestrator.admin.client import connect_bank, connect_gateway
 from orchestrator.admin.drift import check_drift
 from orchestrator.admin.reconcile import audit_own_ledger
 from orchestrator.admin.status import describe_nodes, is_down
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
+from orchestrator.config.field_types import SUPERVISED
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.formats import pluralize
 from orchestrator.output.local_time import to_local
 from orchestrator.supervisor import postgres

@@ -16,7 +16,7 @@ from nodes.storage.commit_log import (
     read_starts,
     recorded_positions,
 )
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
 
 _CHECK = "commit log"

@@ -20,7 +20,7 @@ from interbank.v1 import certificate_pb2 as pb
 from nodes.security.proofs import PROOF_HEADER, call_statement, prove, verify_proof
 from nodes.security.revocation_list import SignedList
 from orchestrator.admin.deployment import web_url
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.pki.x509 import certificate_pem
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["CertificateService"]

@@ -26,7 +26,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.security.revocation_list import SignedList, verify_list
 from orchestrator.admin.certificate_client import CallFailed, CertificateClient, Unreachable
 from orchestrator.admin.client import connect_member, load_operator_tls
-from orchestrator.config.cluster_yaml import ClusterConfig, Member, delivery_hint, export_hint
+from orchestrator.config.topology import ClusterConfig, Member, delivery_hint, export_hint
 from orchestrator.pki import authority
 from orchestrator.pki.certificates import (
     RENEWAL_WINDOW,

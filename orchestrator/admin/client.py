@@ -30,8 +30,8 @@ from interbank.v1 import (
 )
 from nodes.core.validation import INQUIRY_MAX, ProtocolError, parse_payment_id
 from nodes.wire.validation import validate_attempts, validate_holds, validate_reconciliation
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import ClusterFolder, require_certificates
+from orchestrator.config.topology import ClusterConfig, Member
 
 Result = TypeVar("Result")
 

@@ -9,7 +9,7 @@ from nodes.control.client import Nodes
 from nodes.control.node_status import Health, NodeStatus
 from nodes.core.process_names import WEB
 from orchestrator.admin.client import load_operator_tls
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.supervisor.health_check import check_once
 from orchestrator.supervisor.plan import NodeSpec
 

@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodes.common.files import atomic_write
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
+from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.topology import ClusterConfig
 
 
 class BackupPlace(NamedTuple):

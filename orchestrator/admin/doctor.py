@@ -37,11 +37,13 @@ from orchestrator.admin.drift import check_drift
 from orchestrator.admin.providers import declare_provider
 from orchestrator.admin.status import describe_nodes, exit_code, is_down, list_warnings, summarize
 from orchestrator.admin.users import has_served, is_running, list_users
-from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig, load_config
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.config.safeguards import require_choices
+from orchestrator.config.schema import OidcConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
 from orchestrator.output.formats import format_size
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates

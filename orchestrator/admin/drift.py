@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from nodes.control.client import Nodes, SupervisorNotRunning, fetch_supervisor
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.passkey_hosts import check_passkey_hosts
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.supervisor.planner import addable_banks, cluster_settings
 
 _RESTART = "run `cluster down` and then `cluster up` to apply cluster.yaml"

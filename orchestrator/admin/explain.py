@@ -31,7 +31,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.telemetry.archives import list_files, list_files_near, list_logs, read_lines
 from orchestrator.admin.client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.admin.logs import LogFilter, LogLine, read_last
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
 REPLICA_SUFFIX = re.compile(r"-[0-9]+$")

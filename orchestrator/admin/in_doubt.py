@@ -10,7 +10,7 @@ from nodes.core.models import IdempotencyKey, Kind
 from nodes.core.validation import format_payment_id
 from orchestrator.admin.audit import require_known_banks
 from orchestrator.admin.client import AdminClient, connect_bank, connect_gateway, query_banks
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 
 class InDoubtTransaction(NamedTuple):

@@ -11,8 +11,8 @@ from nodes.core.models import Kind, Outcome, Reason
 from nodes.telemetry.archives import list_files, read_lines
 from nodes.telemetry.logs import format_time
 from orchestrator.admin.client import connect_gateway
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.topology import ClusterConfig
 
 WITHOUT_PAYER = names_of(MERCHANT_ONLY)
 """The transaction kinds for payment requests. Their records contain the merchant in place of a payer."""

@@ -4,7 +4,8 @@ from pathlib import Path
 
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.errors import CommandError
-from orchestrator.config.cluster_yaml import ClusterConfig, OidcConfig
+from orchestrator.config.schema import OidcConfig
+from orchestrator.config.topology import ClusterConfig
 
 
 def declare_provider(config: ClusterConfig, name: str, oidc: OidcConfig) -> pb.DeclaredProvider:

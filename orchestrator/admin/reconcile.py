@@ -16,7 +16,7 @@ from nodes.audit.reconcile import Finding
 from nodes.common.errors import CommandError
 from nodes.core.own_ledger import BACKLOG_AGE_MAX_US
 from orchestrator.admin.client import AdminClient, connect_bank
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
 

@@ -19,7 +19,8 @@ from nodes.common.lock import cluster_lock
 from nodes.control.client import SupervisorNotRunning, require_nodes, send_command
 from orchestrator.admin.certificates import deliver_revocations, survey
 from orchestrator.admin.client import connect_bank, connect_gateway
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.authority import require_signing_key
 from orchestrator.pki.revocation import revoke_all
 

@@ -11,7 +11,7 @@ from interbank.v1 import settlement_pb2 as pb
 from nodes.core.settlement import Positions, check_positions
 from nodes.wire.codec import positions_from_proto
 from orchestrator.admin.client import connect_gateway
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
 from orchestrator.output.local_time import format_local

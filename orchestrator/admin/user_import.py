@@ -46,7 +46,7 @@ from nodes.common.files import atomic_write
 from nodes.core.display_names import parse_display_name
 from orchestrator.admin.client import AdminClient, query_banks
 from orchestrator.admin.users import INVITED, LINK_EXPIRED, confirm, describe_link, describe_status, list_users
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 _PENDING = "pending:"
 _LINK_COLUMNS = ["name", "link", "expires_at"]

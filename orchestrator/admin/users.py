@@ -25,7 +25,7 @@ from nodes.control.client import is_responding
 from nodes.core.merchants import MerchantNames, takes_new_name
 from nodes.core.registry import RegistryError
 from orchestrator.admin.client import connect_gateway
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users, refuse_demo_passwords
 from orchestrator.config.users_json import parse_users, read_users_file
 

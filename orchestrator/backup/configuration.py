@@ -13,8 +13,9 @@ from nodes.recovery.manifest import Backup
 from nodes.security.revocation_list import encode_revocations
 from nodes.security.trust_record import TrustRecord, read_trust_records
 from orchestrator.backup.keys import Keys, install_hmac_keys, learn_logged_revocations, update_certificates
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder, is_unedited_template
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.pki.certificates import list_leaves
 from orchestrator.pki.key_file import RELATIVE, Files, is_saved, list_credential_files

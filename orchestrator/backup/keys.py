@@ -19,8 +19,8 @@ from nodes.recovery.replay import Heads
 from nodes.security.hmac_keys import decode_hmac_key, fingerprint
 from nodes.security.revocation_list import covers, merge
 from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord, read_trust_records
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.authority import install_new_authority, load_trusted
 from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, is_leaf_revoked, list_leaves
 from orchestrator.pki.hmac_keys import read_hmac_key, write_hmac_key

@@ -26,7 +26,8 @@ from nodes.storage.errors import CorruptDatabase
 from orchestrator.admin.client import AdminClient, connect_gateway, query_banks
 from orchestrator.backup.keys import find_keys
 from orchestrator.backup.moving import find_former_files, mark_database, retire_file
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig
+from orchestrator.config.field_types import SUPERVISED
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.supervisor.maintenance import KeepStopped, bank_stopped, wait_for_bank
 from orchestrator.supervisor.planner import node_command
 from orchestrator.supervisor.process import Lifeline, child_environment

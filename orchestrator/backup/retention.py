@@ -25,8 +25,8 @@ from nodes.storage.log_retention import Horizon
 from orchestrator.admin.disks import find_missing_mount
 from orchestrator.admin.users import is_running
 from orchestrator.backup.destination import discard
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.formats import format_size, pluralize
 from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
 from orchestrator.supervisor.preflight import own_commit_logs

@@ -57,8 +57,8 @@ from orchestrator.admin.audit import (
 from orchestrator.admin.client import connect_gateway
 from orchestrator.backup.configuration import copy_configuration
 from orchestrator.backup.destination import Destination
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.supervisor import postgres

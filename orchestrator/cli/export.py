@@ -14,7 +14,7 @@ from orchestrator.config.paths import ClusterFolder, Deployment
 from orchestrator.output.console import print_result
 
 if TYPE_CHECKING:
-    from orchestrator.config.cluster_yaml import ClusterConfig
+    from orchestrator.config.topology import ClusterConfig
 
 
 class _ExportGroup(Group):

@@ -8,16 +8,16 @@ from tempfile import TemporaryDirectory
 
 from nodes.common.errors import CommandError
 from orchestrator.cli.main import main
-from orchestrator.config.links import OVERRIDES
+from orchestrator.config.topology import ADDRESS_OVERRIDES
 
 
 def run(files: Path) -> None:
     """Run the command in ``sys.argv``, and exit."""
-    OVERRIDES.update(json.loads((files / "addresses.json").read_bytes()))
+    ADDRESS_OVERRIDES.update(json.loads((files / "addresses.json").read_bytes()))
     if sys.argv[1:] == ["relay"]:
         from orchestrator.deploy.pod_relay import serve_relay
 
-        serve_relay(OVERRIDES, sys.stdin.buffer, sys.stdout.buffer)
+        serve_relay(ADDRESS_OVERRIDES, sys.stdin.buffer, sys.stdout.buffer)
         os._exit(0)  # A thread may hold the lock of stdout.
 
     from orchestrator.config.cluster_yaml import load_config

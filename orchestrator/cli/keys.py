@@ -73,7 +73,8 @@ def rotate(*, output: str, folder: ClusterFolder) -> None:
     """
     from nodes.core.process_names import GATEWAY
     from orchestrator.backup.recover_cluster import stopped
-    from orchestrator.config.cluster_yaml import delivery_hint, export_hint, load_config
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.topology import delivery_hint, export_hint
     from orchestrator.pki.hmac_keys import write_hmac_key
     from orchestrator.supervisor.preflight import explain_missing_databases
 

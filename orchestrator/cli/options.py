@@ -158,12 +158,12 @@ def reach_pods(ctx: click.Context, folder: ClusterFolder) -> ClusterFolder:
     """Route all calls through the operator's pod if the cluster runs on Kubernetes. Returns ``folder``."""
     if not (deployment := folder.read_deployment()) or not deployment.namespace:
         return folder
-    from orchestrator.config.links import OVERRIDES
+    from orchestrator.config.topology import ADDRESS_OVERRIDES
     from orchestrator.deploy.pod_relay import open_relay
 
     try:
-        OVERRIDES.update(ctx.with_resource(open_relay(deployment.namespace)))
-        ctx.call_on_close(OVERRIDES.clear)
+        ADDRESS_OVERRIDES.update(ctx.with_resource(open_relay(deployment.namespace)))
+        ctx.call_on_close(ADDRESS_OVERRIDES.clear)
     except CommandError as error:  # Some commands, such as `certs sign`, also work before the pods exist.
         click.echo(f"warning: using the addresses in cluster.yaml, because {error}", err=True)
     return folder

@@ -48,7 +48,8 @@ def retire(
     from interbank.names import normalize_bank
     from interbank.v1.admin_pb2 import RetireBankRequest
     from orchestrator.admin.retire import retire_bank
-    from orchestrator.config.cluster_yaml import delivery_hint, load_config
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.config.topology import delivery_hint
 
     if not (reason or dry_run):
         raise click.UsageError("give the reason for the retirement with --reason")

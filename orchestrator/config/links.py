@@ -1,4 +1,4 @@
-"""Network addresses, and the links of a test cluster, where every connection passes through the fault proxy."""
+"""The links between the nodes of a test cluster, each of which passes through the fault proxy."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -6,8 +6,6 @@ from dataclasses import dataclass
 from nodes.core.process_names import GATEWAY
 
 CLIENT = "client"
-OVERRIDES: dict[str, str] = {}
-"""The addresses at which this command reaches containers, by process name. They override cluster.yaml."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from nodes.common.files import atomic_write
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 
 def check_passkey_hosts(config: ClusterConfig) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """The check that an exposed cluster has every safeguard, unless its operator has explicitly declined it."""
 
 from nodes.common.errors import CommandError
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import refuse_demo_passwords
 
 

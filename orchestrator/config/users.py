@@ -9,7 +9,7 @@ from nodes.common.errors import CommandError, ConfigError, ConfigIssue
 from nodes.core.registry import DeclaredUser
 from nodes.core.roles import Role
 from nodes.security.passwords import verify_password
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users_json import parse_users, read_users_file
 
 _UNKNOWN_BANK = "which is not a bank in cluster.yaml: correct the name, remove the account, or add the bank there"

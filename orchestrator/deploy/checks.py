@@ -3,7 +3,8 @@
 import re
 
 from nodes.common.errors import CommandError
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
+from orchestrator.config.field_types import SUPERVISED
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.deploy.firewall import needs_firewall
 
 NOT_SUPERVISED = {

@@ -11,7 +11,8 @@ from interbank.names import split_address
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.core.process_names import API, GATEWAY
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, Member
+from orchestrator.config.field_types import SUPERVISED
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.deploy.checks import (
     NOT_LOOPBACK,
     reject_databases,

@@ -10,7 +10,8 @@ from functools import partial
 from interbank.names import split_address
 from nodes.common.files import atomic_write
 from nodes.core.process_names import API, CONSOLE, GATEWAY
-from orchestrator.config.cluster_yaml import ClusterConfig, Member, ReplicaConfig
+from orchestrator.config.schema import ReplicaConfig
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.deploy.processes import (
     Files,
     monitoring_files,

@@ -16,8 +16,8 @@ from interbank.tls import direct_name, expected_server_name, load_revocations
 from interbank.v1 import api_key_pb2, checkout_pb2, feed_pb2, file_pb2, payment_pb2
 from nodes.common.lock import cluster_lock
 from nodes.core.process_names import GATEWAY
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import PROXY
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.deploy.processes import prepare_sources, render, write_export
 from orchestrator.pki.certificates import ensure_proxy_certificate
 

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 from interbank.names import split_address
 from nodes.core.process_names import CONSOLE, GATEWAY
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
+from orchestrator.config.topology import ClusterConfig, Member
 
 FIREWALL_SCRIPT = "firewall"
 

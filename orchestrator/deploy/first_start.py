@@ -19,7 +19,7 @@ from nodes.common.warning_codes import WarningCode
 from nodes.core.process_names import GATEWAY
 from orchestrator.admin.apply import Applied, apply_declarations
 from orchestrator.admin.client import connect_member
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 _MARKER = ".applied"
 _EMPTY = {WarningCode.NOT_APPLIED, WarningCode.DATABASE_DIVERGED}

@@ -7,7 +7,7 @@ from pathlib import Path, PurePosixPath
 import yaml
 
 from nodes.core.process_names import CONSOLE, GATEWAY
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.deploy.checks import NOT_LOOPBACK, NOT_SUPERVISED, reject_databases, reject_ledgers
 from orchestrator.deploy.containers import (
     CONTAINER,

@@ -16,8 +16,8 @@ import click
 from interbank.tls import is_issued_by
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, Deployment
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.deploy.processes import BACKUPS_PATH, Files
 from orchestrator.deploy.remote_host import mark_deployed
 from orchestrator.pki.authority import require_signing_ca

@@ -24,16 +24,10 @@ from nodes.core.process_names import API, CONSOLE, GATEWAY, WEB
 from nodes.security.certificate_store import RENEWED_NAME
 from nodes.security.signing_keys import retired_keys_path
 from nodes.telemetry.logs import STDOUT
-from orchestrator.config.cluster_yaml import (
-    SUPERVISED,
-    URL_FILE_PARAMETERS,
-    ApiConfig,
-    ClusterConfig,
-    ConsoleConfig,
-    Member,
-    ReplicaConfig,
-)
+from orchestrator.config.field_types import SUPERVISED, URL_FILE_PARAMETERS
 from orchestrator.config.paths import COMMIT_LOG
+from orchestrator.config.schema import ApiConfig, ConsoleConfig, ReplicaConfig
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
 from orchestrator.deploy.remote_host import require_private

@@ -3,7 +3,7 @@
 from pathlib import PurePosixPath
 
 from nodes.core.process_names import GATEWAY
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 
 def recovery_arguments(

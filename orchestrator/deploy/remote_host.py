@@ -14,8 +14,8 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.core.process_names import GATEWAY
 from nodes.security.signing_keys import retired_keys_path
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.paths import ClusterFolder, Deployment, has_content, require_certificates
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers, needs_firewall
 from orchestrator.pki.authority import load_authority, load_trusted, require_signing_key
 from orchestrator.pki.certificates import diagnose_leaf, list_leaves

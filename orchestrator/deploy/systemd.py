@@ -9,7 +9,8 @@ from pathlib import Path
 from nodes.common.errors import CommandError
 from nodes.common.process import EXIT_CONFIG, EXIT_RECOVER, EXIT_TEMPFAIL
 from nodes.core.process_names import GATEWAY
-from orchestrator.config.cluster_yaml import ClusterConfig, ReplicaConfig
+from orchestrator.config.schema import ReplicaConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.deploy.checks import (
     NOT_SUPERVISED,
     reject_databases,

@@ -37,7 +37,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.settlement import check_positions, sum_paid_in
 from orchestrator.admin.client import connect_bank
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_example_balances, read_users
 from orchestrator.lab.harness.checker import snapshot_positions
 from orchestrator.lab.harness.cluster import ClusterHandle

@@ -24,8 +24,8 @@ from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
 from nodes.common.files import atomic_write
 from nodes.security.private_keys import key_pem
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.x509 import (
     BACKDATE,
     KeyPair,

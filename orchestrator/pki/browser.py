@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from nodes.common.errors import CommandError
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.certificates import host_names, leaf_names, list_leaves
 from orchestrator.pki.x509 import BACKDATE, KeyPair, Validity, certificate_builder
 

@@ -45,9 +45,9 @@ from nodes.common.hung_disk import within_timeout
 from nodes.core.process_names import API, CONSOLE, GATEWAY
 from nodes.security.private_keys import generate_key, key_pem
 from nodes.security.trust_record import TRUST_RECORD_NAME
-from orchestrator.config.cluster_yaml import ClusterConfig, export_hint
 from orchestrator.config.files import chmod_own, is_folder_exposed
 from orchestrator.config.paths import PROXY, ClusterFolder
+from orchestrator.config.topology import ClusterConfig, export_hint
 from orchestrator.pki import authority
 from orchestrator.pki.hmac_keys import create_hmac_keys, explain_lost_key, read_hmac_key, require_hmac_key
 from orchestrator.pki.issued_keys import is_key_revoked, record_keys

@@ -20,8 +20,10 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.security.hmac_keys import decode_hmac_key
 from nodes.security.signing_keys import retired_keys_path
-from orchestrator.config.cluster_yaml import URL_FILE_PARAMETERS, ClusterConfig, load_config
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.field_types import URL_FILE_PARAMETERS
 from orchestrator.config.paths import README, ClusterFolder
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.authority import load_authority, require_usable_authority
 from orchestrator.pki.hmac_keys import require_hmac_key
 

@@ -19,8 +19,8 @@ from nodes.common.hung_disk import within_timeout
 from nodes.core.process_names import API, CONSOLE
 from nodes.security.revocation_list import SignedList, covers, encode_revocations, load_lists, merge, sign_list
 from nodes.security.trust_record import TRUST_RECORD_NAME, encode_trust_record
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import PROXY, ClusterFolder
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki import authority
 from orchestrator.pki.hmac_keys import read_hmac_key
 from orchestrator.pki.issued_keys import learn_keys

@@ -19,7 +19,7 @@ from interbank.sanitize import quote
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.security.private_keys import generate_key, key_pem, signing_request
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.certificates import LeafSpec, leaf_names, next_start, sign_certificate
 from orchestrator.pki.x509 import BACKDATE, KeyPair, PublicKey, certificate_pem
 

@@ -14,9 +14,9 @@ from urllib.parse import quote, urlencode
 from interbank.names import split_address
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.paths import ExampleLedger
 from orchestrator.config.ports import bind_error, reserve_port
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_example_balances
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.planner import postgres_command

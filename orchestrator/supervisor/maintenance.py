@@ -19,7 +19,8 @@ from nodes.control.client import (
     require_nodes,
     send_command,
 )
-from orchestrator.config.cluster_yaml import ClusterConfig, load_config
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor.planner import make_plan
 

@@ -31,7 +31,7 @@ from nodes.control.client import is_responding
 from nodes.core.process_names import POSTGRES
 from nodes.security.private_keys import key_pem
 from nodes.storage.provisioning import provisioning_script
-from orchestrator.config.cluster_yaml import ClusterConfig, role_name
+from orchestrator.config.topology import ClusterConfig, role_name
 from orchestrator.pki import x509
 from orchestrator.supervisor.planner import postgres_command
 from orchestrator.supervisor.postmaster import find_programs, read_state

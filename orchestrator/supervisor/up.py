@@ -36,10 +36,10 @@ from nodes.control.client import (
 )
 from nodes.control.node_status import NodeStatus
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES, WEB
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.passkey_hosts import record_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.output.console import Progress
 from orchestrator.output.formats import summarize_names

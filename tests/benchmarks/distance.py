@@ -16,9 +16,9 @@ import uvloop
 from interbank.names import split_address
 from nodes.control.faults import ANY, Fault, FaultKind
 from nodes.core.process_names import GATEWAY
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
 from orchestrator.config.links import Link
 from orchestrator.config.ports import reserve_port
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.lab.fault_proxy import Relay
 from orchestrator.supervisor import planner
 

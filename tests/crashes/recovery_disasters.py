@@ -7,7 +7,7 @@ from enum import StrEnum
 from pathlib import Path
 from random import Random
 
-from orchestrator.config.cluster_yaml import role_name
+from orchestrator.config.topology import role_name
 from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.cluster_files import lose_database, run_sql
 

@@ -16,9 +16,10 @@ import yaml
 from interbank import ClientError
 from nodes.common.process import EXIT_RECOVER
 from orchestrator.admin.client import connect_member
-from orchestrator.config.cluster_yaml import ReplicaConfig, load_config
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import Deployment
 from orchestrator.config.ports import reserve_port
+from orchestrator.config.schema import ReplicaConfig
 from orchestrator.deploy.processes import describe_process, prepare_sources, relocate, write_export
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.deploy.remote_host import mark_deployed

@@ -7,7 +7,7 @@ from math import inf
 from pathlib import Path
 
 from nodes.core.process_names import GATEWAY
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.lab.chaos.run import HOT_USER
 from orchestrator.lab.harness import checker
 from orchestrator.lab.harness.checker import Verdict

@@ -6,7 +6,7 @@ from pathlib import Path
 import yaml
 
 from nodes.common.errors import CommandError
-from orchestrator.config.cluster_yaml import role_name
+from orchestrator.config.topology import role_name
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.supervisor.process import module_command
 from tests.support.archives import archive_now

@@ -24,7 +24,7 @@ from nodes.http_server.gateway import Gateway, Stubs
 from nodes.http_server.server import WebServer
 from nodes.web.main import ConsoleOptions, main
 from nodes.web.staff.app import serve_everyone
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.supervisor.planner import node_command
 from tests.support.timing import wait_until
 

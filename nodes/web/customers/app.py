@@ -33,7 +33,7 @@ from nodes.web.customers.pages import load_templates, respond_with_error
 from nodes.web.customers.problems import localize
 from nodes.web.customers.state import Console
 from nodes.web.customers.trimming import with_trimmed_fields
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.html import STATIC_FOLDER
 
 

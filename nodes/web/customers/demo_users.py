@@ -11,7 +11,7 @@ from interbank.v1 import admin_pb2 as pb
 from nodes.common.errors import ConfigError
 from nodes.core.registry import DeclaredUser, digest_password
 from nodes.http_server.gateway import Gateway
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import DEMO_HASHES, read_users, users_with_demo_password
 
 _Match = pb.MatchUsersResponse.Match

@@ -9,7 +9,7 @@ from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebServer
 from nodes.web.customers.link_watcher import LinkWatcher
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from nodes.web.staff import (
 from nodes.web.staff.demo_load import DemoLoad
 from nodes.web.staff.monitor import Monitor
 from nodes.web.staff.state import StaffConsole
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 _STAFF_SCREENS = Screens(
     "nodes.web.staff",

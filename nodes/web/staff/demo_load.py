@@ -20,7 +20,7 @@ from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
 from nodes.web.customers.demo_users import working_demo_users
-from orchestrator.config.cluster_yaml import ClusterConfig
+from orchestrator.config.topology import ClusterConfig
 
 _PAYMENTS_PER_S = 30
 _RETRY_INTERVAL_S = 0.25

@@ -30,7 +30,7 @@ from nodes.control.node_status import Counters, Health, NodeStatus
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES
 from nodes.telemetry.metrics import BUCKETS_MS
 from orchestrator.admin.status import leaders
-from orchestrator.config.cluster_yaml import ClusterConfig, Member
+from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.supervisor.health_check import HealthProbe, create_probe
 from orchestrator.supervisor.plan import NodeSpec
 

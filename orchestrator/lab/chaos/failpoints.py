@@ -24,7 +24,7 @@ from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fi
 from nodes.common.waiting import Deadline, poll
 from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, fetch_supervisor
 from nodes.core.process_names import GATEWAY
-from orchestrator.config.cluster_yaml import ClusterConfig, require_test_profile
+from orchestrator.config.topology import ClusterConfig, require_test_profile
 from orchestrator.lab.harness.cluster import ClusterHandle
 
 SHELL = "shell"

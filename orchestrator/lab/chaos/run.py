@@ -29,7 +29,7 @@ from nodes.control.client import SupervisorNotRunning, SupervisorTimeout
 from nodes.core.process_names import GATEWAY, POSTGRES
 from orchestrator.admin.audit import audit_running, bank_databases
 from orchestrator.admin.logs import LogFilter, parse_since, read_last
-from orchestrator.config.cluster_yaml import require_test_profile
+from orchestrator.config.topology import require_test_profile
 from orchestrator.lab.chaos.nemesis import FaultEvent, Nemesis, Schedule
 from orchestrator.lab.harness import checker, checkout, kinds
 from orchestrator.lab.harness.checker import Verdict

@@ -14,8 +14,8 @@ from interbank.tls import TlsFiles, load_tls
 from nodes.common.errors import CommandError
 from orchestrator.admin.api_client import request_api
 from orchestrator.admin.users import is_running, list_users
-from orchestrator.config.cluster_yaml import ClusterConfig
 from orchestrator.config.ports import bind_error
+from orchestrator.config.topology import ClusterConfig
 
 MERCHANT = "shop"
 _SCOPES = ["requests", "refunds", "charge"]

@@ -45,11 +45,13 @@ from nodes.core.process_names import GATEWAY
 from nodes.security.passwords import hash_password
 from orchestrator.admin.client import connect_member
 from orchestrator.admin.status import describe_nodes
-from orchestrator.config.cluster_yaml import SUPERVISED, ClusterConfig, load_config
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.ledger import EXAMPLE
 from orchestrator.config.links import CLIENT
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
+from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor.down import stop_cluster

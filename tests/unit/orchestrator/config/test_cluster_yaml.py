@@ -7,7 +7,8 @@ import pytest
 
 from nodes.common.errors import CommandError, ConfigError
 from nodes.rpc.interceptors.limits import Limits
-from orchestrator.config.cluster_yaml import load_config, require_test_profile
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.topology import require_test_profile
 
 ROOT = Path(__file__).parents[4]
 MINIMAL = "banks:\n  HDFC: {address: localhost:1001}\n"

@@ -15,7 +15,7 @@ from nodes.web.customers import sessions
 from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.customers.pages import live
 from nodes.web.customers.state import Console
-from orchestrator.config.cluster_yaml import OperatorConfig
+from orchestrator.config.schema import OperatorConfig
 from tests.support.credentials import Authority
 from tests.support.pages import LoginStub
 

@@ -20,7 +20,8 @@ from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.customers.i18n import ENGLISH, _, current_locale, negotiate
 from nodes.web.customers.pages import live, load_templates, page
 from nodes.web.customers.state import Console
-from orchestrator.config.cluster_yaml import OperatorConfig, load_config
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.schema import OperatorConfig
 from orchestrator.output.mandates import PERIODS, describe_period
 from tests.support.credentials import Authority
 from tests.support.pages import ALICE, LoginStub
