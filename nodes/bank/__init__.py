@@ -14,4 +14,6 @@ Run ``python -m nodes.bank --help`` to see its options.
 Other modules support that path. `main` assembles the process, `snapshot` gives auditors a stable view of the
 accounts, and `gateway_client` registers the bank with the gateway and asks for the decisions on in-doubt attempts.
 `recover` rebuilds a lost ledger from the running gateway, with `roll_forward`.
+
+A bank with its own ledger calls that ledger through `connector`, and compares the two in `reconciliation`.
 """

@@ -29,6 +29,10 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     settlement        settlement windows, and net positions between banks
     registry          users and admitted banks, and how users.json is merged into the registry
     merchants         validation of a merchant's display name and web origins
+    listed_accounts   the banks at which a user name is valid
+    enrolment         the customers that a bank adds itself
+    api_keys          a user's API keys, which are stored beside the user's `passkeys`
+    lease             leader election, which `partitions` extends to partial network partitions
     read_schedule     fair scheduling of reads, so that they cannot crowd out payments
     replay            how a lost ledger follows from the gateway's decisions
     records           a node's records in the form that audit and recovery read

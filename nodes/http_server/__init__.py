@@ -1,1 +1,4 @@
-"""The code that the HTTP API and the console share: the server, error responses and the gateway connection."""
+"""The code that the HTTP API and the console share: the server, error responses and the gateway connection.
+
+`problems` maps errors to HTTP status codes and problem documents, and `statements` streams a statement's download.
+"""

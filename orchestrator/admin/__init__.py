@@ -1,4 +1,9 @@
-"""Operations on a cluster: status, diagnosis, audits, backups and administration.
+"""What an operator does with an existing cluster. Most modules have the name of the command that they implement.
 
-These modules read their data from the running nodes, or from the databases and logs of stopped nodes.
+- `status`, `logs`, `metrics`, `doctor` and `drift` observe the cluster.
+- `apply`, `users`, `user_import`, `customers` and `retire` change its users and banks.
+- `payments`, `explain`, `in_doubt`, `settlement`, `audit` and `reconcile` deal with its money.
+- `certificates` renews and revokes certificates over the network.
+
+These modules call the running nodes through `client`, or read the databases and logs of stopped nodes.
 """

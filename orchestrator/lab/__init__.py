@@ -1,10 +1,11 @@
-"""Fault injection and benchmarks on real clusters, all built on `orchestrator.lab.harness`.
+"""Everything that only tests or demonstrates a cluster. Only the commands in `orchestrator.cli` import it.
 
-run          `cluster chaos run`: the `nemesis` injects a seeded schedule of faults under load
-failpoints   `cluster chaos crash`: the registry of failpoints, and the injection of a crash at a failpoint
+chaos        `cluster chaos`: injects faults, one at a time or on a seeded schedule
 bench        `cluster bench`: measures throughput, latency and resource usage
-history      the transactions of a synthetic history
-preload      the program that writes that history into a stopped cluster, before a benchmark starts
 demo         `cluster demo`: one payment that survives the crash of a bank
-sandbox      `cluster sandbox`: disposable clusters for tests
+sandbox      `cluster sandbox`: disposable clusters for other people's tests
+conform      `cluster conform`: the conformance kit for ledger connectors
+examples     `cluster shop` and ``ledger: example``: a shop and a ledger that you can copy
+harness      the temporary clusters, workloads and checks that these experiments share
+fault_proxy  the process through which every connection of a test cluster passes
 """

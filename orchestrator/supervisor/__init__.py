@@ -6,5 +6,5 @@ That object applies the rules of `restart_policy` to a child `process`, and reco
 
 Two helper processes do the work that the daemon must not do itself. `health_check` calls the nodes over gRPC, and
 the proxy of a test cluster applies the faults that `fault_leases` tracks. Every other command talks to the daemon
-through the `control` socket, and `down` stops the daemon.
+through the control socket (`nodes.control`), and `down` stops the daemon.
 """

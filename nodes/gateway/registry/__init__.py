@@ -2,4 +2,6 @@
 
 `live` commits changes to the registry. The other modules act on its contents: `bank_dialer` connects to the
 admitted banks, `opening` opens the accounts, and `limits` configures the payment limits.
+
+`idempotency` recognizes a repeated request to change a user.
 """

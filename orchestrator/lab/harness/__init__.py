@@ -6,7 +6,7 @@ kinds           clients that order every other kind of transaction, and a model 
 checkout        a merchant and its customers, who race for payment requests and mandates
 checkout_model  the rules that their history must satisfy
 outbox_client   client processes that pay from an outbox and can be killed
-generator       a load generator process for benchmarks
+authenticator   a passkey in software
 checker         the invariants that a history and a cluster must satisfy
 report          percentiles, JUnit XML and self-contained HTML pages
 """
