@@ -1,7 +1,7 @@
 """Re-exports the record types that the audit reads.
 
 `nodes.core` defines these types in the same modules as the rules that the audit checks, and the import contracts
-allow no other part of the audit to import those modules. Read the fields of these records, but do not call the
+allow none of the checks to import those modules. Read the fields of these records, but do not call the
 methods that calculate amounts, such as ``Window.debts`` or ``Hold.held_minor``.
 """
 

@@ -6,7 +6,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from nodes.audit.checkpoint import AuditCheckpoint
-from nodes.bank_history import queries as queries
+from nodes.bank_history import queries
 from nodes.bank_history.queries import DECISIONS_PAGE, LOOKUPS_PAGE, HistoryPage, HistoryQuery
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, PeerCheckpoint

@@ -1,4 +1,4 @@
-"""The proxy process, ``python -m orchestrator.lab.fault_proxy``, which forwards TCP connections and applies faults.
+"""The fault proxy: a process that forwards a test cluster's TCP connections, and applies faults to them.
 
 Each direction of a connection forwards bytes immediately while no fault affects it. Otherwise it queues the
 packets in order, and forwards each packet when it is due. The end of the stream is queued behind the packets, so

@@ -33,7 +33,11 @@ def has_test_in_ci(source):
 
 
 def test_ci_runs_something_from_every_file_that_starts_nodes():
-    files = [*TESTS.glob("e2e/**/test_*.py"), *TESTS.glob("integration/nodes/**/test_*.py")]
+    files = [
+        file
+        for folder in ("e2e", "integration/nodes", "integrations/ledgers")
+        for file in TESTS.glob(f"{folder}/**/test_*.py")
+    ]
     left_out = {str(file.relative_to(TESTS)) for file in files if not has_test_in_ci(file.read_text())}
     assert left_out == OUTSIDE_CI, "give the file's most ordinary test the marker `ci`"
 

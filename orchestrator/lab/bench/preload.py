@@ -1,4 +1,4 @@
-"""Writes a synthetic history (see `orchestrator.lab.bench.history`) into a stopped cluster, or extends its history.
+"""Writes a synthetic history (`orchestrator.lab.bench.history`) into a stopped cluster, or extends its history.
 
 `cluster bench` and ``make bench-growth`` use this program to measure the cost of a long history. The transactions
 are processed by the banks' rules, as in a recovery, and are written through the nodes' stores and logs. The files
