@@ -1,4 +1,4 @@
-"""The basic tools of every process, including the orchestrator's. These are the main modules:
+"""The basic tools of every process, including the orchestrator's.
 
 process         the command line and the life cycle of a node
 errors          the errors that an operator can fix
