@@ -1,7 +1,7 @@
 """The client of the control socket, through which commands talk to the daemon of their cluster.
 
 A connection carries one request, such as ``{"do": "status"}``, and then one response or a stream of responses.
-Each message is one line of JSON, and an error has the form ``{"error": "..."}``. The `daemon` module lists the
+Each message is one line of JSON, and an error has the form ``{"error": "..."}``. The daemon's module lists the
 requests. This module uses plain sockets, so that `cluster status` does not have to import asyncio.
 """
 
@@ -9,12 +9,9 @@ import json
 import socket
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-import nodes as nodes_package
-import orchestrator
 from interbank.names import match_name
 from nodes.common.errors import CommandError
 from nodes.common.platform import peer_credentials, short_socket_path
@@ -25,10 +22,6 @@ from nodes.core.process_names import CONSOLE, WEB
 Message = dict[str, Any]
 Nodes = Sequence[NodeStatus]
 
-PROGRAM_CHANGED = (
-    "the program has changed since the cluster was started: run `cluster down` and then `cluster up` to use the"
-    " new version"
-)
 RESPONSE_TIMEOUT_S = 5.0
 """How long a command waits for a response, or for the next heartbeat of a stream."""
 _TAKEOVER_S = 10.0
@@ -176,27 +169,6 @@ def find_process(path: Path, name: str) -> str:
     if len(found) != 1:
         raise CommandError(f"{name} has no leader at present: specify one of its replicas, such as {name}-1")
     return found[0]
-
-
-def program_fingerprint() -> str:
-    """Return a hash of the program's source files on disk."""
-    digest = sha256()
-    for package in (nodes_package, orchestrator):
-        for path in sorted(Path(package.__path__[0]).rglob("*.py")):
-            digest.update(path.read_bytes())
-    return digest.hexdigest()
-
-
-def has_program_changed(path: Path) -> bool:
-    """Return whether the source files have changed since the running daemon started, as after `git pull`.
-
-    Such a daemon would restart nodes from the new files but with the old command lines, so they might fail to
-    start.
-    """
-    try:
-        return bool(fetch_supervisor(path)["program"] != program_fingerprint())
-    except SupervisorNotRunning:
-        return False
 
 
 def _read_lines(connection: socket.socket, timeout_s: float | None) -> Iterator[bytes]:

@@ -7,13 +7,38 @@ process reported, and operator.proto describes their values.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, NotRequired, Self, TypedDict
+from typing import Any, NotRequired, Self, TypedDict
 
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.codes import ReasonCode
 
-if TYPE_CHECKING:
-    from orchestrator.supervisor.plan import NodeSpec
+
+@dataclass(frozen=True, slots=True)
+class NodeSpec:
+    """How to start one node, and where to check its health."""
+
+    name: str
+    role: str
+    """``gateway``, ``bank``, ``postgres``, ``ledger``, ``api`` or ``console``."""
+    address: str
+    """The ``host:port`` at which this host reaches the node."""
+    command: list[str]
+    """The command line that starts the node. Empty for a node on another host."""
+    certificate_ends_at: str = ""
+    """When the node's certificate expires, in RFC 3339 format. Empty if that is unknown."""
+    listen: str = ""
+    """The ``host:port`` on which the node listens. Empty for a node on another host."""
+    replica_of: str = ""
+    """For a replica such as ``HDFC-2``, the name of its node."""
+    url: str = ""
+    """The URL at which users reach the API or the console. Empty for other nodes."""
+    data: str = ""
+    """The data directory of a PostgreSQL server. Empty for other nodes."""
+
+    @property
+    def node(self) -> str:
+        """The name of the gateway or bank that this process belongs to."""
+        return self.replica_of or self.name
 
 
 class CertificateReport(TypedDict, total=False):
@@ -146,7 +171,7 @@ class Health:
         """Return whether one of the warnings has this code."""
         return any(warning.code is code for warning in self.warnings)
 
-    def describe(self, spec: "NodeSpec", state: str) -> "NodeStatus":
+    def describe(self, spec: NodeSpec, state: str) -> "NodeStatus":
         """Return the status of the node ``spec``, without the details of a local process."""
         return NodeStatus(
             **vars(self),

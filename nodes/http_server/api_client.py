@@ -1,7 +1,7 @@
-"""Sends the operator's requests to the HTTP API, trying its replicas in turn."""
+"""Sends requests to the HTTP API, trying its replicas in turn."""
 
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
@@ -11,8 +11,6 @@ from interbank import Unavailable
 from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, expected_server_name
-from nodes.core.process_names import API
-from orchestrator.config.topology import ClusterConfig
 
 _NEXT_REPLICA_AFTER_S = 2.0
 """A frozen replica accepts the connection, and never completes the handshake."""
@@ -20,7 +18,7 @@ _NEXT_REPLICA_AFTER_S = 2.0
 
 @asynccontextmanager
 async def request_api(
-    config: ClusterConfig,
+    addresses: Sequence[str],
     tls: Tls,
     method: str,
     path: str,
@@ -35,8 +33,6 @@ async def request_api(
     first replica that accepts a connection, and its outcome is unknown if that replica fails. ``options`` are
     passed to httpx. Raises `Unavailable` if there is no such response.
     """
-    addresses = [member.address for member in config.web_members if member.node == API]
-    addresses += [config.api.balancer] if config.api and config.api.balancer else []
     context = ssl.create_default_context(cadata=tls.ca_pem.decode())
     context.load_cert_chain(tls.files.certificate, tls.files.key)
     # Other nodes' certificates may be valid for the same host, but only the API's has these names.

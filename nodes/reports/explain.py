@@ -1,42 +1,41 @@
-"""Explains a payment: collects its records, merges them into a timeline, and gives the reason for its outcome.
+"""Explains a payment: merges its records into a timeline, and gives the reason for its outcome.
 
 The records come from the client's outbox, the gateway, the banks, the audit log and the supervisor's events. Only
-the functions that collect the records perform I/O. Times are in microseconds since 1970, according to the clock of
+`read_node_events` performs I/O. Times are in microseconds since 1970, according to the clock of
 the node that recorded them.
 """
 
-import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import Enum, auto
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from interbank import NotFound, Outbox, OutboxItem, OutcomeUnknown, PaymentRequestView, Unavailable
+from interbank import OutboxItem, PaymentRequestView
 from interbank.money import format_money
-from interbank.names import split_transaction_id
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1.checkout_pb2 import PaymentRequest
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
-from nodes.common.errors import CommandError
 from nodes.control.codes import EventCode, ReasonCode
-from nodes.core.kinds import CUSTOMER_TRANSFERS, FUNDING, GATEWAY_ONLY, ORDERED_BY_PAYER, STATUS_CHANGES
-from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Outcome, Reason
+from nodes.core.kinds import (
+    CUSTOMER_TRANSFERS,
+    FUNDING,
+    GATEWAY_ONLY,
+    MERCHANT_ONLY,
+    ORDERED_BY_PAYER,
+    STATUS_CHANGES,
+    names_of,
+)
+from nodes.core.models import Kind, Outcome, Reason
 from nodes.core.process_names import GATEWAY
-from nodes.telemetry.archives import list_files, list_files_near, list_logs, read_lines
-from orchestrator.admin.client import NO_RESPONSE, connect_gateway, query_banks
-from orchestrator.admin.logs import LogFilter, LogLine, read_last
-from orchestrator.config.topology import ClusterConfig
+from nodes.telemetry.log_reader import LogFilter, LogLine, read_last
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
 REPLICA_SUFFIX = re.compile(r"-[0-9]+$")
-_REQUESTS = {"pay", *(kind.name.lower() for kind in Kind)}
-"""The actions in the audit log that request a transaction."""
 _GATEWAY_RULES: dict[int, str] = {
     Reason.NOT_REFUNDABLE: "only a committed payment or capture can be refunded",
     Reason.EXCEEDS_REFUNDABLE: (
@@ -64,13 +63,11 @@ _GATEWAY_RULES: dict[int, str] = {
     ),
 }
 """The reasons for which the gateway declines without asking a bank."""
-_ARCHIVE_MARGIN_NS = 2 * 3600 * 10**9
-"""A login precedes a request by up to an hour. The second hour is for clocks that differ."""
+WITHOUT_PAYER = names_of(MERCHANT_ONLY)
+"""The transaction kinds for payment requests. Their records contain the merchant in place of a payer."""
 _NODE_EVENTS_MAX = 10_000
 CONTEXT_US = 1_000_000
 """The timeline includes node events up to this many microseconds before and after a payment."""
-
-_Line = Mapping[str, Any]
 
 
 class Step(Enum):
@@ -138,129 +135,7 @@ class Evidence:
     initiator: str = ""
 
 
-# -- evidence -------------------------------------------------------------------
-
-
-def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
-    """Return the evidence for a transaction ID or a payment ID.
-
-    Several users can choose the same payment ID, so the result has one item for each initiator. Raises `NotFound`
-    if there is no record, or `CommandError` if there is none and some nodes could not be queried.
-    """
-    logs, (payment_id, initiator) = config.folder.logs, split_transaction_id(name)
-    traces: dict[str, PaymentTrace] = {}
-    errors: dict[str, str] = {}
-    try:
-        with suppress(NotFound), connect_gateway(config) as gateway:
-            found = gateway.show_payment(name).traces
-            traces = {trace.initiator: trace for trace in found}
-    except (Unavailable, OutcomeUnknown):
-        errors[GATEWAY] = NO_RESPONSE
-    statuses: dict[str, str] = {}
-    if traces:
-        banks = [bank for trace in traces.values() for bank in trace.banks]
-        errors = {bank.bank: bank.error for bank in banks if bank.error}
-    else:
-        results, bank_errors = query_banks(config, lambda bank: bank.transactions(payment_id))
-        banks = [BankTrace(bank=bank, transactions=transactions) for bank, transactions in results.items()]
-        if not errors:
-            statuses = _in_doubt_statuses(config, banks)
-        errors |= bank_errors
-    items = {item.user: item for item in Outbox(config.folder.outbox).items_with_id(payment_id)}
-    users = {*traces, *items, *(each.key.payer for bank in banks for each in bank.transactions)}
-    users = {user for user in users if initiator in ("", user)}
-    if not users and errors:
-        causes = "; ".join(f"{node}: {error}" for node, error in errors.items())
-        raise CommandError(f"found no record of a payment {name}, but these nodes could not be queried: {causes}")
-    if not users:
-        raise NotFound(f"the gateway, the banks and the outbox have no record of a payment {name}")
-    node_events = read_node_events(logs)
-    evidence = [
-        Evidence(
-            item=items.get(user),
-            initiator=user,
-            trace=traces.get(user),
-            banks=list(_records_of(user, banks)),
-            errors=errors,
-            in_doubt_status=statuses.get(user, ""),
-            node_events=node_events,
-        )
-        for user in sorted(users)
-    ]
-    return [replace(known, requests=_find_requests(logs, payment_id, known)) for known in evidence]
-
-
-def _find_requests(logs: Path, payment_id: str, evidence: Evidence) -> list[TimelineEvent]:
-    if evidence.initiator == BY_GATEWAY:
-        return []
-    times_us = [event.at_us for event in record_events(evidence)]
-    return audit_log_events(logs, payment_id, evidence.initiator, times_us)
-
-
-def _in_doubt_statuses(config: ClusterConfig, banks: Sequence[BankTrace]) -> dict[str, str]:
-    """Return the gateway's status of the newest attempt that banks hold, by payer."""
-    held = (each.key for bank in banks for each in bank.transactions if each.state == _PREPARED)
-    keys = sorted(held, key=attrgetter("epoch"))
-    with suppress(Unavailable, OutcomeUnknown), connect_gateway(config) as gateway:
-        return {key.payer: status for key, status in zip(keys, gateway.describe_in_doubt(keys), strict=True)}
-    return {}
-
-
-def _records_of(payer: str, banks: Sequence[BankTrace]) -> Iterator[BankTrace]:
-    for bank in banks:
-        if transactions := [each for each in bank.transactions if each.key.payer == payer]:
-            yield BankTrace(bank=bank.bank, transactions=transactions)
-
-
-def audit_log_events(logs: Path, payment_id: str, user: str, times_us: Sequence[int]) -> list[TimelineEvent]:
-    """Return a user's requests for a payment from the audit log, keeping only the first in each session.
-
-    ``times_us`` contains the times of the payment's records at all nodes. The log archives near those times are
-    searched first.
-    """
-
-    def is_request(line: _Line) -> bool:
-        is_own = line.get("user", BY_OPERATOR) == user
-        return is_own and line["action"] in _REQUESTS and line.get("payment_id") == payment_id
-
-    # Each replica of the gateway has the entries of the times at which it was the leader.
-    audit_logs = [log for folder in (logs, *logs.glob(f"{GATEWAY}-*")) for log in list_logs(folder, "audit.log")]
-    first_requests: dict[str, _Line] = {}
-    for line in sorted(_search(audit_logs, times_us, payment_id, is_request), key=itemgetter("at")):
-        first_requests.setdefault(line.get("session") or line["thumbprint"], line)
-    events = []
-    for line in first_requests.values():
-        certificate = line["certificate"].partition("/")[2] or line["certificate"]
-        text = f"requested by {line.get('actor', user)} with the certificate {certificate}"
-        text += f", {_describe_session(audit_logs, line)}" if "session" in line else ""
-        events.append(TimelineEvent(_microseconds(line["at"]), GATEWAY, text))
-    return events
-
-
-def _describe_session(audit_logs: Sequence[Path], request: _Line) -> str:
-    times_us, needle = [_microseconds(request["at"])], f'"session":"{request["session"]}"'
-    for line in _search(audit_logs, times_us, needle, lambda line: line["action"] in ("login", "change-password")):
-        return f"who logged in at {line['at']} from {line['host']}"
-    return "whose login is not in any audit.log on this host"
-
-
-def _search(
-    audit_logs: Sequence[Path], times_us: Sequence[int], needle: str, is_wanted: Callable[[_Line], bool]
-) -> Iterator[_Line]:
-    """Yield the wanted lines that contain ``needle``, from the current files and the archives near ``times_us``.
-
-    If there is no such line, a clock may have been far off, and so all other archives are searched too.
-    """
-    times_ns, is_found = [at_us * 1000 for at_us in times_us], False
-    near = [file for log in audit_logs for file in list_files_near(log, times_ns, _ARCHIVE_MARGIN_NS)]
-    for files in near, sorted({file for log in audit_logs for file in list_files(log)} - set(near)):
-        for text in (text for file in files for text in read_lines(file, needle.encode())):
-            with suppress(ValueError):  # A full disk can tear a line.
-                if is_wanted(line := json.loads(text)):
-                    is_found = True
-                    yield line
-        if is_found:
-            return
+# -- node events ----------------------------------------------------------------
 
 
 def read_node_events(logs: Path) -> list[TimelineEvent]:
@@ -274,10 +149,11 @@ def _node_event(line: LogLine) -> TimelineEvent:
     step = _NODE_STEPS.get(fields.get("event", ""), Step.OTHER)
     if step is Step.CRASHED and fields.get("reason_code") == ReasonCode.EXITED:
         step = Step.STOPPED
-    return TimelineEvent(_microseconds(line.time), fields.get("node") or "supervisor", text, step)
+    return TimelineEvent(parse_microseconds(line.time), fields.get("node") or "supervisor", text, step)
 
 
-def _microseconds(time: str) -> int:
+def parse_microseconds(time: str) -> int:
+    """Convert an RFC 3339 time from a log to the time of a `TimelineEvent`."""
     return int(datetime.fromisoformat(time).timestamp() * 1_000_000)
 
 

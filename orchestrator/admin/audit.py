@@ -30,6 +30,7 @@ from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
+from nodes.reports.status import is_down
 from nodes.storage import database_at
 from nodes.storage.errors import NotInChain
 from orchestrator.admin.audit_commit_log import audit_commit_logs
@@ -37,7 +38,7 @@ from orchestrator.admin.checked_files import read_checked, write_checked
 from orchestrator.admin.client import connect_bank, connect_gateway
 from orchestrator.admin.drift import check_drift
 from orchestrator.admin.reconcile import audit_own_ledger
-from orchestrator.admin.status import describe_nodes, is_down
+from orchestrator.admin.status import describe_nodes
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.formats import pluralize

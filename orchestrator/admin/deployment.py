@@ -6,12 +6,11 @@ from dataclasses import replace
 from interbank.tls import Tls
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.client import Nodes
-from nodes.control.node_status import Health, NodeStatus
+from nodes.control.node_status import Health, NodeSpec, NodeStatus
+from nodes.control.probes import check_once
 from nodes.core.process_names import WEB
 from orchestrator.admin.client import load_operator_tls
 from orchestrator.config.topology import ClusterConfig, Member
-from orchestrator.supervisor.health_check import check_once
-from orchestrator.supervisor.plan import NodeSpec
 
 
 def probe_nodes(config: ClusterConfig) -> Nodes:

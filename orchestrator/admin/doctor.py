@@ -27,6 +27,7 @@ from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.core.process_names import GATEWAY
 from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.core.roles import Role
+from nodes.reports.status import is_down, list_warnings
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError
@@ -35,7 +36,7 @@ from orchestrator.admin.client import connect_gateway, load_operator_tls
 from orchestrator.admin.disks import explain_misplaced_backups, is_beside_databases, read_backup_place
 from orchestrator.admin.drift import check_drift
 from orchestrator.admin.providers import declare_provider
-from orchestrator.admin.status import describe_nodes, exit_code, is_down, list_warnings, summarize
+from orchestrator.admin.status import describe_nodes, exit_code, summarize
 from orchestrator.admin.users import has_served, is_running, list_users
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.passkey_hosts import check_passkey_hosts

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from nodes.telemetry.log_reader import LogFilter, LogFollower, LogLine
 from nodes.telemetry.log_stream import write_all
-from orchestrator.admin.logs import LogFilter, LogFollower, LogLine
 from orchestrator.supervisor.daemon import EventListener
 from orchestrator.supervisor.events import SupervisorEvent
 

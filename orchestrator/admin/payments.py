@@ -6,16 +6,12 @@ from itertools import islice
 from typing import Any
 
 from interbank.v1.operator_pb2 import FoundPayment
-from nodes.core.kinds import MERCHANT_ONLY, names_of
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.telemetry.archives import list_files, read_lines
 from nodes.telemetry.logs import format_time
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
-
-WITHOUT_PAYER = names_of(MERCHANT_ONLY)
-"""The transaction kinds for payment requests. Their records contain the merchant in place of a payer."""
 
 
 def read_latest(folder: ClusterFolder, count: int, user: str = "") -> list[dict[str, Any]]:

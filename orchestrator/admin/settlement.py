@@ -1,14 +1,14 @@
-"""Formats what the banks owe each other, as text or JSON: their current positions, and settlement windows."""
+"""Formats what the banks owe each other as text: their current positions, and settlement windows."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank.money import format_amount, format_money
+from interbank.money import format_amount
 from interbank.v1 import settlement_pb2 as pb
-from nodes.core.settlement import Positions, check_positions
+from nodes.core.settlement import check_positions
+from nodes.reports.settlement import Settlement, describe_debt, describe_state
 from nodes.wire.codec import positions_from_proto
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.topology import ClusterConfig
@@ -19,53 +19,6 @@ from orchestrator.output.local_time import format_local
 _BILATERAL_COLUMNS_MAX = 10
 _ATTEMPTS = 3
 """A reconnect during a snapshot can cause a spurious imbalance, so only one that persists is reported."""
-
-
-class Settlement(NamedTuple):
-    """The banks' positions in a snapshot, with its time ``at`` (RFC 3339) and its number of ``decisions``."""
-
-    at: str
-    decisions: int
-    positions: Positions
-    absent: Sequence[str] = ()
-    """The banks whose ledgers could not be read."""
-
-    def describe(self, *, wide: bool = False) -> list[str]:
-        """Return a table for each currency, and a line with the time.
-
-        With more than ten banks, the bilateral positions are shown only if ``wide``.
-        """
-        lines: list[str] = []
-        for currency in sorted({currency for currencies in self.positions.values() for currency in currencies}):
-            banks = sorted(bank for bank, currencies in self.positions.items() if currency in currencies)
-            others = sorted([*banks, *self.absent]) if wide or len(banks) <= _BILATERAL_COLUMNS_MAX else []
-            rows = [["BANK", *(f"WITH {bank}" for bank in others), "NET", "CURRENCY"]]
-            total_minor = 0
-            for bank in banks:
-                due_to = self.positions[bank][currency].due_to
-                net_minor = -sum(due_to.values())
-                total_minor += net_minor
-                owed = ["-" if other == bank else _signed(-due_to.get(other, 0), currency) for other in others]
-                rows.append([bank, *owed, _signed(net_minor, currency), currency])
-            rows.append(["sum", *("" for _ in others), _signed(total_minor, currency), currency])
-            lines += render_table(rows)
-        return [*lines, f"at {self.at}, {pluralize(self.decisions, 'decision')}"]
-
-    def to_json(self) -> list[dict[str, object]]:
-        """Return the document that `cluster settlement -o json` prints: an entry for each bank and currency."""
-        return [
-            {
-                "at": self.at,
-                "decisions": self.decisions,
-                "bank": bank,
-                "currency": currency,
-                "net_minor": -sum(clearing.due_to.values()),
-                "owed_by_minor": {other: -due_minor for other, due_minor in sorted(clearing.due_to.items())},
-                "absent_banks": list(self.absent),
-            }
-            for bank, currencies in sorted(self.positions.items())
-            for currency, clearing in sorted(currencies.items())
-        ]
 
 
 def current_settlement(config: ClusterConfig) -> Settlement:
@@ -80,6 +33,28 @@ def current_settlement(config: ClusterConfig) -> Settlement:
     return Settlement(at, snapshot.head.last_sequence, positions, sorted(snapshot.absent_banks))
 
 
+def describe_positions(settlement: Settlement, *, wide: bool = False) -> list[str]:
+    """Return a table for each currency, and a line with the time.
+
+    With more than ten banks, the bilateral positions are shown only if ``wide``.
+    """
+    lines: list[str] = []
+    for currency in sorted({currency for currencies in settlement.positions.values() for currency in currencies}):
+        banks = sorted(bank for bank, currencies in settlement.positions.items() if currency in currencies)
+        others = sorted([*banks, *settlement.absent]) if wide or len(banks) <= _BILATERAL_COLUMNS_MAX else []
+        rows = [["BANK", *(f"WITH {bank}" for bank in others), "NET", "CURRENCY"]]
+        total_minor = 0
+        for bank in banks:
+            due_to = settlement.positions[bank][currency].due_to
+            net_minor = -sum(due_to.values())
+            total_minor += net_minor
+            owed = ["-" if other == bank else _signed(-due_to.get(other, 0), currency) for other in others]
+            rows.append([bank, *owed, _signed(net_minor, currency), currency])
+        rows.append(["sum", *("" for _ in others), _signed(total_minor, currency), currency])
+        lines += render_table(rows)
+    return [*lines, f"at {settlement.at}, {pluralize(settlement.decisions, 'decision')}"]
+
+
 # -- windows --------------------------------------------------------------------
 
 
@@ -87,7 +62,8 @@ def describe_windows(windows: Sequence[pb.Window]) -> list[str]:
     """Return a table with a row for each window."""
     rows = [("WINDOW", "STATE", "FROM", "TO", "TRANSFERS", "REFERENCE")]
     rows += [
-        (str(each.number), _state(each), *_period(each), f"{each.transfers:,}", each.reference) for each in windows
+        (str(each.number), describe_state(each), *_period(each), f"{each.transfers:,}", each.reference)
+        for each in windows
     ]
     return render_table(rows)
 
@@ -95,7 +71,7 @@ def describe_windows(windows: Sequence[pb.Window]) -> list[str]:
 def describe_report(window: pb.Window) -> list[str]:
     """Return a window's history, a table of its banks, and the transfers that settle it."""
     (start, end), transfers = _period(window), pluralize(window.transfers, "transfer")
-    lines = [f"Window {window.number}, {_state(window)}: {transfers} from {start} to {end}"]
+    lines = [f"Window {window.number}, {describe_state(window)}: {transfers} from {start} to {end}"]
     if window.is_recovered:
         lines.append(
             "This window replaces windows that were lost with the gateway's database. It contains only the"
@@ -129,45 +105,6 @@ def describe_balances(balances: Sequence[pb.WindowBalance]) -> list[str]:
         cells = [format_amount(int(minor), row.currency) if minor else "unknown" for minor in amounts]
         rows.append([row.bank, *cells, row.currency])
     return render_table(rows) if balances else []
-
-
-def describe_debt(debt: pb.Debt, verb: str = "pays") -> str:
-    """Return the transfer outside the cluster that settles a debt, such as ``ICICI pays HDFC ₹10.00``."""
-    return f"{debt.debtor} {verb} {debt.creditor} {format_money(int(debt.amount_minor), debt.currency)}"
-
-
-def summary_to_json(window: pb.Window) -> dict[str, object]:
-    """Return the JSON summary of a window, without its report. Times are in RFC 3339 format, or None."""
-    document = {
-        name: getattr(window, name)
-        for name in window.DESCRIPTOR.fields_by_name
-        if name not in ("banks", "debts", "settled_debts")
-    }
-    times = {name: at for name, at in document.items() if isinstance(at, Timestamp)}
-    return (
-        document
-        | {name: at.ToJsonString() if at.seconds else None for name, at in times.items()}
-        | {"state": _state(window)}
-    )
-
-
-def report_to_json(window: pb.Window, balances: Sequence[pb.WindowBalance] = ()) -> dict[str, object]:
-    """Return a window with its banks and debts. Amounts are integers in minor units."""
-    return summary_to_json(window) | {
-        "banks": [*map(_row_to_json, window.banks)],
-        "debts": [*map(_row_to_json, window.debts)],
-        "settled_debts": [*map(_row_to_json, window.settled_debts)],
-        "balances": [*map(_row_to_json, balances)],
-    }
-
-
-def _row_to_json(row: pb.WindowPosition | pb.WindowBalance | pb.Debt) -> dict[str, object]:
-    values = {name: getattr(row, name) for name in row.DESCRIPTOR.fields_by_name if name != "error"}
-    return values | {name: int(text) if text else None for name, text in values.items() if name.endswith("_minor")}
-
-
-def _state(window: pb.Window) -> str:
-    return pb.WindowState.Name(window.state).removeprefix("WINDOW_STATE_").lower()
 
 
 def _period(window: pb.Window) -> tuple[str, str]:

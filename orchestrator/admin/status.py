@@ -1,4 +1,4 @@
-"""The status of a cluster: its table, warnings, summary and exit code, derived from the supervisor's report."""
+"""The status of a cluster: its table, summary, hint and exit code, derived from the supervisor's report."""
 
 import json
 import re
@@ -6,7 +6,6 @@ import shutil
 import sys
 from collections.abc import Collection, Iterator
 from dataclasses import asdict, replace
-from datetime import UTC, datetime
 
 import click
 
@@ -14,8 +13,23 @@ from interbank.money import format_amount
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, is_leader
 from nodes.control.codes import ReasonCode
-from nodes.control.node_status import Counters, Health, NodeStatus, OwnLedgerCounters
-from nodes.core.process_names import WEB
+from nodes.control.node_status import Health, NodeStatus
+from nodes.reports.status import (
+    balance_check_obstacle,
+    certificate_days,
+    count_in_doubt,
+    describe_own_ledger,
+    find_broken_links,
+    find_warnings,
+    gateway_counters,
+    is_balance_check_overdue,
+    is_down,
+    leaders,
+    list_warnings,
+    node_warnings,
+    seconds_since,
+    stale_credentials,
+)
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
@@ -27,13 +41,7 @@ IN_DOUBT_TOO_LONG = 4
 NEEDS_ATTENTION = 16
 
 _IN_DOUBT_LIMIT_S = 10
-_BALANCE_CHECK_LIMIT_S = 60
-"""How long the gateway's balance check may be unable to run before a warning. A delay after a start is normal."""
-_CONNECTING_S = 0.5
-"""A bank counts a stream as open somewhat earlier than the gateway."""
 _RENEWAL_DAYS = 30
-_OVERDUE_DAYS = 28
-"""If a remote bank's certificate has only this many days left, its renewal has been failing for two days."""
 
 _WIDE_COLUMNS = ("address", "version")
 _OPTIONAL_COLUMNS = ("role", "cert", "port", "rss", "cpu", "pid", "uptime", "restarts")
@@ -73,25 +81,6 @@ def describe_nodes(folder: ClusterFolder) -> Nodes:
     ]
 
 
-def is_down(nodes: Nodes) -> bool:
-    """Return whether no node runs on this host."""
-    return all(node.state in ("STOPPED", "REMOTE") for node in nodes)
-
-
-def leaders(nodes: Nodes) -> list[NodeStatus]:
-    """Return the process with the most current report for each node, which is normally its leader.
-
-    Followers have no counters, and the counters of a frozen leader are out of date.
-    """
-    ranked = sorted(nodes, key=lambda node: (is_leader(node), bool(node.counters), node.is_responding))
-    best = {node.node: node for node in ranked}
-    return [best[name] for name in dict.fromkeys(node.node for node in nodes)]  # a failure moves no node
-
-
-def _other_replicas(node: NodeStatus, nodes: Nodes) -> list[NodeStatus]:
-    return [each for each in nodes if each.node == node.node and each is not node]
-
-
 # Problems
 
 
@@ -103,10 +92,10 @@ def exit_code(nodes: Nodes) -> int:
     down = {node.role for node in nodes if node.node not in serving}
     problems = {
         GATEWAY_DOWN: "gateway" in down,
-        BANK_DOWN: "bank" in down or _find_broken_links(nodes),
+        BANK_DOWN: "bank" in down or find_broken_links(nodes),
         IN_DOUBT_TOO_LONG: _is_in_doubt_too_long(nodes),
-        AUDIT_FAILED: _gateway_counters(nodes).get("balance_check_failed"),
-        NEEDS_ATTENTION: any(any(_node_warnings(node, nodes)) for node in nodes),
+        AUDIT_FAILED: gateway_counters(nodes).get("balance_check_failed"),
+        NEEDS_ATTENTION: any(any(node_warnings(node, nodes)) for node in nodes),
     }
     return sum(code for code, is_present in problems.items() if is_present)
 
@@ -132,7 +121,7 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
         counters = node.counters
         if has_just_connected(node):
             counters = {**counters, "oldest_in_doubt_ms": 0}
-        if _balance_check_obstacle(counters) and any(map(has_just_connected, nodes)):
+        if balance_check_obstacle(counters) and any(map(has_just_connected, nodes)):
             counters = {**counters, "balance_check_error": "", "unchecked_banks": []}
         warnings = [warning for warning in node.warnings if not is_expected(warning)]
         return replace(node, counters=counters, warnings=warnings)
@@ -146,100 +135,6 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
     return code & ~BANK_DOWN if all_ready([node for node in nodes if node.state != "REMOTE"]) else code
 
 
-def find_warnings(nodes: Nodes) -> Iterator[tuple[str, NodeWarning]]:
-    """Yield the problems that need attention even if all nodes are serving, each with the name of its process."""
-    for gateway, bank in _find_broken_links(nodes):
-        text = f"has no connection to {bank.name} at {bank.address}, so payments to and from {bank.node} fail"
-        yield gateway.name, NodeWarning(WarningCode.BANK_DISCONNECTED, text, bank.node)
-    yield from ((node.name, warning) for node in nodes for warning in _node_warnings(node, nodes))
-
-
-def list_warnings(nodes: Nodes) -> list[str]:
-    """Return the text of each warning that `find_warnings` yields, prefixed with the name of its process."""
-    return [f"{name}: {warning.text}" for name, warning in find_warnings(nodes)]
-
-
-def _find_broken_links(nodes: Nodes) -> list[tuple[NodeStatus, NodeStatus]]:
-    """Return the gateway's leader with each bank's leader to which it is not connected, although both respond.
-
-    The gateway's view counts, because a bank may keep a dead stream for 20 s. The processes are checked at
-    different moments, so a report of the gateway is ignored for a bank that has connected since.
-    """
-    current = [node for node in leaders(nodes) if node.is_responding and node.counters]
-    gateway = next((node for node in current if node.role == "gateway" and node.is_ready), None)
-    if gateway is None or "banks" not in gateway.counters:
-        return []
-    explained = {bank["name"] for bank in gateway.counters["banks"] if bank["is_connected"]}
-    explained.update(gateway.counters.get("diverged_banks", ()))  # each has a warning of its own
-    return [
-        (gateway, bank)
-        for bank in current
-        if bank.role == "bank"
-        and bank.node not in explained
-        and gateway.checked_at > bank.connected_at + _CONNECTING_S
-    ]
-
-
-def _node_warnings(node: NodeStatus, nodes: Nodes) -> Iterator[NodeWarning]:
-    yield from node.warnings
-    others = _other_replicas(node, nodes)
-    if node.role in WEB and not any(each.is_ready for each in (node, *others)) and not is_down(nodes):
-        yield NodeWarning(WarningCode.WEB_NOT_SERVING, "is not serving; payments over gRPC are not affected")
-    yield from _replica_warnings(node, others)
-    if (error := _balance_check_obstacle(node.counters)) and _is_balance_check_overdue(nodes):
-        text = f"cannot check whether the ledgers balance: {error}; run `cluster audit`"
-        yield NodeWarning(WarningCode.BALANCE_CHECK_OVERDUE, text)
-    yield from _stale_credentials(node, nodes)
-
-
-def _replica_warnings(node: NodeStatus, others: Nodes) -> Iterator[NodeWarning]:
-    is_needed = is_leader(node) and node.role not in WEB
-    if not (node.is_ready or is_needed) and any(each.is_ready for each in others):
-        yield NodeWarning(WarningCode.REPLICA_NOT_SERVING, f"is not serving, so {node.node} has one replica fewer")
-    for leader in filter(is_leader, others) if node.is_responding else ():
-        if node.certificate.get("token_key") != leader.certificate.get("token_key"):
-            text = (
-                f"its token.key differs from the token.key of {leader.name}: copy the same file to every replica"
-            )
-            yield NodeWarning(WarningCode.TOKEN_KEY_DIFFERS, text)
-
-
-def _stale_credentials(node: NodeStatus, nodes: Nodes) -> Iterator[NodeWarning]:
-    """Yield each reason why a remote bank needs a renewal."""
-    if node.state != "REMOTE" or not node.is_responding:
-        return
-    days = _certificate_days(node)
-    if days is not None and days <= _OVERDUE_DAYS:
-        text = f"its certificate expires in {days} days and has not been renewed yet: run `cluster certs renew`"
-        yield NodeWarning(WarningCode.RENEWAL_OVERDUE, text)
-    known = node.certificate.get("revoked", {})
-    if any(
-        since > known.get(uri, 0) and uri.split("/", 3)[-1] in ("gateway", "operator")  # a bank admits no others
-        for gateway in nodes
-        if gateway.role == "gateway"
-        for uri, since in gateway.certificate.get("revoked", {}).items()
-    ):
-        text = "it still accepts a revoked certificate of the gateway or an operator: run `cluster certs renew`"
-        yield NodeWarning(WarningCode.REVOCATIONS_OUTDATED, text)
-
-
-def _balance_check_obstacle(counters: Counters) -> str:
-    """Return why the gateway cannot check every bank's ledger, or an empty string."""
-    unchecked = ", ".join(counters.get("unchecked_banks", ()))
-    return counters.get("balance_check_error") or (f"no response from {unchecked}" if unchecked else "")
-
-
-def _is_balance_check_overdue(nodes: Nodes) -> bool:
-    """Return whether the balance check has long been unable to run, although no node is down or has restarted."""
-    counters = _gateway_counters(nodes)
-    if not _balance_check_obstacle(counters) or not all_ready(nodes):
-        return False
-    ages_s = [_uptime_s(node.started_at) for node in nodes if node.started_at and node.role not in WEB]
-    if counters.get("balance_check"):
-        ages_s.append((counters.get("unchecked_for_ms") or counters["balance_check_age_ms"]) / 1000)
-    return min(ages_s, default=0) > _BALANCE_CHECK_LIMIT_S
-
-
 def _is_in_doubt_too_long(nodes: Nodes) -> bool:
     """Return whether a transaction has been in doubt for too long.
 
@@ -247,7 +142,7 @@ def _is_in_doubt_too_long(nodes: Nodes) -> bool:
     """
     current = leaders(nodes)
     restarted = {
-        node.node for node in current if node.started_at and _uptime_s(node.started_at) <= _IN_DOUBT_LIMIT_S
+        node.node for node in current if node.started_at and seconds_since(node.started_at) <= _IN_DOUBT_LIMIT_S
     }
     return any(
         _oldest_in_doubt_s(node) > _IN_DOUBT_LIMIT_S and restarted.isdisjoint((node.node, "gateway"))
@@ -274,7 +169,7 @@ def _hints(nodes: Nodes) -> Iterator[str]:
     """Yield the commands that apply, the most urgent first."""
     if is_down(nodes):
         yield "up"
-    if _gateway_counters(nodes).get("balance_check_failed"):
+    if gateway_counters(nodes).get("balance_check_failed"):
         yield "audit"
     for node in nodes:
         if node.state in ("FATAL", "STOPPED"):
@@ -285,13 +180,13 @@ def _hints(nodes: Nodes) -> Iterator[str]:
             yield f"certs rotate {node.node}"
         if node.name == node.node and node.state == "REMOTE" and not node.is_responding:
             yield f"export {node.name}"
-        if any(_stale_credentials(node, nodes)):
+        if any(stale_credentials(node, nodes)):
             yield "certs renew"
-    if any(days is not None and days < _RENEWAL_DAYS for days in map(_certificate_days, nodes)):
+    if any(days is not None and days < _RENEWAL_DAYS for days in map(certificate_days, nodes)):
         yield "certs rotate"
     if any(node.faults for node in nodes):
         yield "chaos ls"
-    if not all(node.is_ready for node in nodes) or _find_broken_links(nodes):
+    if not all(node.is_ready for node in nodes) or find_broken_links(nodes):
         yield "doctor" if nodes[0].state == "DEPLOYED" else "events -f"
     if _is_in_doubt_too_long(nodes):
         yield "indoubt ls"
@@ -325,7 +220,7 @@ def print_status(nodes: Nodes, output: str, code: int, **fields: object) -> None
             **node.to_json(),
             "warnings": [warning.text for warning in node.warnings],
             "health": row["health"],
-            "certificate_days_left": _certificate_days(node),
+            "certificate_days_left": certificate_days(node),
             "info": row["info"],
         }
         for node, row in zip(nodes, status_rows(nodes), strict=True)
@@ -363,7 +258,7 @@ def render_status(nodes: Nodes, *, is_wide: bool = False) -> list[str]:
 
 def _describe_limits(nodes: Nodes) -> Iterator[str]:
     """Yield a line for each net debit cap, and for each of the users who are nearest to their daily limit."""
-    counters = _gateway_counters(nodes)
+    counters = gateway_counters(nodes)
     uses = {"net debit cap": counters.get("net_debit_caps", []), "daily limit": counters.get("daily_limits", [])}
     for title, limits in uses.items():
         for each in limits:
@@ -375,14 +270,14 @@ def _describe_limits(nodes: Nodes) -> Iterator[str]:
 
 def _describe_rejections(nodes: Nodes) -> Iterator[str]:
     """Yield a line for each of the clients that the limits have rejected most often."""
-    for each in _gateway_counters(nodes).get("rejections", [])[:_REJECTIONS_SHOWN]:
+    for each in gateway_counters(nodes).get("rejections", [])[:_REJECTIONS_SHOWN]:
         yield f"{each['identity']}: {pluralize(each['count'], 'request')} rejected by {each['limit']}"
 
 
 def summarize(nodes: Nodes) -> str:
     """Return the summary line below the table."""
     in_doubt = count_in_doubt(nodes)
-    unpaid = [bank.node for _, bank in _find_broken_links(nodes)]
+    unpaid = [bank.node for _, bank in find_broken_links(nodes)]
     faults = len({fault["id"] for node in nodes for fault in node.faults})
     parts = (
         f"{sum(node.is_ready for node in nodes)} of {len(nodes)} serving",
@@ -397,7 +292,7 @@ def summarize(nodes: Nodes) -> str:
 
 def status_rows(nodes: Nodes) -> list[dict[str, str]]:
     """Return the cells of the table for each node, by column name and in column order."""
-    in_doubt, currency = count_in_doubt(nodes), _gateway_counters(nodes).get("currency", "")
+    in_doubt, currency = count_in_doubt(nodes), gateway_counters(nodes).get("currency", "")
     return [_status_row(node, in_doubt, currency) for node in nodes]
 
 
@@ -417,7 +312,7 @@ def _status_row(node: NodeStatus, in_doubt: int, currency: str) -> dict[str, str
         "health": "SERVING" if node.is_ready else "NOT_SERVING" if node.is_responding else "DOWN",
         "pid": str(node.pid or "-"),
         "port": node.address.rpartition(":")[2],
-        "uptime": _format_uptime(_uptime_s(node.started_at)) if node.started_at else "-",
+        "uptime": _format_uptime(seconds_since(node.started_at)) if node.started_at else "-",
         "restarts": "-" if node.restarts is None else str(node.restarts),
         "cpu": f"{node.cpu_percent:.1f}%" if node.cpu_percent is not None else "-",
         "rss": f"{node.rss_bytes / 2**20:.0f} MB" if node.rss_bytes is not None else "-",
@@ -431,7 +326,7 @@ def _status_row(node: NodeStatus, in_doubt: int, currency: str) -> dict[str, str
 def _describe_certificate(node: NodeStatus) -> str:
     if node.has_warning(WarningCode.CERTIFICATE_REVOKED):
         return "revoked"
-    if (days := _certificate_days(node)) is None:
+    if (days := certificate_days(node)) is None:
         return "unknown" if node.state == "DEPLOYED" else "-"
     return "expired" if days < 0 else f"{days}d"
 
@@ -451,23 +346,15 @@ def _describe_node(node: NodeStatus, in_doubt: int, currency: str) -> str:
     return "; ".join(parts)
 
 
-def describe_own_ledger(outside: OwnLedgerCounters) -> str:
-    """Summarize the state of a bank's own ledger in a few words. The node's warnings explain any problem."""
-    state = " stopped" if outside["stopped"] else " failing" if outside["error"] else ""
-    age = f" (oldest {outside['oldest_ms'] / 1000:.1f} s)" if outside["outbox"] else ""
-    redirected = f", {outside['redirected']:,} unapplied" if outside["redirected"] else ""
-    return f"own ledger{state}, outbox {outside['outbox']:,}{age}{redirected}"
-
-
 def _describe_balance_check(nodes: Nodes) -> str:
     """Return the result of the last balance check, and why there is no newer one. Empty before the first."""
-    counters = _gateway_counters(nodes)
+    counters = gateway_counters(nodes)
     result, error = counters.get("balance_check", ""), counters.get("balance_check_error", "")
     if is_down(nodes):
         return ""
     if any(node.role == "gateway" and not node.is_responding for node in leaders(nodes)):
         error = "the gateway does not respond"
-    elif all_ready(nodes) and not _is_balance_check_overdue(nodes):
+    elif all_ready(nodes) and not is_balance_check_overdue(nodes):
         error = ""  # it may name a bank that is back; the next check follows within seconds
     if error:
         return f"money {result} at the last check, unknown now: {error}" if result else f"money unknown: {error}"
@@ -479,24 +366,6 @@ def _format_uptime(uptime_s: float) -> str:
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
     return (f"{days}d {hours:02}:" if days else f"{hours}:" if hours else "") + f"{minutes:02}:{seconds:02}"
-
-
-def _uptime_s(started_at: str) -> float:
-    return (datetime.now(UTC) - datetime.fromisoformat(started_at)).total_seconds()
-
-
-def _certificate_days(node: NodeStatus) -> int | None:
-    expiry = node.certificate_ends_at
-    return (datetime.fromisoformat(expiry) - datetime.now(UTC)).days if expiry else None
-
-
-def _gateway_counters(nodes: Nodes) -> Counters:
-    return next((node.counters for node in leaders(nodes) if node.role == "gateway"), Counters())
-
-
-def count_in_doubt(nodes: Nodes) -> int:
-    """Return the number of in-doubt transactions at all banks."""
-    return sum(node.counters.get("in_doubt", 0) for node in leaders(nodes))
 
 
 def _oldest_in_doubt_s(node: NodeStatus) -> float:

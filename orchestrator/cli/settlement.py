@@ -59,12 +59,14 @@ def positions(*, output: str, folder: ClusterFolder) -> None:
       cluster settlement positions -o json
     """
     from nodes.core.settlement import check_positions
-    from orchestrator.admin.settlement import current_settlement
+    from orchestrator.admin.settlement import current_settlement, describe_positions
     from orchestrator.config.cluster_yaml import load_config
 
     result = current_settlement(load_config(folder.config))
     click.echo(
-        json.dumps(result.to_json()) if output == "json" else "\n".join(result.describe(wide=output == "wide"))
+        json.dumps(result.to_json())
+        if output == "json"
+        else "\n".join(describe_positions(result, wide=output == "wide"))
     )
     if result.absent:
         click.echo(f"Not read or checked: {', '.join(result.absent)}. See `cluster status`.", err=True)
@@ -94,7 +96,8 @@ def ls(*, count: int, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster settlement ls -n 100
     """
-    from orchestrator.admin.settlement import describe_windows, summary_to_json
+    from nodes.reports.settlement import summary_to_json
+    from orchestrator.admin.settlement import describe_windows
 
     with _connect(folder) as gateway:
         windows = list(islice(gateway.list_windows(), count))
@@ -197,7 +200,7 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
     Examples:
       cluster settlement settle 7 --reference "RTGS 2026-12-18/4711"
     """
-    from orchestrator.admin.settlement import describe_debt
+    from nodes.reports.settlement import describe_debt
 
     with _connect(folder) as gateway:
         response = gateway.settle_window(number, reference, actor)
@@ -220,7 +223,8 @@ def _connect(folder: ClusterFolder) -> "AdminClient":
 
 
 def _print(window: "Window", output: str, balances: "Sequence[WindowBalance]" = (), **fields: object) -> None:
-    from orchestrator.admin.settlement import describe_balances, describe_report, report_to_json
+    from nodes.reports.settlement import report_to_json
+    from orchestrator.admin.settlement import describe_balances, describe_report
 
     if output == "json":
         click.echo(json.dumps(report_to_json(window, balances) | fields))

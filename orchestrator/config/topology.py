@@ -124,6 +124,12 @@ class ClusterConfig(ClusterSettings):
         ]
 
     @property
+    def api_addresses(self) -> list[str]:
+        """The addresses at which this host reaches the processes of the HTTP API, and then their load balancer."""
+        addresses = [member.address for member in self.web_members if member.node == API]
+        return addresses + ([self.api.balancer] if self.api and self.api.balancer else [])
+
+    @property
     def exposures(self) -> list[str]:
         """The settings that let other hosts log in, each described as in ``console.listen is 0.0.0.0:5080``."""
         servers: dict[str, ServerConfig] = {member.name: member.config for member in self.members_of(GATEWAY)}

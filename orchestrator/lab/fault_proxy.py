@@ -11,24 +11,66 @@ so the process can be restarted at any time. It exits at the end of its input.
 
 import asyncio
 import json
+import math
 import random
 import socket
 import struct
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
 import click
 
 from interbank.names import split_address
-from nodes.control.faults import HEALTHY, Fault, Impairment, combine
+from nodes.control.faults import Fault, FaultKind
 from orchestrator.config.links import Link
 
 _MAX_QUEUED_BYTES = 1024 * 1024
 _NO_LINGER = struct.pack("ii", 1, 0)
 _EOF = b""
+_RETRANSMIT_TIMEOUT_S = 0.2
+_MAX_RETRANSMITS = 6
+
+
+@dataclass(frozen=True, slots=True)
+class Impairment:
+    """The combined effect of all faults on one direction. The default is a healthy network."""
+
+    is_cut: bool = False
+    is_reset: bool = False
+    delay_s: float = 0.0
+    jitter_s: float = 0.0
+    loss: float = 0.0
+    bytes_per_s: float = 0.0
+
+    def transit_s(self, random: Callable[[], float]) -> float:
+        """Return a packet's transit time in seconds. ``random`` must return a number from 0 to 1."""
+        transit_s = self.delay_s + (self.jitter_s * random() if self.jitter_s else 0.0)
+        for retransmit in range(_MAX_RETRANSMITS if self.loss else 0):
+            if random() >= self.loss:
+                break
+            transit_s += _RETRANSMIT_TIMEOUT_S * 2**retransmit
+        return transit_s
+
+
+HEALTHY = Impairment()
+
+
+def combine(faults: Iterable[Fault], source: str, target: str) -> Impairment:
+    """Return the combined effect of the faults on what ``source`` sends to ``target``."""
+    active = [fault for fault in faults if fault.affects(source, target)]
+    kinds = {fault.kind for fault in active}
+    return Impairment(
+        is_cut=bool(kinds & {FaultKind.CUT, FaultKind.PARTITION}),
+        is_reset=FaultKind.RESET in kinds,
+        delay_s=sum(fault.delay_s for fault in active),
+        jitter_s=sum(fault.jitter_s for fault in active),
+        loss=1.0 - math.prod(1.0 - fault.loss for fault in active),
+        bytes_per_s=min((fault.bytes_per_s for fault in active if fault.bytes_per_s), default=0.0),
+    )
 
 
 class _Direction:

@@ -1,1 +1,1 @@
-"""Output helpers that all commands share: errors, exit codes, value formats, local time, tables and HTML."""
+"""Output helpers that all commands share: errors, exit codes, value formats, local time and tables."""

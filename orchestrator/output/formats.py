@@ -1,8 +1,7 @@
-"""Formatting and parsing of counts, times and durations."""
+"""Formatting and parsing of counts, sizes and durations."""
 
 import re
 from collections.abc import Sequence
-from datetime import UTC, datetime
 
 _DURATION = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)(ms|s|m|h)")
 _UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
@@ -16,11 +15,6 @@ def pluralize(count: int, singular: str, plural: str = "") -> str:
 def summarize_names(names: Sequence[str]) -> str:
     """Return ``HDFC, ICICI``, or for more than four names ``HDFC, ICICI and 38 more``."""
     return ", ".join(names) if len(names) <= 4 else f"{', '.join(names[:2])} and {len(names) - 2} more"
-
-
-def format_time(seconds: float) -> str:
-    """Format Unix time as RFC 3339, in UTC with milliseconds."""
-    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def parse_duration(text: object) -> float:

@@ -1,21 +1,12 @@
-"""Readable descriptions of mandates, for the shell, `cluster user mandates` and the web console."""
+"""Readable descriptions of mandates, for the shell and `cluster user mandates`."""
 
 from collections.abc import Sequence
 
 from interbank import Mandate, MandateTerms
 from interbank.money import format_money
-from interbank.v1 import checkout_pb2
+from nodes.reports.mandates import describe_period
 from orchestrator.output.console import render_table
 from orchestrator.output.local_time import format_local
-
-PERIODS = tuple(name.removeprefix("PERIOD_").lower() for name, number in checkout_pb2.Period.items() if number)
-"""The names of all periods, such as ``month`` and ``anchored_month``."""
-
-
-def describe_period(period: str) -> str:
-    """Return one of `PERIODS` as the words that follow "each" or "per"."""
-    unit = period.removeprefix("anchored_")
-    return f"calendar {unit}" if unit == period else f"{unit} from approval"
 
 
 def describe_terms(terms: MandateTerms, currency: str) -> str:

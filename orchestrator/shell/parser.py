@@ -31,8 +31,8 @@ from interbank.names import (
     payment_id_from_key,
 )
 from interbank.sanitize import quote
+from nodes.reports.mandates import PERIODS
 from orchestrator.output.local_time import from_local
-from orchestrator.output.mandates import PERIODS
 
 HELP = """\
 Replace the words in capitals with your own values. Parts in [brackets] are

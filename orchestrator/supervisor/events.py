@@ -17,7 +17,7 @@ from typing import Protocol
 
 from nodes.common.failpoints import failpoint
 from nodes.control.codes import EventCode, ReasonCode
-from orchestrator.output.formats import format_time
+from nodes.telemetry.log_reader import format_time
 
 SupervisorEvent = dict[str, str]
 

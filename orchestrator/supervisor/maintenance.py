@@ -10,18 +10,11 @@ from dataclasses import asdict
 
 from nodes.common.errors import CommandError
 from nodes.common.lock import file_lock
-from nodes.control.client import (
-    PROGRAM_CHANGED,
-    Nodes,
-    fetch_nodes,
-    fetch_supervisor,
-    has_program_changed,
-    require_nodes,
-    send_command,
-)
+from nodes.control.client import Nodes, fetch_nodes, fetch_supervisor, require_nodes, send_command
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.errors import sigterm_as_ctrl_c
+from orchestrator.supervisor.fingerprint import PROGRAM_CHANGED, has_program_changed
 from orchestrator.supervisor.planner import make_plan
 
 

@@ -23,11 +23,11 @@ from nodes.common.polling import until_tick_s
 from nodes.common.startup import STACK_SIGNAL
 from nodes.control.client import Message
 from nodes.control.codes import EventCode, ReasonCode
-from nodes.control.node_status import Health, NodeStatus
-from orchestrator.output.formats import format_time
+from nodes.control.node_status import Health, NodeSpec, NodeStatus
+from nodes.telemetry.log_reader import format_time
 from orchestrator.supervisor.activity import Activity
 from orchestrator.supervisor.events import RecordEvent
-from orchestrator.supervisor.plan import NodeSpec, Plan
+from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.postmaster import read_state
 from orchestrator.supervisor.process import ChildProcess, HelperProcess, Postmaster, ProcessUsage, trim_output
 from orchestrator.supervisor.restart_policy import (

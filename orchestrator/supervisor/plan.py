@@ -9,37 +9,10 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Self
 
+from nodes.control.node_status import NodeSpec
 from orchestrator.config.links import Link
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor.restart_policy import RestartPolicy
-
-
-@dataclass(frozen=True, slots=True)
-class NodeSpec:
-    """How to start one node, and where to check its health."""
-
-    name: str
-    role: str
-    """``gateway``, ``bank``, ``postgres``, ``ledger``, ``api`` or ``console``."""
-    address: str
-    """The ``host:port`` at which this host reaches the node."""
-    command: list[str]
-    """The command line that starts the node. Empty for a node on another host."""
-    certificate_ends_at: str = ""
-    """When the node's certificate expires, in RFC 3339 format. Empty if that is unknown."""
-    listen: str = ""
-    """The ``host:port`` on which the node listens. Empty for a node on another host."""
-    replica_of: str = ""
-    """For a replica such as ``HDFC-2``, the name of its node."""
-    url: str = ""
-    """The URL at which users reach the API or the console. Empty for other nodes."""
-    data: str = ""
-    """The data directory of a PostgreSQL server. Empty for other nodes."""
-
-    @property
-    def node(self) -> str:
-        """The name of the gateway or bank that this process belongs to."""
-        return self.replica_of or self.name
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,19 +22,17 @@ from nodes.common.lock import cluster_lock, is_held, owner_pid
 from nodes.common.waiting import backoff_s
 from nodes.common.warning_codes import WarningCode
 from nodes.control.client import (
-    PROGRAM_CHANGED,
     Nodes,
     SupervisorTimeout,
     all_ready,
     fetch_nodes,
-    has_program_changed,
     is_leader,
     is_responding,
     require_nodes,
     send_command,
     wait_for_nodes,
 )
-from nodes.control.node_status import NodeStatus
+from nodes.control.node_status import NodeSpec, NodeStatus
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES, WEB
 from orchestrator.config.passkey_hosts import record_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
@@ -54,7 +52,8 @@ from orchestrator.pki.certificates import (
 from orchestrator.supervisor.activity import Activity, read_cpu
 from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.example_ledger import ensure_example_ledgers
-from orchestrator.supervisor.plan import NodeSpec, Plan
+from orchestrator.supervisor.fingerprint import PROGRAM_CHANGED, has_program_changed
+from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.planner import addable_banks, cluster_settings, make_plan
 from orchestrator.supervisor.postgres import ensure_databases
 from orchestrator.supervisor.postmaster import find_programs

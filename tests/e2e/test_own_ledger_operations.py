@@ -13,8 +13,8 @@ import psycopg
 import pytest
 from playwright.sync_api import expect
 
+from nodes.reports.status import leaders
 from orchestrator.admin.client import connect_bank
-from orchestrator.admin.status import leaders
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from tests.support.browser import assert_accessible

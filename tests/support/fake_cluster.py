@@ -11,11 +11,11 @@ import psutil
 
 from nodes.common.lock import owner_pid
 from nodes.control.client import fetch_nodes, is_responding, require_nodes, send_command
-from nodes.control.node_status import NodeStatus
+from nodes.control.node_status import NodeSpec, NodeStatus
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.down import stop_cluster
-from orchestrator.supervisor.plan import NodeSpec, Plan
+from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.timing import wait_until
 

@@ -10,7 +10,7 @@ from interbank.tls import PRIVATE_KEY_BLOCK
 from nodes.common.errors import ConfigError
 from nodes.security.passwords import validate_new_password
 from nodes.security.tls import read_forwarded_peer
-from orchestrator.admin import logs
+from nodes.telemetry import log_reader
 from orchestrator.config.strict_yaml import YamlDocument
 from orchestrator.config.users_json import parse_users
 from orchestrator.shell.parser import ParseError, parse
@@ -39,6 +39,6 @@ def test_a_long_hostile_text_is_read_or_refused(read, start, repeated):
 
 
 def test_a_log_line_of_many_blocks_is_read_backwards(tmp_path, monkeypatch):
-    monkeypatch.setattr(logs, "_BLOCK_BYTES", 1)
+    monkeypatch.setattr(log_reader, "_BLOCK_BYTES", 1)
     (path := tmp_path / "HDFC.log").write_text(f"a\n{'b' * LENGTH}\ncc\n")
-    assert [len(line.text) for line in logs.read_reversed(path, "HDFC")] == [2, LENGTH, 1]
+    assert [len(line.text) for line in log_reader.read_reversed(path, "HDFC")] == [2, LENGTH, 1]

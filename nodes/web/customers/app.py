@@ -10,6 +10,7 @@ from fastapi.staticfiles import StaticFiles
 from nodes.http_server.gateway import Gateway, PasskeyPrompt
 from nodes.http_server.problems import EXPECTED_ERRORS
 from nodes.http_server.server import WebServer
+from nodes.reports.html import STATIC_FOLDER
 from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.web.customers import (
     account,
@@ -34,7 +35,6 @@ from nodes.web.customers.problems import localize
 from nodes.web.customers.state import Console
 from nodes.web.customers.trimming import with_trimmed_fields
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.output.html import STATIC_FOLDER
 
 
 class Screens(NamedTuple):

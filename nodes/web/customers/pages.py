@@ -21,13 +21,13 @@ from interbank.models import describe_role
 from interbank.names import transaction_id_from_key
 from interbank.v1 import checkout_pb2
 from nodes.core import kinds
+from nodes.reports.explain import describe_request_state
+from nodes.reports.html import template_environment
+from nodes.reports.mandates import PERIODS
 from nodes.web.customers import formats, i18n
 from nodes.web.customers.amounts import amount_field
 from nodes.web.customers.problems import describe_decline, explain, localize, to_sentence
 from nodes.web.customers.targets import allowed_target
-from orchestrator.admin.explain import describe_request_state
-from orchestrator.output.html import template_environment
-from orchestrator.output.mandates import PERIODS
 
 _KIND_SETS = {
     "customer_transfers": kinds.CUSTOMER_TRANSFERS,

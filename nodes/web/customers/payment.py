@@ -12,12 +12,11 @@ from interbank.v1 import checkout_pb2, operator_pb2
 from nodes.core.kinds import GATEWAY_ONLY, WITHOUT_POSTING
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
+from nodes.reports.explain import WITHOUT_PAYER, Evidence, conclude, make_timeline, read_node_events
 from nodes.web.customers.diagram import make_diagram
 from nodes.web.customers.pages import live, page, render
 from nodes.web.customers.sessions import CurrentSession, Session
 from nodes.web.customers.state import Console, CurrentConsole
-from orchestrator.admin.explain import Evidence, conclude, make_timeline, read_node_events
-from orchestrator.admin.payments import WITHOUT_PAYER
 
 KINDS, OUTCOMES, REASONS = ({each.value: each.name.lower() for each in kind} for kind in (Kind, Outcome, Reason))
 NAMES = {"kinds": KINDS, "outcomes": OUTCOMES, "reasons": REASONS, "without_payer": WITHOUT_PAYER}

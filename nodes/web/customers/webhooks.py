@@ -17,13 +17,13 @@ from pydantic import BaseModel, SecretStr
 from interbank import ClientError, Unauthenticated, Unavailable
 from interbank.models import EVENT_TYPES
 from interbank.v1 import webhook_pb2
+from nodes.http_server.api_client import request_api
 from nodes.http_server.problems import Problem
 from nodes.web.customers.i18n import _
 from nodes.web.customers.pages import load_page, page, receipt, toast
 from nodes.web.customers.problems import localize
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.customers.state import Console, CurrentConsole
-from orchestrator.admin.api_client import request_api
 
 _Id = Annotated[str, Path(pattern="^[0-9A-Za-z_-]{1,64}$")]
 
@@ -182,7 +182,9 @@ async def _call_api(console: Console, session: Session, method: str, path: str, 
     """Return a successful response. Raises `Unavailable`, or the `Problem` with which the API has refused."""
     options["headers"] = session.metadata
     try:
-        async with request_api(console.config, console.server.tls, method, f"/v1/{path}", **options) as response:
+        async with request_api(
+            console.config.api_addresses, console.server.tls, method, f"/v1/{path}", **options
+        ) as response:
             await response.aread()
     except Unavailable as error:  # its message has internal addresses
         console.server.log.warning("api_unavailable", cause=error.message)

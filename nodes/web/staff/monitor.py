@@ -26,13 +26,12 @@ from nodes.control.client import (
     read_nodes,
 )
 from nodes.control.codes import EventCode
-from nodes.control.node_status import Counters, Health, NodeStatus
+from nodes.control.node_status import Counters, Health, NodeSpec, NodeStatus
+from nodes.control.probes import HealthProbe, create_probe
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES
+from nodes.reports.status import leaders
 from nodes.telemetry.metrics import BUCKETS_MS
-from orchestrator.admin.status import leaders
 from orchestrator.config.topology import ClusterConfig, Member
-from orchestrator.supervisor.health_check import HealthProbe, create_probe
-from orchestrator.supervisor.plan import NodeSpec
 
 PAYMENT_ROLES = (GATEWAY, "bank", POSTGRES, LEDGER)
 """The roles of the processes on which payments depend."""

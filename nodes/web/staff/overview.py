@@ -7,12 +7,12 @@ from typing import Any
 from fastapi import APIRouter, Depends, Request, Response
 
 from interbank.v1.operator_pb2 import AuthorizeOverviewRequest
+from nodes.reports.status import count_in_doubt, describe_own_ledger, leaders, list_warnings
 from nodes.web.customers.pages import live, page, render
 from nodes.web.customers.sessions import CurrentSession
 from nodes.web.staff.demo_load import DemoPayment
 from nodes.web.staff.monitor import Fault
 from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
-from orchestrator.admin.status import count_in_doubt, describe_own_ledger, leaders, list_warnings
 
 _REFRESH_INTERVAL_S = 0.3
 """A killed node restarts within a second, so the page must refresh faster than that to show the outage."""

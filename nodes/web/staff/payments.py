@@ -29,13 +29,12 @@ from interbank.v1 import operator_pb2
 from nodes.core.kinds import BALANCE_CHANGES
 from nodes.core.models import Kind, Outcome
 from nodes.http_server.problems import invalid_request
+from nodes.reports.explain import WITHOUT_PAYER, describe_request_state
 from nodes.web.customers.account import Day
 from nodes.web.customers.pages import live, page, redirect, render
 from nodes.web.customers.payment import KINDS, NAMES, OUTCOMES, REASONS
 from nodes.web.customers.sessions import CurrentSession, Session
 from nodes.web.customers.state import Console, CurrentConsole
-from orchestrator.admin.explain import describe_request_state
-from orchestrator.admin.payments import WITHOUT_PAYER
 
 _PAGE_SIZE = 25
 _EXPORT_PAGE_SIZE, _EXPORT_PAGES_MAX = 500, 20

@@ -29,6 +29,7 @@ import psutil
 from nodes.common.errors import CommandError
 from nodes.common.platform import IS_LINUX, fsync, written_bytes
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES, WEB
+from nodes.telemetry.log_reader import format_time
 from orchestrator.admin.audit import audit_files, audit_running, bank_databases
 from orchestrator.admin.client import connect_member
 from orchestrator.config.paths import ClusterFolder
@@ -46,7 +47,6 @@ from orchestrator.lab.harness import checker
 from orchestrator.lab.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
 from orchestrator.lab.harness.report import percentile, render_page
 from orchestrator.lab.harness.workload import COMMITTED
-from orchestrator.output.formats import format_time
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.process import module_command
 

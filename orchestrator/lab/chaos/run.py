@@ -27,8 +27,9 @@ from nodes.common.errors import CommandError
 from nodes.common.waiting import poll
 from nodes.control.client import SupervisorNotRunning, SupervisorTimeout
 from nodes.core.process_names import GATEWAY, POSTGRES
+from nodes.telemetry.log_reader import LogFilter, read_last
 from orchestrator.admin.audit import audit_running, bank_databases
-from orchestrator.admin.logs import LogFilter, parse_since, read_last
+from orchestrator.admin.logs import parse_since
 from orchestrator.config.topology import require_test_profile
 from orchestrator.lab.chaos.nemesis import FaultEvent, Nemesis, Schedule
 from orchestrator.lab.harness import checker, checkout, kinds

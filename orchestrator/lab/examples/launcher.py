@@ -12,7 +12,7 @@ from interbank.api_key_format import as_api_key
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from nodes.common.errors import CommandError
-from orchestrator.admin.api_client import request_api
+from nodes.http_server.api_client import request_api
 from orchestrator.admin.users import is_running, list_users
 from orchestrator.config.ports import bind_error
 from orchestrator.config.topology import ClusterConfig
@@ -78,7 +78,9 @@ async def create_secrets(config: ClusterConfig, origin: str, password: str) -> t
     tls = load_tls(files, kind=PeerKind.CLIENT, name="shell")
 
     async def call(method: str, path: str, **body: object) -> Any:
-        async with request_api(config, tls, method, f"/v1/{path}", json=body or None, headers=headers) as response:
+        async with request_api(
+            config.api_addresses, tls, method, f"/v1/{path}", json=body or None, headers=headers
+        ) as response:
             result = response.json() if await response.aread() else None
         if response.is_error:
             raise _Refused(result or {"detail": f"HTTP {response.status_code}"})

@@ -19,10 +19,10 @@ from typing import Any, TypeVar
 
 from interbank import Client, MandateTerms, PaymentRequestView, PaymentView, Unavailable, new_payment_id
 from interbank.v1 import payment_pb2
+from nodes.reports.mandates import PERIODS
 from orchestrator.admin.client import connect_gateway
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.harness.workload import CURRENCY, CheckoutCall, History, Worker
-from orchestrator.output.mandates import PERIODS
 
 MERCHANT, CUSTOMERS, PENNILESS = "merchant", ("customer-0", "customer-1"), "penniless"
 BALANCES = {MERCHANT: "0.00", **dict.fromkeys(CUSTOMERS, "10000000.00"), PENNILESS: "0.00"}

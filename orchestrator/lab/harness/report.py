@@ -1,7 +1,7 @@
 """Helpers for reports: percentiles, JUnit XML and HTML pages.
 
 Each page is rendered from a Jinja template in ``templates``. It embeds its styles, its data and the chart library
-(see `orchestrator.output.html`), so it is a single file that works offline.
+(see `nodes.reports.html`), so it is a single file that works offline.
 """
 
 import math
@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from xml.etree import ElementTree
 
 from interbank.sanitize import escape_unprintable
+from nodes.reports.html import STATIC_FOLDER, template_environment
 from orchestrator.lab.harness.checker import Verdict
-from orchestrator.output.html import STATIC_FOLDER, template_environment
 
 
 def percentile(ordered: Sequence[float], percent: float) -> float:

@@ -11,7 +11,7 @@ import pytest
 from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import operator_pb2 as pb
-from orchestrator.supervisor import health_check
+from nodes.control import probes
 from tests.support.credentials import Authority
 from tests.support.timing import Clock
 
@@ -62,7 +62,7 @@ class FakeNode:
 @pytest.fixture(params=["grpc", "http", "https"])
 async def node(request, tmp_path, monkeypatch):
     node, authority = FakeNode(), Authority(tmp_path)
-    monkeypatch.setattr(health_check, "time", SimpleNamespace(monotonic=node.clock, time=node.clock))
+    monkeypatch.setattr(probes, "time", SimpleNamespace(monotonic=node.clock, time=node.clock))
     files = authority.leaf(authority.identity(PeerKind.BANK, "HDFC"), file_name="node")
     tls = load_tls(authority.leaf(authority.identity(PeerKind.OPERATOR)), kind=PeerKind.OPERATOR)
     target = {"role": "bank", "node": "HDFC", "instance": "1"}
@@ -85,7 +85,7 @@ async def node(request, tmp_path, monkeypatch):
             stack.callback(node.disconnect)
             port, target["url"] = server.sockets[0].getsockname()[1], f"{request.param}://localhost"
         target["address"] = f"127.0.0.1:{port}"
-        async with aclosing(health_check.create_probe(target, lambda: tls)) as node.probe:
+        async with aclosing(probes.create_probe(target, lambda: tls)) as node.probe:
             yield node
 
 

@@ -1,14 +1,13 @@
 """Which replicas of the HTTP API a request reaches."""
 
 from contextlib import suppress
-from unittest.mock import Mock
 
 import httpx
 import pytest
 
 from interbank import Unavailable
 from interbank.names import PeerKind
-from orchestrator.admin.api_client import request_api
+from nodes.http_server.api_client import request_api
 from tests.support.credentials import Authority
 
 
@@ -35,9 +34,8 @@ async def test_a_request_that_may_have_arrived_goes_to_another_replica_only_if_i
         return failure
 
     monkeypatch.setattr(httpx.AsyncClient, "send", send)
-    config = Mock(api=None, web_members=[Mock(node="api", address=f"{host}:1") for host in ("first", "second")])
     tls = Authority(tmp_path).tls(PeerKind.CLIENT, "console")
     with suppress(Unavailable):
-        async with request_api(config, tls, "POST", "/", is_repeatable=is_repeatable):
+        async with request_api(["first:1", "second:1"], tls, "POST", "/", is_repeatable=is_repeatable):
             pass
     assert reached == hosts

@@ -8,15 +8,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from orchestrator.admin.logs import (
-    LogFilter,
-    LogFollower,
-    LogLine,
-    event_printer,
-    parse_since,
-    print_log_line,
-    read_last,
-)
+from nodes.telemetry.log_reader import LogFilter, LogFollower, LogLine, read_last
+from orchestrator.admin.logs import event_printer, parse_since, print_log_line
 
 
 def write(path, *seconds, **fields):
@@ -55,7 +48,7 @@ def test_rotated_files_are_read_oldest_first(tmp_path):
 
 
 def test_a_long_log_is_read_from_its_end(tmp_path, monkeypatch):
-    monkeypatch.setattr("orchestrator.admin.logs._BLOCK_BYTES", 100)
+    monkeypatch.setattr("nodes.telemetry.log_reader._BLOCK_BYTES", 100)
     (tmp_path / "HDFC.log.1").mkdir()  # reading it would fail
     write(tmp_path / "HDFC.log", *range(60))
     assert last(tmp_path, count=50) == [f"HDFC.log {second}" for second in range(10, 60)]

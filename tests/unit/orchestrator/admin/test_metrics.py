@@ -12,6 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.control.client import SupervisorTimeout
 from nodes.control.node_status import Health
+from nodes.control.probes import _status_from_proto
 from nodes.telemetry.metrics import BUCKETS_MS
 from nodes.telemetry.monitoring import METRICS, status_samples
 from orchestrator import deploy
@@ -19,7 +20,6 @@ from orchestrator.admin import metrics
 from orchestrator.admin.status import status_rows
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.deploy.dashboard import dashboard
-from orchestrator.supervisor.health_check import _status_from_proto
 from tests.support.described import node, stopped
 from tests.support.tools import require_programs
 

@@ -11,7 +11,8 @@ from click.testing import CliRunner
 from interbank import Unavailable
 from interbank.v1 import bank_pb2, operator_pb2, settlement_pb2
 from nodes.core.settlement import Clearing
-from orchestrator.admin.settlement import Settlement
+from nodes.reports.settlement import Settlement
+from orchestrator.admin.settlement import describe_positions
 from orchestrator.cli.settlement import settlement
 
 BALANCED, IMBALANCED = -5, -4
@@ -50,7 +51,7 @@ def test_banks_without_payments_between_them_owe_nothing_on_either_side():
     """After a declined first payment, only the payer's bank has an entry for the other, of zero."""
     due = {"HDFC": {"SBI": 0}, "SBI": {}}
     positions = {bank: {"INR": Clearing(0, to)} for bank, to in due.items()}
-    rows = Settlement("2026-12-17T18:00:00Z", 1, positions).describe()[1:3]
+    rows = describe_positions(Settlement("2026-12-17T18:00:00Z", 1, positions))[1:3]
     assert [row.split() for row in rows] == [
         ["HDFC", "-", "0.00", "0.00", "INR"],
         ["SBI", "0.00", "-", "0.00", "INR"],
@@ -62,8 +63,8 @@ def test_with_many_banks_only_net_positions_are_shown_unless_the_output_wide():
     banks = [f"BANK{number:02d}" for number in range(11)]
     positions = {bank: {"INR": Clearing(0, {other: 0 for other in banks if other != bank})} for bank in banks}
     found = Settlement("2026-12-18T18:00:00Z", 7, positions)
-    assert found.describe()[:2] == ["BANK     NET  CURRENCY", "BANK00  0.00  INR"]
-    assert "WITH BANK10" in found.describe(wide=True)[0]
+    assert describe_positions(found)[:2] == ["BANK     NET  CURRENCY", "BANK00  0.00  INR"]
+    assert "WITH BANK10" in describe_positions(found, wide=True)[0]
 
 
 @pytest.mark.parametrize(("owed", "exit_code"), [(BALANCED, 9), (IMBALANCED, 8)])
@@ -93,7 +94,7 @@ def test_closing_waits_for_a_gateway_that_has_just_started_without_a_bank(tmp_pa
 def test_a_net_position_is_the_sum_over_all_other_banks_even_if_they_are_absent():
     positions = {"HDFC": {"JPY": Clearing(0, {"ICICI": 70, "SBI": -5})}}
     found = Settlement("2026-12-17T18:00:00Z", 2, positions, ["ICICI", "SBI"])
-    rows = [row.split() for row in found.describe()[1:3]]
+    rows = [row.split() for row in describe_positions(found)[1:3]]
     assert rows == [["HDFC", "-", "-70", "+5", "-65", "JPY"], ["sum", "-65", "JPY"]]
 
 

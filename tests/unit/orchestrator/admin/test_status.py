@@ -12,21 +12,18 @@ import pytest
 
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.warning_codes import NodeWarning, WarningCode
-from nodes.control.node_status import Health
+from nodes.control.node_status import Health, NodeSpec
+from nodes.control.probes import _status_from_proto
+from nodes.reports.status import find_warnings, leaders, list_warnings
 from orchestrator.admin.status import (
     exit_code,
     exit_code_of_start,
-    find_warnings,
     hint,
-    leaders,
-    list_warnings,
     print_status,
     render_status,
     status_rows,
     summarize,
 )
-from orchestrator.supervisor.health_check import _status_from_proto
-from orchestrator.supervisor.plan import NodeSpec
 from tests.support.described import node, stopped
 
 NOW = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC)
@@ -40,7 +37,7 @@ class FrozenDatetime(datetime):
 
 @pytest.fixture
 def frozen_time(monkeypatch):
-    monkeypatch.setattr("orchestrator.admin.status.datetime", FrozenDatetime)
+    monkeypatch.setattr("nodes.reports.status.datetime", FrozenDatetime)
 
 
 def warned(code, subject=""):

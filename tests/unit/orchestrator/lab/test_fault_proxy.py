@@ -7,7 +7,7 @@ import pytest
 
 from orchestrator.config.links import Link
 from orchestrator.config.ports import reserve_port
-from orchestrator.lab.fault_proxy import Relay
+from orchestrator.lab.fault_proxy import HEALTHY, Impairment, Relay, combine
 from tests.support.proxy_faults import fault
 from tests.support.timing import until
 
@@ -230,3 +230,33 @@ async def test_a_connection_to_a_stopped_node_is_reset():
         with pytest.raises(ConnectionResetError):
             await bank.read_to_end()
         assert not link.relay.connections
+
+
+def test_faults_in_one_direction_are_combined():
+    faults = [
+        fault("delay HDFC->gateway", delay_s=0.1, jitter_s=0.05),
+        fault("delay *->gateway", delay_s=0.2),
+        fault("drop HDFC->gateway", loss=0.5),
+        fault("drop HDFC->gateway", loss=0.5),
+        fault("limit HDFC->gateway", bytes_per_s=1000.0),
+        fault("limit HDFC->gateway", bytes_per_s=500.0),
+    ]
+    impairment = combine(faults, "HDFC", "gateway")
+    assert impairment == Impairment(delay_s=pytest.approx(0.3), jitter_s=0.05, loss=0.75, bytes_per_s=500.0)
+    assert combine(faults, "gateway", "HDFC") == HEALTHY
+    assert combine([*faults, fault("partition gateway->HDFC")], "HDFC", "gateway").is_cut
+
+
+@pytest.mark.parametrize(
+    ("impairment", "fractions", "transit_s"),
+    [
+        (Impairment(delay_s=0.1), [], 0.1),
+        (Impairment(delay_s=0.1, jitter_s=0.2), [0.5], 0.2),
+        (Impairment(loss=0.5), [0.9], 0.0),
+        (Impairment(loss=0.5), [0.1, 0.9], 0.2),
+        (Impairment(loss=0.5), [0.1, 0.1, 0.9], 0.6),
+        (Impairment(loss=1.0), [0.0] * 6, 12.6),
+    ],
+)
+def test_each_retransmission_of_a_lost_packet_waits_longer(impairment, fractions, transit_s):
+    assert impairment.transit_s(iter(fractions).__next__) == pytest.approx(transit_s)

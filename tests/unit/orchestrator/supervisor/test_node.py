@@ -9,10 +9,11 @@ from datetime import datetime
 
 import pytest
 
+from nodes.control.node_status import NodeSpec
 from orchestrator.supervisor import node as node_module
 from orchestrator.supervisor.activity import CpuReading
 from orchestrator.supervisor.node import ManagedNode, RemoteNode
-from orchestrator.supervisor.plan import NodeSpec, Plan
+from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import ProcessUsage
 from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.timing import until

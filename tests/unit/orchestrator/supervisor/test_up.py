@@ -14,10 +14,11 @@ from nodes.common.errors import CommandError
 from nodes.common.lock import file_lock, is_held
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control import client as control
-from nodes.control.client import PROGRAM_CHANGED, SupervisorNotRunning, is_responding, wait_for_nodes
+from nodes.control.client import SupervisorNotRunning, is_responding, wait_for_nodes
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.authority import stage_next, trust_next
-from orchestrator.supervisor import up
+from orchestrator.supervisor import fingerprint, up
+from orchestrator.supervisor.fingerprint import PROGRAM_CHANGED
 from orchestrator.supervisor.up import bring_up, is_settled, join_or_start, prepare, refresh, restart_nodes
 from tests.support.described import node
 from tests.support.fake_cluster import TIMEOUT_S
@@ -199,10 +200,10 @@ def test_no_node_is_restarted_or_added_after_the_program_has_changed(cluster, tm
     cluster.up()
     pids = cluster.pids()
     cluster.write_config("SBI")
-    assert not control.has_program_changed(cluster.socket)
+    assert not fingerprint.has_program_changed(cluster.socket)
     (tmp_path / "new.py").write_text("answer = 42\n")
-    monkeypatch.setattr(control.nodes_package, "__path__", [*control.nodes_package.__path__])
-    control.nodes_package.__path__.insert(0, str(tmp_path))
+    monkeypatch.setattr(fingerprint.nodes_package, "__path__", [*fingerprint.nodes_package.__path__])
+    fingerprint.nodes_package.__path__.insert(0, str(tmp_path))
     with pytest.raises(CommandError, match=PROGRAM_CHANGED):
         next(restart_nodes(cluster.folder, "HDFC", TIMEOUT_S))
     bring_up(load_config(cluster.folder.config), TIMEOUT_S)

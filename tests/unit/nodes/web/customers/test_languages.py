@@ -15,6 +15,7 @@ from fastapi import APIRouter, Request
 from interbank.names import PeerKind
 from interbank.v1 import access_pb2, checkout_pb2, payment_pb2
 from nodes.core.kinds import Kind
+from nodes.reports.mandates import PERIODS, describe_period
 from nodes.web.customers import formats, sessions
 from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.customers.i18n import ENGLISH, _, current_locale, negotiate
@@ -22,7 +23,6 @@ from nodes.web.customers.pages import live, load_templates, page
 from nodes.web.customers.state import Console
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.schema import OperatorConfig
-from orchestrator.output.mandates import PERIODS, describe_period
 from tests.support.credentials import Authority
 from tests.support.pages import ALICE, LoginStub
 from tests.support.translations import catalogue_problems, unmarked_text

@@ -6,11 +6,10 @@ import pytest
 
 from nodes.common.tasks import cancel_all
 from nodes.control.codes import ReasonCode
-from nodes.control.node_status import Health
+from nodes.control.node_status import Health, NodeSpec
 from nodes.web.staff.monitor import Fault, History, Monitor, Sample
 from orchestrator.supervisor.control_server import serve_control_socket
 from orchestrator.supervisor.events import EventRecorder
-from orchestrator.supervisor.plan import NodeSpec
 from tests.support.timing import until
 
 

@@ -1,0 +1,7 @@
+"""The descriptions that both the web pages and the `cluster` commands show, so that the two always agree.
+
+- `explain` turns the records of a payment into a timeline and a conclusion.
+- `status` derives the leaders and the warnings from the status of all processes.
+- `settlement` describes positions and windows, and `mandates` names the periods of mandates.
+- `html` sets up Jinja, with the colours and charts in ``static`` and ``templates``.
+"""

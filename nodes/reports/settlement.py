@@ -1,0 +1,76 @@
+"""Describes the banks' positions and the settlement windows, mostly as JSON documents."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from interbank.money import format_money
+from interbank.v1 import settlement_pb2 as pb
+from nodes.core.settlement import Positions
+
+
+class Settlement(NamedTuple):
+    """The banks' positions in a snapshot, with its time ``at`` (RFC 3339) and its number of ``decisions``."""
+
+    at: str
+    decisions: int
+    positions: Positions
+    absent: Sequence[str] = ()
+    """The banks whose ledgers could not be read."""
+
+    def to_json(self) -> list[dict[str, object]]:
+        """Return the document that `cluster settlement -o json` prints: an entry for each bank and currency."""
+        return [
+            {
+                "at": self.at,
+                "decisions": self.decisions,
+                "bank": bank,
+                "currency": currency,
+                "net_minor": -sum(clearing.due_to.values()),
+                "owed_by_minor": {other: -due_minor for other, due_minor in sorted(clearing.due_to.items())},
+                "absent_banks": list(self.absent),
+            }
+            for bank, currencies in sorted(self.positions.items())
+            for currency, clearing in sorted(currencies.items())
+        ]
+
+
+def describe_debt(debt: pb.Debt, verb: str = "pays") -> str:
+    """Return the transfer outside the cluster that settles a debt, such as ``ICICI pays HDFC ₹10.00``."""
+    return f"{debt.debtor} {verb} {debt.creditor} {format_money(int(debt.amount_minor), debt.currency)}"
+
+
+def summary_to_json(window: pb.Window) -> dict[str, object]:
+    """Return the JSON summary of a window, without its report. Times are in RFC 3339 format, or None."""
+    document = {
+        name: getattr(window, name)
+        for name in window.DESCRIPTOR.fields_by_name
+        if name not in ("banks", "debts", "settled_debts")
+    }
+    times = {name: at for name, at in document.items() if isinstance(at, Timestamp)}
+    return (
+        document
+        | {name: at.ToJsonString() if at.seconds else None for name, at in times.items()}
+        | {"state": describe_state(window)}
+    )
+
+
+def report_to_json(window: pb.Window, balances: Sequence[pb.WindowBalance] = ()) -> dict[str, object]:
+    """Return a window with its banks and debts. Amounts are integers in minor units."""
+    return summary_to_json(window) | {
+        "banks": [*map(_row_to_json, window.banks)],
+        "debts": [*map(_row_to_json, window.debts)],
+        "settled_debts": [*map(_row_to_json, window.settled_debts)],
+        "balances": [*map(_row_to_json, balances)],
+    }
+
+
+def _row_to_json(row: pb.WindowPosition | pb.WindowBalance | pb.Debt) -> dict[str, object]:
+    values = {name: getattr(row, name) for name in row.DESCRIPTOR.fields_by_name if name != "error"}
+    return values | {name: int(text) if text else None for name, text in values.items() if name.endswith("_minor")}
+
+
+def describe_state(window: pb.Window) -> str:
+    """Return the state of a window in one word, such as ``closed``."""
+    return pb.WindowState.Name(window.state).removeprefix("WINDOW_STATE_").lower()
