@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 
 from msgspec.structs import replace
 
+from interbank.deadlines import scale_deadlines
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.location import MANIFEST, Location
 from nodes.common.lock import cluster_lock, is_held
@@ -120,6 +121,7 @@ def _prepare(
     )
     filled = _fill(folder, backups, keys, options, into)
     config = filled.config
+    scale_deadlines(config.gateway.payment_timeout)  # On a new machine, cluster.yaml has only just arrived.
     own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}
     heads = Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated)
     declared = _read_declared(config)

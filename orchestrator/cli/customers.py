@@ -19,7 +19,7 @@ from interbank.spreadsheets import (
 )
 from nodes.common.errors import CommandError
 from nodes.core.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
-from orchestrator.cli.options import Group, display_name_option, output_option
+from orchestrator.cli.options import Group, adopt_deadlines, display_name_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 
@@ -231,6 +231,7 @@ def _connect(*, folder: Path, bank: str | None, gateway: str | None) -> "Custome
     paths = ClusterFolder(folder.absolute())
     tls = load_bank_tls(paths, bank)
     if gateway is None and paths.config.exists():
+        adopt_deadlines(paths)
         gateway = load_config(paths.config).addresses["gateway"]
     if gateway is None or not is_address_list(gateway):
         raise click.UsageError("give --gateway HOST:PORT; you can find the address in the bank's `start` script")

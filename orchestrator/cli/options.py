@@ -43,6 +43,8 @@ _NETWORK_COMMANDS = (
 )
 """These commands need only the operator's certificate and the nodes' addresses."""
 _SUPERVISOR_COMMANDS = ("ps", "logs", "events", "restart", "chaos", "down")
+_QUICK_COMMANDS = ("status", "ps", "logs", "events", "chaos", "down")
+"""In a supervised cluster, these commands call no node, and importing the schema would double their duration."""
 
 
 class Duration(click.ParamType[float]):
@@ -128,10 +130,22 @@ def require_folder(file: Path) -> ClusterFolder:
     return folder
 
 
+def adopt_deadlines(folder: ClusterFolder) -> None:
+    """Scale this process's deadlines to the cluster's payment timeout. The option ``--file`` calls this."""
+    from interbank.deadlines import scale_deadlines
+    from orchestrator.config.cluster_yaml import load_config
+
+    with suppress(ConfigError):  # A command that needs cluster.yaml reports its errors, and the others still work.
+        scale_deadlines(load_config(folder.config).gateway.payment_timeout)
+
+
 def _open_folder(ctx: click.Context, _: click.Parameter | None, file: Path) -> ClusterFolder:
     """Return the cluster directory, unless the command needs a local cluster and this one was exported."""
     folder, command = require_folder(file), ctx.find_root().invoked_subcommand
-    if (deployment := folder.read_deployment()) is None:
+    deployment = folder.read_deployment()
+    if not ctx.resilient_parsing and (deployment or command not in _QUICK_COMMANDS):
+        adopt_deadlines(folder)
+    if deployment is None:
         return folder
     if deployment.is_operator_copy and command not in _NETWORK_COMMANDS:
         raise CommandError(

@@ -15,6 +15,7 @@ from nodes.common.errors import CommandError
 from orchestrator.cli.keys import keys_option
 from orchestrator.cli.options import (
     FILE,
+    adopt_deadlines,
     by_option,
     choose_folder,
     complete_node,
@@ -229,6 +230,7 @@ def _recover_bank(
     from orchestrator.backup.recover_bank import recover_bank
     from orchestrator.config.cluster_yaml import load_config
 
+    adopt_deadlines(folder)
     config = load_config(folder.config)
     if bank not in config.banks:
         raise click.UsageError(

@@ -8,7 +8,6 @@ from pydantic import (
     ValidationError,
 )
 
-from interbank.deadlines import scale_deadlines
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
 from nodes.core.process_names import API, CONSOLE, LEDGER, POSTGRES
@@ -33,11 +32,7 @@ from orchestrator.config.topology import (
 
 
 def load_config(path: Path) -> ClusterConfig:
-    """Read and validate cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`.
-
-    This function also scales the deadlines of the current process to the cluster's payment timeout. That is safe
-    because a command or a console works with only one cluster.
-    """
+    """Read and validate cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`."""
     path = path.absolute()
     try:
         document = YamlDocument(decode_text(path.read_bytes()))
@@ -55,7 +50,6 @@ def load_config(path: Path) -> ClusterConfig:
             check_settings(document, config)
     if document.issues:
         raise ConfigError.from_issues(path.name, sorted(document.issues, key=lambda issue: issue.line))
-    scale_deadlines(config.gateway.payment_timeout)
     banks = {name: bank for name, bank in config.banks.items() if name not in config.retired_banks}
     return config.model_copy(update={"users": path.parent / config.users, "banks": banks})
 

@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 
 from interbank import Client
+from interbank.deadlines import scale_deadlines
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.customers import CustomerClient, load_bank_tls
 from orchestrator.config.cluster_yaml import load_config
@@ -120,6 +121,7 @@ class Clients(ExitStack):
         super().__init__()
         self.cluster, self.results = cluster, cluster.results
         config = load_config(cluster.folder / "cluster.yaml")
+        scale_deadlines(config.gateway.payment_timeout)
         self._address = config.addresses["gateway"]
         self.operator = self.enter_context(connect_gateway(config))
         self.hdfc = self.enter_context(CustomerClient(self._address, load_bank_tls(config.folder, "HDFC")))

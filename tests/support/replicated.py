@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+from interbank.deadlines import scale_deadlines
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.config.ports import assign_free_ports
@@ -35,6 +36,7 @@ class ReplicatedCluster(RunningCluster):
         if not has_sbi:
             remove_sbi(folder)
         self.config = load_config(path)
+        scale_deadlines(payment_timeout_s)
         if is_web:
             self.api_url, self.console_url = (each.url for each in self.config.web.values())
 

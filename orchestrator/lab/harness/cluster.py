@@ -22,6 +22,7 @@ from typing import Any, Self, TypeVar
 
 from interbank import Client, ClientError
 from interbank.api_key_format import as_api_key
+from interbank.deadlines import scale_deadlines
 from interbank.names import PeerKind
 from interbank.retry import is_transient
 from interbank.tls import Tls, TlsFiles, load_tls
@@ -107,8 +108,10 @@ class ClusterHandle:
 
     @cached_property
     def config(self) -> ClusterConfig:
-        """The contents of cluster.yaml, read on first use."""
-        return load_config(self.folder.config)
+        """The contents of cluster.yaml, read on first use. This process then adopts the cluster's deadlines."""
+        config = load_config(self.folder.config)
+        scale_deadlines(config.gateway.payment_timeout)
+        return config
 
     # -- lifecycle ------------------------------------------------------------------
 

@@ -4,7 +4,6 @@ from itertools import pairwise
 
 import pytest
 
-from interbank.deadlines import deadlines
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.planner import addable_banks, make_plan
@@ -96,11 +95,10 @@ def test_an_activation_link_leads_to_a_replica_that_admits_its_user(config):
     assert console.activation_url("abc", is_staff=True) == "http://localhost:1081/activate#abc"
 
 
-def test_the_payment_timeout_reaches_every_node_and_the_command_itself(config):
+def test_the_payment_timeout_reaches_every_node(config):
     plan = make_plan(config("gateway: {payment_timeout: 1m}\napi: {address: 'localhost:1003'}"))
     timeouts = {node.name: node.command[node.command.index("--payment-timeout") + 1] for node in plan.nodes}
     assert timeouts == dict.fromkeys(["gateway", "HDFC", "SBI", "api"], "60s")
-    assert deadlines.call_s == 150
 
 
 @pytest.mark.parametrize(
