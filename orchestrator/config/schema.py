@@ -191,6 +191,7 @@ class NodeConfig(ProcessConfig, StoreConfig):
 
     This key requires `database`. It cannot be combined with the node's own `address`, `listen` and `monitoring`,
     so set those keys in each entry instead. By default, the node runs as a single process.
+    `cluster init --replicated` writes a complete configuration with replicas.
     """
     require_standby: bool = False
     """Whether the node refuses to use a PostgreSQL server that has no synchronous standby. Without such a standby,
@@ -336,7 +337,8 @@ class BankConfig(NodeConfig):
     or a refund that would exceed the cap is declined with the reason `bank_limit_exceeded`. Write an amount of
     zero or more in the cluster's currency, such as `50,000.00`. `cluster apply` and `cluster up` apply a change
     without restarting any node. Write `none` for no cap, which is the default. A cluster that is exported or
-    reachable from other hosts must set this key for every bank.
+    reachable from other hosts must set this key for every bank. The limits of individual users are not set in
+    cluster.yaml.
     """
     bic: Annotated[str, AfterValidator(normalize_bic)] = ""
     """The Business Identifier Code (BIC) of this bank, which has 8 or 11 characters, such as `HDFCINBB`. Payment
@@ -390,7 +392,7 @@ class WebhooksConfig(Section):
     """The private networks to which webhooks may be sent. Outside these networks, webhooks are sent only to public
     addresses, and only over HTTPS. **Every customer can make the API send requests to any port in the listed
     networks**, even over plain HTTP. Requests to these networks bypass `outgoing_proxy`. Write a list in CIDR
-    notation, such as `[10.1.0.0/16]`. The default is `[]`.
+    notation, such as `[10.1.0.0/16]`, or `[127.0.0.0/8, "::1/128"]` for this machine. The default is `[]`.
     """
 
 
@@ -765,8 +767,8 @@ class ClusterSettings(Section):
     clients: tuple[ClientName, ...] = ()
     """The names of the programs that connect to the gateway with their own client certificate, such as
     `[till, webshop]`. `cluster up` and `cluster certs renew` issue a certificate and a key for each name in
-    `certs/client/`. Removing a name does not revoke its certificate; use `cluster certs revoke NAME` for that. The
-    default is `[]`.
+    `certs/client/`. Copy both files, such as `till.crt` and `till.key`, to the program's host. Removing a name
+    does not revoke its certificate; use `cluster certs revoke NAME` for that. The default is `[]`.
 
     A name consists of 1 to 32 letters, digits and hyphens, starts with a letter, and is case-insensitive. It must
     not be the name of a bank, or one of `api`, `ca`, `console`, `gateway`, `operator`, `proxy` and `shell`.

@@ -5,7 +5,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.support.browser import assert_finished, button
-from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.running_cluster import DEADLINE_S, RunningCluster, with_setting
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -17,7 +17,7 @@ EXPLANATION = "You were logged out because you were inactive"
 def cluster(tmp_path_factory):
     with RunningCluster(tmp_path_factory.mktemp("idle"), is_web=True, has_sbi=False) as cluster:
         config = cluster.folder / "cluster.yaml"
-        config.write_text(config.read_text().replace("# idle_timeout: 15m", "idle_timeout: 12s"))
+        config.write_text(with_setting(config.read_text(), "console", "idle_timeout: 12s"))
         cluster.run("up")
         yield cluster
 

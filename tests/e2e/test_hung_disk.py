@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.supervisor.process import module_command
-from tests.support.running_cluster import RunningCluster
+from tests.support.running_cluster import RunningCluster, with_setting
 from tests.support.timing import wait_until
 
 pytestmark = [
@@ -28,7 +28,7 @@ def test_payments_that_were_made_while_the_disk_hung_reach_the_log_when_it_retur
     monkeypatch.setenv("HANG_WHILE", str(switch))
     with RunningCluster(tmp_path / "cluster", has_sbi=False) as cluster:
         config = cluster.folder / "cluster.yaml"
-        config.write_text(config.read_text().replace("# commit_log: commit-log", f"commit_log: {disk}"))
+        config.write_text(with_setting(config.read_text(), "gateway", f"commit_log: {disk}"))
         cluster.run("up")
 
         switch.touch()

@@ -1,14 +1,13 @@
 """The limits of cluster.yaml reach the gateway, and `status` and `metrics` show what they reject."""
 
 import asyncio
-import re
 
 import pytest
 
 from interbank import AsyncClient, PaymentOrder, ResourceExhausted, new_payment_id
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
-from tests.support.running_cluster import RunningCluster
+from tests.support.running_cluster import RunningCluster, with_setting
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
@@ -28,7 +27,7 @@ async def pay_until_rejected(cluster):
 def test_a_client_over_its_rate_limit_is_told_when_to_retry_and_the_operator_sees_it(tmp_path):
     with RunningCluster(tmp_path, has_sbi=False) as cluster:
         config = tmp_path / "cluster.yaml"
-        config.write_text(re.sub("# limits: .*", "limits: {rate_limit: 5}", config.read_text()))
+        config.write_text(with_setting(config.read_text(), "gateway", "limits: {rate_limit: 5}"))
         cluster.run("up")
         rejected = asyncio.run(pay_until_rejected(cluster))
         assert 195 <= len(rejected) < 200

@@ -8,7 +8,7 @@ import pytest
 from interbank import ClientError
 from orchestrator.config.paths import ClusterFolder
 from tests.support.disks import Disk
-from tests.support.running_cluster import RunningCluster
+from tests.support.running_cluster import RunningCluster, with_setting
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -24,7 +24,7 @@ def disk(tmp_path):
 def cluster(tmp_path, disk):
     with RunningCluster(tmp_path / "cluster", has_sbi=False) as cluster:
         config = cluster.folder / "cluster.yaml"
-        config.write_text(config.read_text().replace("# commit_log: commit-log", f"commit_log: {disk.path}/log"))
+        config.write_text(with_setting(config.read_text(), "gateway", f"commit_log: {disk.path}/log"))
         cluster.run("up")
         yield cluster
 

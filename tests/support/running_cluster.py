@@ -73,10 +73,15 @@ def remove_sbi(folder: Path) -> None:
     (folder / "users.json").write_text(json.dumps(users, indent=2))
 
 
+def with_setting(text: str, section: str, setting: str) -> str:
+    """Return the text of a new cluster.yaml with one more line, such as ``listen: 0.0.0.0``, in a section."""
+    assert f"\n{section}:\n" in text
+    return text.replace(f"\n{section}:\n", f"\n{section}:\n  {setting}\n")
+
+
 def with_payment_timeout(text: str, timeout_s: float) -> str:
     """Return the text of a new cluster.yaml with this payment timeout."""
-    assert "\ngateway:\n" in text
-    return text.replace("\ngateway:\n", f"\ngateway:\n  payment_timeout: {timeout_s}s\n")
+    return with_setting(text, "gateway", f"payment_timeout: {timeout_s}s")
 
 
 class RunningCluster:
@@ -102,7 +107,7 @@ class RunningCluster:
         self.ports = {default: str(reserve_port()) for default in defaults}
         template = (ROOT / "cluster.yaml" if is_web else config).read_text()
         text = re.sub(r"(?<=localhost:)\d+", lambda port: self.ports.get(port[0], port[0]), template)
-        text = text.replace("# allow_demo_passwords: false", "allow_demo_passwords: true")
+        text += "allow_demo_passwords: true\n"
         text = with_payment_timeout(text, payment_timeout_s)
         config.write_text(text.replace("# profile: standard", "profile: test") if is_test else text)
         if not has_sbi:

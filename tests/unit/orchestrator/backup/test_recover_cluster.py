@@ -35,6 +35,7 @@ from tests.support.recovery_site import NODES, Site, flip
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site
 from tests.support.registry import seed_registry
+from tests.support.running_cluster import with_setting
 
 
 @pytest.mark.parametrize("has_backup", [True, False], ids=["a backup", "no backup"])
@@ -249,7 +250,7 @@ def test_the_command_prints_its_plan_and_its_result_and_a_dry_run_changes_nothin
 
 def test_a_new_directory_does_not_write_to_a_commit_log_until_its_owner_is_released(site, tmp_path):
     config, new, lines = site.folder.config, Site(tmp_path / "new"), []
-    config.write_text(config.read_text().replace("# commit_log: ", f"commit_log: {site.root}/"))
+    config.write_text(with_setting(config.read_text(), "gateway", f"commit_log: {site.root}/commit-log"))
     (owner := site.root / "commit-log/gateway/owner").write_text(f"{site.root}\n")
     backup, keys = site.back_up("second"), site.root / "keys"
     new.root.mkdir()

@@ -1,7 +1,6 @@
 """Every error in cluster.yaml is reported at once, with its line and key."""
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -10,7 +9,6 @@ from nodes.rpc.interceptors.limits import Limits
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.topology import require_test_profile
 
-ROOT = Path(__file__).parents[4]
 MINIMAL = "banks:\n  HDFC: {address: localhost:1001}\n"
 
 
@@ -30,17 +28,6 @@ def errors(read, text):
     return str(caught.value).splitlines()
 
 
-def test_the_commented_values_are_the_defaults(read):
-    """Every key is in the file. Those that are commented out show their default."""
-    text = (ROOT / "cluster.yaml").read_text()
-    lines = [line.removeprefix("# ") if _is_a_commented_key(line) else line for line in text.splitlines()]
-    uncommented = re.sub("  # (payment_timeout|limits)", r"  \1", "\n".join(lines))
-    assert read(uncommented) == read(text)
-    keys = "currency payment_timeout limits profile clients users restart give_up_after liveness hung_after"
-    for key in keys.split():
-        assert f"\n{key}:" in uncommented or f" {key}:" in uncommented
-
-
 def test_the_default_limits_are_those_of_a_gateway_started_by_hand(read):
     """They are written twice, because importing the gateway's would slow down every command."""
     assert Limits(**read(MINIMAL).gateway.limits.model_dump()) == Limits()
@@ -50,10 +37,6 @@ def test_the_default_limits_are_those_of_a_gateway_started_by_hand(read):
 def test_a_limit_must_be_a_positive_whole_number(read, limits):
     with pytest.raises(ConfigError, match="is not a whole number above 0"):
         read(f"{MINIMAL}gateway: {{limits: {{{limits}}}}}")
-
-
-def _is_a_commented_key(line):
-    return line.startswith("# ") and line[2:].lstrip().partition(":")[0].replace("_", "").isalpha() and ":" in line
 
 
 URL = "postgresql://u@db/one"

@@ -1,11 +1,14 @@
-"""Which cluster.yaml a command uses."""
+"""Which cluster.yaml a command uses, and what a new one contains."""
 
 import os
 import subprocess
 import sys
 from pathlib import Path
 
-from orchestrator.config.paths import find_config
+import pytest
+
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import find_config, init_folder, is_unedited_template
 from tests.support.processes import DROP_CAPABILITIES
 
 ROOT = Path(__file__).parents[4]
@@ -48,3 +51,13 @@ def test_the_checkouts_cluster_is_not_used_outside_it_even_in_an_unreadable_fold
     finally:
         below.parent.chmod(0o700)
     assert found.stdout == f"{below / 'cluster.yaml'}\n", found.stderr
+
+
+@pytest.mark.parametrize("has_web", [False, True])
+@pytest.mark.parametrize("has_own_ledger", [False, True])
+def test_a_new_configuration_follows_the_options_and_fits_on_a_screen(tmp_path, has_web, has_own_ledger):
+    path, _ = init_folder(tmp_path, has_web=has_web, has_own_ledger=has_own_ledger)
+    config = load_config(path)
+    assert (bool(config.web), bool(config.example_ledgers)) == (has_web, has_own_ledger)
+    assert len(path.read_text().splitlines()) <= 40
+    assert is_unedited_template(path)
