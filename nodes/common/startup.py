@@ -2,7 +2,6 @@
 
 import faulthandler
 import gc
-import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -25,15 +24,11 @@ def enable_stack_dump() -> None:
 
 @contextmanager
 def quick_imports() -> Iterator[None]:
-    """Make the imports in this block about a quarter faster. Use this only in a program's entry point.
+    """Make the imports in this block faster. Use this only in a program's entry point.
 
     Modules live as long as the process, so the garbage collector is almost disabled inside the block. Afterwards,
     the collector ignores all objects that existed at the end of the block, even when the process exits.
     """
-    # structlog and httpx import rich if they can, for output that we never ask of them. Ours is for terminals.
-    hides_rich = "rich" not in sys.modules and not (os.isatty(1) or os.isatty(2))
-    if hides_rich:
-        sys.modules["rich"] = None  # type: ignore[assignment]  # makes its import fail
     thresholds = gc.get_threshold()
     gc.set_threshold(_COLLECT_AFTER)
     try:
@@ -41,5 +36,3 @@ def quick_imports() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.set_threshold(*thresholds)
-        if hides_rich:
-            del sys.modules["rich"]

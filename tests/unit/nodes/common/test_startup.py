@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 from tests.support.running_cluster import environment
 
 
@@ -13,25 +11,22 @@ def run(*arguments):
     return subprocess.run(command, env=environment(), capture_output=True, text=True, check=True)
 
 
-@pytest.mark.parametrize(
-    ("node", "unused"), [("bank", {"rich.console", "pydantic"}), ("gateway", {"rich.console"})]
-)
-def test_a_node_imports_no_slow_library_that_it_does_not_use(node, unused):
+def test_a_bank_starts_without_importing_pydantic():
     program = (
         "import atexit, runpy, sys\n"
         "atexit.register(lambda: print(*sys.modules, file=sys.stderr))\n"
-        f"runpy.run_module('nodes.{node}')"
+        "runpy.run_module('nodes.bank')"
     )
     imported = set(run("-c", program, "--help").stderr.split())
     assert "structlog" in imported
-    assert not imported & unused
+    assert "pydantic" not in imported
 
 
-def test_the_garbage_collector_and_rich_are_available_again_after_the_block():
+def test_the_garbage_collector_has_its_thresholds_again_after_the_block():
     program = (
         "import gc\nfrom nodes.common.startup import quick_imports\n"
         "before = gc.get_threshold()\n"
         "with quick_imports(): pass\n"
-        "import rich\nassert gc.get_threshold() == before"
+        "assert gc.get_threshold() == before"
     )
     run("-c", program)
