@@ -83,6 +83,12 @@ def totals_to_row(totals: Totals) -> tuple[str, int]:
     return encoded.decode(), crc32(encoded)
 
 
+class _RequiredTotals(Struct):
+    """The field that older totals lack. `Totals` would default it to empty, although it must be recounted."""
+
+    paid_in: dict[str, int]
+
+
 def totals_from_rows(rows: Iterable[tuple[str, int, int]]) -> Totals:
     """Return the totals that the query `READ_TOTALS` found.
 
@@ -90,10 +96,11 @@ def totals_from_rows(rows: Iterable[tuple[str, int, int]]) -> Totals:
     """
     for text, checksum, last_sequence in rows:
         try:
+            json.decode(text, type=_RequiredTotals)
             totals = json.decode(text, type=Totals)
         except DecodeError:
             continue
-        if crc32(text.encode()) == checksum and totals.sequence <= last_sequence and '"paid_in":{' in text:
+        if crc32(text.encode()) == checksum and totals.sequence <= last_sequence:
             return totals
     return Totals()
 
