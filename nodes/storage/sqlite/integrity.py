@@ -11,6 +11,7 @@ from pathlib import Path
 
 import apsw
 
+from interbank.blocking import run_without_loop
 from nodes.common.progress import Progress
 from nodes.storage.gateway_rows import COUNT_WRONG_DUE_ROWS, WRONG_DUE_ROWS
 from nodes.storage.kind_conditions import IS_SHOWN
@@ -136,8 +137,5 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
 def check_search_index(connection: apsw.Connection) -> list[str]:
     """Compare the gateway's search index with all of its decisions."""
     last_sequence = connection.execute("SELECT coalesce(max(sequence), 0) FROM decision").get
-    try:
-        check_index(read_search_tables(connection), last_sequence).send(None)
-    except StopIteration as finished:
-        return list(finished.value)
-    raise AssertionError("SQLite never suspends")
+    # The check is a coroutine only because PostgreSQL shares it.
+    return run_without_loop(check_index(read_search_tables(connection), last_sequence))
