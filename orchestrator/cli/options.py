@@ -44,7 +44,9 @@ _NETWORK_COMMANDS = (
 """These commands need only the operator's certificate and the nodes' addresses."""
 _SUPERVISOR_COMMANDS = ("ps", "logs", "events", "restart", "chaos", "down")
 _QUICK_COMMANDS = ("status", "ps", "logs", "events", "chaos", "down")
-"""In a supervised cluster, these commands call no node, and importing the schema would double their duration."""
+"""In a supervised cluster, these skip `adopt_deadlines`, whose imports are slow. They only ask the supervisor,
+except for `chaos crash`, which gets the deadlines from its `ClusterHandle`.
+"""
 
 
 class Duration(click.ParamType[float]):
