@@ -52,7 +52,8 @@ def summarize_findings(findings: Sequence[Finding]) -> str:
 class Reconciliation:
     """Reconciles the transactions in ``keys``.
 
-    Call `check_bank` for every bank, and then `check_receipts`. The results are then in these attributes:
+    Call `read_decisions`, then `check_bank` for every bank, and then `check_receipts`. The results are then in
+    these attributes:
 
         findings     the discrepancies
         in_transit   the money in transit between the banks that were read, in minor units by currency
@@ -65,6 +66,7 @@ class Reconciliation:
         self.in_transit = Counter[str]()
         self.unposted = defaultdict[str, list[Transaction]](list)
         self.undecided = defaultdict[str, list[Entry]](list)
+        self._gateway = gateway
         self._keys = keys
         self._unread = {*gateway.absent, *gateway.retired}
         self._epoch = gateway.epoch
@@ -73,11 +75,15 @@ class Reconciliation:
         self._decisions: dict[IdempotencyKey, Decision] = {}
         self._progress = progress
         self._audited_sequence = gateway.chain.start.last_sequence if gateway.chain.start else 0
+
+    def read_decisions(self) -> None:
+        """Find the decisions on the transactions. Unless ``keys`` is empty, this reads all the audited history."""
+        gateway, keys = self._gateway, self._keys
         payment_ids = {payment_id for payment_id, _ in keys if isinstance(payment_id, bytes)}
         for some_ids in pages(payment_ids if gateway.chain.start else ()):
             earlier = (decision for decision in gateway.find_earlier(some_ids) if decision.transaction.key in keys)
             self._decisions |= {decision.transaction.key: decision for decision in earlier}
-        for page in progress.track(gateway.decisions() if keys else ()):
+        for page in self._progress.track(gateway.decisions() if keys else ()):
             for decision in [each for each in page if each.transaction.key in keys]:
                 key = decision.transaction.key
                 if key in self._decisions:
