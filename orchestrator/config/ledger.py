@@ -11,6 +11,8 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, model_validator
 
+from orchestrator import MOVED_CONNECTORS
+
 EXAMPLE = "example"
 _HTTP_CONNECTOR = "interbank.http_connector:HttpConnector"
 _TLS_FILES = ("ca", "certificate", "key")
@@ -25,7 +27,7 @@ def _parse_connector(text: str) -> str:
         raise ValueError(
             "must have the form module:name, such as my_ledger:Ledger for the class Ledger in my_ledger.py"
         )
-    return text
+    return MOVED_CONNECTORS.get(text, text)
 
 
 def _parse_url(text: str) -> str:
