@@ -36,6 +36,8 @@ from types import MappingProxyType
 
 from nodes.core.models import Record
 
+IDLE_TIMEOUT_DEFAULT_S = 900.0
+"""How long a user of the console may be inactive before being logged out."""
 MAX_OFFSET_DEFAULT_S = 30
 _TIME_MAX_US = 2**53
 """The upper limit for a peer's reported time, which is in the year 2255.

@@ -1,7 +1,8 @@
 """The web console: server-rendered pages that are updated through server-sent events and htmx.
 
-This package contains the process (`main`) and the screens for operators and auditors (`staff`). The pages for
-payers and customers are in `nodes.web.customers`.
+- `main` runs the process, ``python -m nodes.web``, and `options` defines its command line.
+- `customers` has the pages for payers and customers, and the parts on which every page is built.
+- `staff` adds the pages for operators and auditors. A process with ``--customers-only`` never imports it.
 
 The console has almost no privileges of its own: its certificate allows it to read the status of the nodes. Every
 other call carries the token of the logged-in user, and the gateway authorizes the call by that user's role.

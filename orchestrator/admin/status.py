@@ -74,10 +74,11 @@ def describe_nodes(folder: ClusterFolder) -> Nodes:
         from orchestrator.config.cluster_yaml import load_config
         from orchestrator.supervisor.planner import make_plan
 
+    config = load_config(folder.config).model_copy(update={"demo": False})  # The plan of a demo reads users.json.
     unchecked = Health(reason_code=ReasonCode.NOT_CHECKED, reason="not checked while the cluster is down")
     return [
         Health().describe(spec, "STOPPED") if spec.command else unchecked.describe(spec, "REMOTE")
-        for spec in make_plan(load_config(folder.config)).nodes
+        for spec in make_plan(config).nodes
     ]
 
 

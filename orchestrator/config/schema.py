@@ -22,7 +22,7 @@ from interbank.names import (
     split_address,
 )
 from nodes.common.outgoing_proxy import parse_proxy_url
-from nodes.core.clocks import MAX_OFFSET_DEFAULT_S
+from nodes.core.clocks import IDLE_TIMEOUT_DEFAULT_S, MAX_OFFSET_DEFAULT_S
 from nodes.core.passkeys import passkey_host
 from nodes.core.process_names import CONSOLE
 from nodes.core.providers import (
@@ -66,7 +66,6 @@ from orchestrator.config.paths import COMMIT_LOG
 
 NO_CAP = "none"
 DEFAULT_CURRENCY = "INR"
-IDLE_TIMEOUT_DEFAULT_S = 900.0
 _WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
 
 
@@ -524,6 +523,14 @@ class ConsoleConfig(WebConfig):
         return self.public_url or self.url_at(self.balancer or [*public, *self.addresses][0])
 
     @property
+    def staff_url(self) -> str:
+        """The URL at which operators and auditors reach the console."""
+        staff = [
+            replica.address for replica in self.replicas if (replica.audience or self.audience) != "customers"
+        ]
+        return self.url_at(staff[0]) if 0 < len(staff) < len(self.replicas) else self.checkout_url
+
+    @property
     def origins(self) -> list[str]:
         """Every origin at which a browser may reach the console, with the preferred origin first."""
         urls = [self.checkout_url, *map(self.url_at, self.addresses)]
@@ -540,11 +547,7 @@ class ConsoleConfig(WebConfig):
 
         The token is in the fragment, which browsers send neither to servers nor in the header Referer.
         """
-        staff = [
-            replica.address for replica in self.replicas if (replica.audience or self.audience) != "customers"
-        ]
-        has_own_console = is_staff and 0 < len(staff) < len(self.replicas)
-        return f"{self.url_at(staff[0]) if has_own_console else self.checkout_url}/activate#{token}"
+        return f"{self.staff_url if is_staff else self.checkout_url}/activate#{token}"
 
     def audience_of(self, name: str) -> Audience:
         """Return the audience of the process with this name, such as ``console`` or ``console-2``."""

@@ -8,6 +8,7 @@ from functools import cache
 from nodes.common.errors import CommandError, ConfigError, ConfigIssue
 from nodes.core.registry import DeclaredUser
 from nodes.core.roles import Role
+from nodes.security.demo_passwords import DEMO_HASHES
 from nodes.security.passwords import verify_password
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users_json import parse_users, read_users_file
@@ -16,15 +17,6 @@ _UNKNOWN_BANK = "which is not a bank in cluster.yaml: correct the name, remove t
 _OWN_LEDGER = (
     "which has its own ledger: write 0 for every account at that bank, and fund the accounts in that ledger"
 )
-DEMO_HASHES = {
-    "alice": "$argon2id$v=19$m=19456,t=2,p=1$wV9m2hG5t8z0MFeuJRJ9jQ$8KJA8D0n+nCcOBOeNjxd1ib1X7d+fii+tOVuEsCnBoU",
-    "bob": "$argon2id$v=19$m=19456,t=2,p=1$vRSNFYN8+hTDaywq7Jky7Q$2+MWhJWMpNXSM2D8YL8WkEusTEiZocBVXQxBTmFN6iU",
-    "charlie": "$argon2id$v=19$m=19456,t=2,p=1$B2iY4Sv8nIAUyJst/Y8pYQ$QTPjYaCHdK7JU+ajgvf1ecCLH6WZKWrkNdza9HZ+csw",
-    "dave": "$argon2id$v=19$m=19456,t=2,p=1$lCB+moh7mnmmfgwzJ0iOwg$1Iv+r0ID7qg+XJnKgJE5wfz6G1mG/BBkUEkUrYoy+EI",
-    "eve": "$argon2id$v=19$m=19456,t=2,p=1$yYjO8ZJFvTzGyd26XfafQQ$lvn+s1LnlkJgz9ML7gfMfYksuN+Yk4KrpXtLNEZog6Y",
-    "shop": "$argon2id$v=19$m=19456,t=2,p=1$svajWq0jDi5dttgPokFcvg$C35IVYaq766VS+5TU6MiZ6mPDMMRotMoHAw/cUnt4oo",
-}
-"""The password hashes in the users.json that ships with the project. A checkout's copy may have been edited."""
 _FIRST_USERS = 10
 """How many users at the start of the file are always checked for a demo password. Each check takes 20 ms."""
 _NAMES_SHOWN = 10

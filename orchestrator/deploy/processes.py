@@ -20,13 +20,13 @@ from interbank.names import split_address
 from nodes.common.files import atomic_write
 from nodes.common.location import PostgresLocation
 from nodes.common.lock import cluster_lock
-from nodes.core.process_names import API, CONSOLE, GATEWAY, WEB
+from nodes.core.process_names import API, GATEWAY, WEB
 from nodes.security.certificate_store import RENEWED_NAME
 from nodes.security.signing_keys import retired_keys_path
 from nodes.telemetry.logs import STDOUT
 from orchestrator.config.field_types import SUPERVISED, URL_FILE_PARAMETERS
 from orchestrator.config.paths import COMMIT_LOG
-from orchestrator.config.schema import ApiConfig, ConsoleConfig, ReplicaConfig
+from orchestrator.config.schema import ReplicaConfig
 from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.config.users import read_users
 from orchestrator.deploy.dashboard import dashboard
@@ -57,6 +57,8 @@ _TEMPLATES = jinja2.Environment(  # noqa: S701 - not HTML
     lstrip_blocks=True,
     keep_trailing_newline=True,
 )
+# JSON would escape an emoji in the operator's name as a surrogate pair, which YAML does not allow.
+_TEMPLATES.policies["json.dumps_kwargs"] = {"sort_keys": True, "ensure_ascii": False}
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,8 +183,6 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
     sources = {path.name: path for path in own}
     if node in (GATEWAY, API) and config.proxy_credentials:
         sources["proxy-credentials"] = config.proxy_credentials
-    if node == CONSOLE:
-        files["cluster.yaml"], moved[str(folder.config)] = _console_yaml(config), str(files_path / "cluster.yaml")
     if node in config.stores and isinstance(database := config.database(node), PostgresLocation):
         if database.password_file:
             sources["password"] = database.password_file
@@ -218,38 +218,6 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
         [path.name for path in absent],
         commit_log,
     )
-
-
-def _console_yaml(config: ClusterConfig) -> bytes:
-    """Return the cluster as a deployed console sees it. It has no secret, and never ``demo`` or ``profile``."""
-
-    def describe(name: str) -> dict[str, object]:
-        node = config.nodes[name]
-        if not node.replicas:
-            return {"address": node.address}
-        replicas = [{"address": each.address, "runs": "elsewhere"} for each in node.replicas]
-        return {"replicas": replicas, "database": f"postgresql://unused/{name}"}  # the schema demands one
-
-    banks = {
-        name: describe(name)
-        | bank.model_dump(include={"net_debit_cap"}, exclude_none=True)
-        | {"runs": "elsewhere"}
-        for name, bank in config.banks.items()
-    }
-    settings = config.model_dump(include={"name", "currency", "time_zone"})
-    settings |= config.model_dump(include={"operator"}, exclude_defaults=True)
-    settings |= {"gateway": describe(GATEWAY), "banks": banks}
-    if config.api:
-        settings[API] = _web_section(config.api)
-        if config.api.replicas:
-            settings[API]["database"] = f"postgresql://unused/{API}"
-    return yaml.safe_dump(settings, sort_keys=False).encode()
-
-
-def _web_section(section: ApiConfig | ConsoleConfig) -> dict[str, object]:
-    """Return the address of each process, without the load balancer, which would pick one of them."""
-    replicas = [each.address for each in section.replicas]
-    return {"replicas": replicas} if replicas else {"address": section.address}
 
 
 def render(template: str, **context: object) -> bytes:

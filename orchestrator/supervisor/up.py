@@ -8,14 +8,15 @@ import json
 import shlex
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
+from operator import attrgetter
 
 import click
 
 from interbank.names import match_name, split_address
-from nodes.common.errors import CommandError
+from nodes.common.errors import CommandError, ConfigError
 from nodes.common.failpoints import failpoint
 from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock, is_held, owner_pid
@@ -33,7 +34,8 @@ from nodes.control.client import (
     wait_for_nodes,
 )
 from nodes.control.node_status import NodeSpec, NodeStatus
-from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES, WEB
+from nodes.core.process_names import CONSOLE, GATEWAY, LEDGER, POSTGRES, WEB
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.passkey_hosts import record_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
@@ -397,7 +399,8 @@ def restart_nodes(
     # The API and the console come last, so that their failure does not prevent the restart of the other nodes.
     local.sort(key=lambda node: (node.role in WEB, node.role == "gateway", is_leader(node)))
     for each in [node.name for node in local if name in (None, node.node)] or [str(name)]:
-        send_command(socket, {"do": "restart", "node": each})
+        spec = _replan_console(folder, each, before) if each in before and before[each].role == CONSOLE else None
+        send_command(socket, {"do": "restart", "node": each, "spec": spec and asdict(spec)})
         # A bank that was already absent must not keep the other nodes from restarting.
         if name or before[each].role != "bank" or before[each].is_ready:
             yield _wait_for_restart(folder, before[each], timeout_s, extends=extends)
@@ -411,6 +414,23 @@ def restart_nodes(
         timeout_s=timeout_s,
         extends=extends,
     )
+
+
+def _replan_console(folder: ClusterFolder, name: str, running: Mapping[str, NodeStatus]) -> NodeSpec | None:
+    """Return a console with the options that cluster.yaml now gives it, or None if it must keep its options.
+
+    Its options list the banks, which can be added and retired while the cluster runs.
+    """
+    with suppress(ConfigError):
+        specs = {spec.name: spec for spec in make_plan(load_config(folder.config)).nodes if spec.name in running}
+        place = attrgetter("address", "listen", "url")
+        gateways = {node.name for node in running.values() if node.role == GATEWAY}
+        if {name, *gateways} <= specs.keys() and all(place(specs[key]) == place(running[key]) for key in specs):
+            return specs[name]
+    _notify(
+        f"{name} keeps its settings, because cluster.yaml is invalid or has other addresses: see `cluster status`"
+    )
+    return None
 
 
 def _wait_for_restart(folder: ClusterFolder, before: NodeStatus, timeout_s: float, *, extends: bool) -> NodeStatus:

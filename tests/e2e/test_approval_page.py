@@ -356,5 +356,5 @@ def test_a_console_for_customers_serves_its_pages_without_chaos_supervisor_or_pk
         assert client.post("/users/shop/api-keys/1/revoke").status_code == 404
     loaded = (tmp_path / "modules").read_text().split()
     assert "nodes.web.customers.approval" in loaded
-    forbidden = re.compile(r"orchestrator\.(chaos|supervisor|pki|proxy\.(faults|relay)|console\.(?!main$))")
+    forbidden = re.compile(r"orchestrator|nodes\.(web\.staff|control\.(client|faults|probes))")
     assert list(filter(forbidden.match, loaded)) == []

@@ -1,4 +1,4 @@
-"""The pages of the portal and the console, without a browser, against a real gateway, banks and HTTP API.
+"""The pages for customers and staff, without a browser, against a real gateway, banks and HTTP API.
 
 The tests are in one file so that they share one cluster. A test that changes a user's access uses `newcomer`.
 """
@@ -67,7 +67,7 @@ def cluster(tmp_path_factory):
         cluster.config, cluster.url = load_config(path), f"http://{address}"
         with (
             start_blocking_portal() as cluster.portal,
-            serve_console(cluster.portal, cluster.config, address) as cluster.gateway,
+            serve_console(cluster.portal, cluster.config, address) as (cluster.gateway, cluster.options),
             connect_gateway(cluster.config) as cluster.admin,
             cluster.client("alice") as cluster.alice,
             cluster.client("shop") as cluster.shop,
@@ -677,7 +677,7 @@ def test_a_form_keeps_its_id_until_it_is_declined_and_so_moves_money_once(cluste
 def test_a_confirmation_pays_once_and_then_shows_its_receipt_even_without_the_payees_name(
     cluster, newcomer, monkeypatch
 ):
-    monkeypatch.setitem(vars(cluster.config), "demo", False)
+    monkeypatch.setitem(vars(cluster.options), "demo", False)
     account, page = f"{newcomer}@ICICI", review(log_in(cluster, newcomer), " Bob@hdfc ", "1,25", memo=HOSTILE)
     form = page.form(action="pay")
     with cluster.gateway.intercepting("payments.Pay", error=NotStarted("overloaded")):
@@ -1107,7 +1107,7 @@ def test_searches_and_exports_use_the_days_of_the_clusters_time_zone(cluster, vi
     cluster.alice.pay("alice@HDFC", "shop@HDFC", "1", "INR", end_to_end_id="B-6")
     paid = next(cluster.alice.history())
     for zone in ("Etc/GMT+12", "Etc/GMT-14"):  # At any time, at least one of them has another date than UTC.
-        monkeypatch.setitem(vars(cluster.config), "time_zone", zone)
+        monkeypatch.setitem(vars(cluster.options), "time_zone", zone)
         local = paid.decided_at.astimezone(ZoneInfo(zone))
         day, one = local.date(), timedelta(days=1)
         for days, count in ((f"first={day}&last={day}", 1), (f"first={day + one}", 0), (f"last={day - one}", 0)):

@@ -22,10 +22,11 @@ from interbank.v1 import access_pb2, oidc_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.gateway import Gateway, Stubs
 from nodes.http_server.server import WebServer
-from nodes.web.main import ConsoleOptions, main
+from nodes.web.options import ConsoleOptions
 from nodes.web.staff.app import serve_everyone
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.supervisor.planner import node_command
+from tests.support.console_options import console_options
 from tests.support.timing import wait_until
 
 HOSTILE = "\"><xss>{{7*7}} '$(id)'"
@@ -105,17 +106,18 @@ class FaultyGateway(Gateway):
 
 
 @contextmanager
-def serve_console(portal: BlockingPortal, config: ClusterConfig, address: str) -> Iterator[FaultyGateway]:
+def serve_console(
+    portal: BlockingPortal, config: ClusterConfig, address: str
+) -> Iterator[tuple[FaultyGateway, ConsoleOptions]]:
     """Serve all screens of a running cluster at ``address``, on the event loop of ``portal``."""
-    command = node_command(config, config.folder, config.web_members[-1])
-    arguments = [*command[command.index("-m") + 2 :], "--listen", address]
-    options = ConsoleOptions(**main.make_context("console", arguments).params)
+    config = config.model_copy(update={"console": config.console.model_copy(update={"audience": "everyone"})})
+    options = console_options(*node_command(config, config.folder, config.web_members[-1]), "--listen", address)
     server, stop = WebServer("console", options, PeerKind.CLIENT, "plain"), asyncio.Event()
     gateway = FaultyGateway(options.gateway, lambda: server.tls)
 
     async def serve():
         async with aclosing(gateway):
-            await serve_everyone(config, server, gateway, options.idle_timeout, stop)
+            await serve_everyone(options, server, gateway, stop)
 
     def is_ready():
         assert not serving.done(), serving.result()
@@ -125,7 +127,7 @@ def serve_console(portal: BlockingPortal, config: ClusterConfig, address: str) -
     serving = portal.start_task_soon(serve)
     try:
         wait_until(is_ready, "the console")
-        yield gateway
+        yield gateway, options
     finally:
         portal.call(stop.set)
         serving.result()

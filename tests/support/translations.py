@@ -15,7 +15,7 @@ from jinja2 import nodes
 
 from nodes.web.customers.i18n import LOCALES_FOLDER
 
-PORTAL = LOCALES_FOLDER.parent
+CUSTOMER_PAGES = LOCALES_FOLDER.parent
 ENGLISH_ONLY = re.compile(r"\{# english #\}.*?(\{# endenglish #\}|\Z)", re.DOTALL)
 """Marks a part of a template that only staff and the demo's visitors see, or that is the same in all languages."""
 
@@ -32,10 +32,10 @@ _GETTEXT = "_", "gettext", "ngettext", "pgettext"
 
 
 def extract() -> Catalog:
-    """Return all messages that the portal's modules and templates mark for translation."""
+    """Return all messages that the customers' pages mark for translation."""
     source, options = Catalog(), {"trimmed": "true", "newstyle_gettext": "true", "silent": "false"}
     for pattern, method in (("*.py", "python"), ("*.j2", "jinja2.ext:babel_extract")):
-        for path in PORTAL.rglob(pattern):
+        for path in CUSTOMER_PAGES.rglob(pattern):
             for _line, message, _comments, context in extract_from_file(method, path, options=options):
                 source.add(message, context=context)
     return source
@@ -119,7 +119,7 @@ def main() -> None:
         elif path.read_bytes() != serialize(catalogue):
             problems.append(f"{path.name}: out of date: run `make translations`")
         problems += [f"{path.name}: {problem}" for problem in catalogue_problems(catalogue)]
-    for path in sorted(PORTAL.rglob("*.j2")):
+    for path in sorted(CUSTOMER_PAGES.rglob("*.j2")):
         problems += [f"{path.name}: not marked: {text}" for text in unmarked_text(path.read_text("utf-8"))]
     sys.exit("\n".join(problems) or None)
 

@@ -1,9 +1,13 @@
-"""The customer portal: the console's pages for payers and customers, which usually face the internet.
+"""The pages for payers and customers, which usually face the internet. `app` assembles them.
 
-`app` assembles the screens into an application. Every screen is built on the modules `state`, `sessions`,
-`cookies`, `cookie_jar`, `targets` and `pages`, including the screens that `nodes.web.staff` adds for
-operators and auditors.
+- Logging in: `login`, `passkeys`, `oidc`, `activation` and `demo_users`. `security` manages a user's credentials.
+- An account: `account`, `transfer`, `receive`, `checkout` (requests and mandates), `api_keys` and `webhooks`.
+- A payment link: `approval`, with `attempts` and `link_watcher`.
+- One transaction: `payment`, with its `diagram`.
+- Every page, including the staff's: `state`, `sessions`, `cookies`, `cookie_jar`, `targets` (where a login may
+  lead) and `pages` (rendering and live updates).
+- Text: `i18n`, `formats` and `problems` write it in the user's language, and `amounts` and `trimming` read it.
 
-No module in this package may import code that injects faults, supervises processes or issues certificates, even
-indirectly. An import contract in pyproject.toml enforces this.
+No module here may import the staff's pages or the client of the supervisor, even indirectly. An import contract in
+pyproject.toml enforces this.
 """

@@ -88,7 +88,7 @@ async def _check(
 ) -> pb.CheckActivationResponse:
     query = pb.CheckActivationRequest(token=form.token, code=form.code, origin=origin)
     checked = await call_as_visitor(request, console, lambda gateway: gateway.activation.CheckActivation, query)
-    if console.is_customers_only and checked.role != ROLE_CUSTOMER:
+    if console.config.customers_only and checked.role != ROLE_CUSTOMER:
         raise Problem(
             403,
             "permission_denied",

@@ -34,7 +34,7 @@ from nodes.web.customers.pages import load_templates, respond_with_error
 from nodes.web.customers.problems import localize
 from nodes.web.customers.state import Console
 from nodes.web.customers.trimming import with_trimmed_fields
-from orchestrator.config.topology import ClusterConfig
+from nodes.web.options import ConsoleOptions
 
 
 class Screens(NamedTuple):
@@ -70,12 +70,10 @@ CUSTOMER_SCREENS = Screens(
 
 
 async def serve_customers(
-    config: ClusterConfig, server: WebServer, gateway: Gateway, idle_timeout_s: float, stop: asyncio.Event
+    config: ConsoleOptions, server: WebServer, gateway: Gateway, stop: asyncio.Event
 ) -> None:
     """Serve only the pages for payers and customers, until ``stop`` is set."""
-    console = Console(
-        config, server, gateway, demo_users=[], is_customers_only=True, idle_timeout_s=idle_timeout_s
-    )
+    console = Console(config, server, gateway)
     await server.serve(create_app(console, stop, [CUSTOMER_SCREENS]), stop)
 
 

@@ -204,7 +204,7 @@ async def show_login(
     if checkout.status != _OPEN:
         return _page(request, "closed", link, checkout, code, offers_login=True, **form)
     payee = checkout.payee_account.partition("@")[0]
-    working = await working_demo_users(console.gateway, console.demo_users)
+    working = await working_demo_users(console.gateway, console.config.demo_users)
     offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]
     context = {"offered": offered[:_DEMO_USERS_MAX], "has_attempt": attempts.may_have_attempt(request, link)}
     is_idle = has_timed_out(request, console.server.tls, APPROVAL_PATH)

@@ -137,7 +137,7 @@ def _decode_login(value: str) -> tuple[str, str]:
 
 
 def _require_audience(console: Console, provider: str) -> None:
-    if console.is_customers_only and provider == STAFF:
+    if console.config.customers_only and provider == STAFF:
         raise NotFound("this console is only for customers")
 
 

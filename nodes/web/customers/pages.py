@@ -111,7 +111,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
 def render(request: Request, template: str, **context: object) -> str:
     """Render a template to a string.
 
-    In addition to ``context``, the template can use ``config``, ``demo_users``, ``waiting_proposals``, ``path``,
+    In addition to ``context``, the template can use ``config``, ``waiting_proposals``, ``path``,
     ``session`` and ``cookie``.
     """
     console, session = request.app.state.console, getattr(request.state, "session", None)
@@ -119,7 +119,7 @@ def render(request: Request, template: str, **context: object) -> str:
     context.setdefault("waiting_proposals", console.waiting_proposals)
     templates: jinja2.Environment = request.app.state.templates
     return templates.get_template(template).render(
-        config=console.config, demo_users=console.demo_users, path=request.url.path, session=session, **context
+        config=console.config, path=request.url.path, session=session, **context
     )
 
 

@@ -69,12 +69,13 @@ async def _trace(console: Console, session: Session, name: str) -> Sequence[oper
 
 async def _describe(console: Console, session: Session, trace: operator_pb2.PaymentTrace) -> dict[str, Any]:
     """Return the context of a payment's page."""
+    logs = console.config.supervisor_logs
     evidence = Evidence(
         trace=trace,
         initiator=trace.initiator,
         banks=[each for each in trace.banks if each.transactions],
         errors={each.bank: each.error for each in trace.banks if each.error},
-        node_events=await asyncio.to_thread(read_node_events, console.config.folder.logs),
+        node_events=await asyncio.to_thread(read_node_events, logs) if logs else (),
     )
     return {
         "order": await _read_own_request(console, session, trace.payment.request_transaction_id),

@@ -12,7 +12,7 @@ from nodes.http_server.problems import Problem, to_problem
 from nodes.web.customers.i18n import N_, _, current_locale
 
 TRANSLATED = "TRANSLATED"
-"""The reason of an error that the portal has raised itself, with a message in the customer's language."""
+"""The reason of an error that a page has raised itself, with a message in the customer's language."""
 
 _BY_REASON = {
     "WRONG_CREDENTIALS": N_("The user name or the password is wrong"),

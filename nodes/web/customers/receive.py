@@ -92,9 +92,9 @@ async def receive(
         "account_receive.html.j2",
         payment_id=new_payment_id(),
         banks=banks,
-        url=_permanent_link(request, console, session, banks[0]) if banks else "",
+        url=_permanent_link(console, session, banks[0]) if banks else "",
         session_end=Timestamp(seconds=int(session.expires_at)),
-        idle_timeout_s=console.idle_timeout_s,
+        idle_timeout_s=console.config.idle_timeout,
         **await _read_received(console, session, request_id),
     )
 
@@ -129,7 +129,7 @@ async def poster(request: Request, console: CurrentConsole, session: CurrentSess
     banks = await _read_banks(console, session)
     if (bank := bank or next(iter(banks), "")) not in banks:
         raise NotFound("you have no such account")
-    url = _permanent_link(request, console, session, bank)
+    url = _permanent_link(console, session, bank)
     return page(request, "account_poster.html.j2", banks=banks, bank=bank, url=url)
 
 
@@ -146,10 +146,8 @@ async def request_live(
     return await watch.stream(request, fragment)
 
 
-def _permanent_link(request: Request, console: Console, session: Session, bank: str) -> str:
-    # The cluster.yaml of an exported console has no addresses. Its server applies public_url to each request.
-    origin = console.config.console.checkout_url if console.config.console else str(request.base_url)
-    return f"{origin.removesuffix('/')}/to/{quote(session.user)}@{bank}"
+def _permanent_link(console: Console, session: Session, bank: str) -> str:
+    return console.config.link(f"/to/{quote(session.user)}@{bank}")
 
 
 async def _read_banks(console: Console, session: Session) -> list[str]:

@@ -220,7 +220,7 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
     session = _find_session(cookie)
     session.host = source_address(request)
     await session.confirm(console)
-    if console.is_customers_only and session.role != "customer":  # the cookie is from another replica
+    if console.config.customers_only and session.role != "customer":  # the cookie is from another replica
         raise Unauthenticated("log in first")
     request.state.session, request.state.cookie = session, cookie
     if session.role != "customer" and not request.url.path.startswith(cookies.APPROVAL_PATH):
@@ -266,7 +266,7 @@ def login_scope(console: Console, path: str) -> pb.SessionScope.ValueType:
     """Return the scope of a login for the page at ``path``. The gateway enforces it."""
     if path.startswith(cookies.APPROVAL_PATH):
         return pb.SESSION_SCOPE_APPROVAL
-    return pb.SESSION_SCOPE_CUSTOMER if console.is_customers_only else pb.SESSION_SCOPE_UNSPECIFIED
+    return pb.SESSION_SCOPE_CUSTOMER if console.config.customers_only else pb.SESSION_SCOPE_UNSPECIFIED
 
 
 async def start_session(
@@ -309,7 +309,7 @@ def adopt_session(
 
 
 def _idle_deadline_s(console: Console) -> int:
-    return math.ceil(clock.now_s() + console.idle_timeout_s)
+    return math.ceil(clock.now_s() + console.config.idle_timeout)
 
 
 @router.get("/activity")
@@ -337,7 +337,7 @@ async def list_providers(request: Request, console: Console) -> list[str]:
     """Return the OIDC providers at which this console's users can log in. Raises `ClientError`."""
     query = oidc_pb2.ListProvidersRequest()
     listed = await call_as_visitor(request, console, lambda gateway: gateway.oidc.ListProviders, query)
-    return [each for each in listed.providers if each != STAFF or not console.is_customers_only]
+    return [each for each in listed.providers if each != STAFF or not console.config.customers_only]
 
 
 @router.get("/")
@@ -368,7 +368,7 @@ async def login_page(
     offered, providers = {}, []
     with suppress(ClientError):  # nobody can log in then
         providers = await list_providers(request, console)
-        working = await working_demo_users(console.gateway, console.demo_users)
+        working = await working_demo_users(console.gateway, console.config.demo_users)
         offered = {each.name: describe_role(each.role) for each in working}
     query = urlencode({"next": allowed_target(target)}) if target else ""
     context = {

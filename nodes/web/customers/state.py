@@ -1,30 +1,23 @@
-"""The state that every screen needs: the cluster's configuration and the connection to its gateway."""
+"""The state that every screen needs: the process's options and its connection to the gateway."""
 
 from dataclasses import dataclass, field
 from typing import Annotated
 
 from fastapi import Depends, Request
 
-from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebServer
 from nodes.web.customers.link_watcher import LinkWatcher
-from orchestrator.config.topology import ClusterConfig
+from nodes.web.options import ConsoleOptions
 
 
 @dataclass(frozen=True, slots=True)
 class Console:
     """The state of a console process, which all requests share."""
 
-    config: ClusterConfig
+    config: ConsoleOptions
     server: WebServer
     gateway: Gateway
-    demo_users: list[DeclaredUser]
-    """The users that `read_demo_users` returned when the process started."""
-    is_customers_only: bool
-    """Whether this console omits the screens for operators and auditors, and rejects their sessions."""
-    idle_timeout_s: float
-    """How long a session stays valid while its user is inactive, in seconds."""
     links: LinkWatcher = field(default_factory=LinkWatcher, kw_only=True)
 
     @property

@@ -183,7 +183,7 @@ async def _call_api(console: Console, session: Session, method: str, path: str, 
     options["headers"] = session.metadata
     try:
         async with request_api(
-            console.config.api_addresses, console.server.tls, method, f"/v1/{path}", **options
+            console.config.api, console.server.tls, method, f"/v1/{path}", **options
         ) as response:
             await response.aread()
     except Unavailable as error:  # its message has internal addresses

@@ -8,7 +8,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.http_server.gateway import Gateway, Proposed
 from nodes.http_server.server import WebServer
 from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
-from nodes.web.customers.demo_users import read_demo_users
+from nodes.web.options import ConsoleOptions
 from nodes.web.staff import (
     accounts,
     audit_log,
@@ -23,7 +23,6 @@ from nodes.web.staff import (
 from nodes.web.staff.demo_load import DemoLoad
 from nodes.web.staff.monitor import Monitor
 from nodes.web.staff.state import StaffConsole
-from orchestrator.config.topology import ClusterConfig
 
 _STAFF_SCREENS = Screens(
     "nodes.web.staff",
@@ -38,9 +37,7 @@ ALL_SCREENS = (_STAFF_SCREENS, CUSTOMER_SCREENS)
 match /payments/export."""
 
 
-async def serve_everyone(
-    config: ClusterConfig, server: WebServer, gateway: Gateway, idle_timeout_s: float, stop: asyncio.Event
-) -> None:
+async def serve_everyone(config: ConsoleOptions, server: WebServer, gateway: Gateway, stop: asyncio.Event) -> None:
     """Serve all screens and monitor the cluster, until ``stop`` is set."""
     async with AsyncExitStack() as stack:
 
@@ -48,20 +45,10 @@ async def serve_everyone(
             return await stack.enter_async_context(aclosing(Gateway(address, lambda: server.tls)))
 
         replicas = {
-            member.name: await connect(member.address) if member.is_replica else gateway
-            for member in config.members_of(GATEWAY)
+            process.name: gateway if process.name == GATEWAY else await connect(process.address)
+            for process in config.processes
+            if process.node == GATEWAY
         }
-        demo_users = read_demo_users(config)
-        monitor, load = Monitor(config, lambda: server.tls), DemoLoad(config, gateway, demo_users)
-        console = StaffConsole(
-            config,
-            server,
-            gateway,
-            demo_users,
-            is_customers_only=False,
-            idle_timeout_s=idle_timeout_s,
-            replicas=replicas,
-            monitor=monitor,
-            load=load,
-        )
+        monitor, load = Monitor(config, lambda: server.tls), DemoLoad(config, gateway)
+        console = StaffConsole(config, server, gateway, replicas, monitor, load)
         await first_to_end(server.serve(create_app(console, stop, ALL_SCREENS), stop), monitor.run(), load.run())

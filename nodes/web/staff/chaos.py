@@ -9,6 +9,7 @@ import asyncio
 import threading
 import time
 from collections import deque
+from pathlib import Path
 from typing import Annotated
 
 from fastapi import APIRouter, Form, Request, Response
@@ -85,7 +86,7 @@ async def _perform(console: StaffConsole, action: str, user: str) -> tuple[str, 
     processes = {node.name: node for node in console.monitor.nodes if node.role in PAYMENT_ROLES}
     match action.split():
         case ["load", "on" | "off" as position]:
-            if console.config.console and len(console.config.console.replicas) > 1:
+            if console.config.replicated:
                 raise CommandError(
                     "the demo load needs a console without replicas: other replicas could not stop it"
                 )
@@ -131,13 +132,19 @@ async def _kill(console: StaffConsole, process: NodeStatus) -> None:
     await _send(console, {"do": "kill", "node": process.name})
 
 
+def _require_socket(console: StaffConsole) -> Path:
+    if console.config.control_socket is None:
+        raise CommandError("faults need a supervisor, but this console was started without --control-socket")
+    return console.config.control_socket
+
+
 async def _send(console: StaffConsole, request: Message) -> Message:
-    return await asyncio.to_thread(send_command, console.config.folder.control_socket, request)
+    return await asyncio.to_thread(send_command, _require_socket(console), request)
 
 
 async def _lease(console: StaffConsole, request: Message) -> None:
     """Return once the fault is in force. A thread reads the heartbeats until it ends."""
-    socket = console.config.folder.control_socket
+    socket = _require_socket(console)
     heartbeats = stream_command(socket, {**request, "for_s": _LEASE_S}, timeout_s=RESPONSE_TIMEOUT_S)
     await asyncio.to_thread(next, heartbeats, None)
     threading.Thread(target=deque, args=(heartbeats, 0), daemon=True).start()

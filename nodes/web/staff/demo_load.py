@@ -8,7 +8,6 @@ import asyncio
 import random
 import time
 from collections import deque
-from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import permutations
 
@@ -17,10 +16,9 @@ from interbank.deadlines import deadlines
 from interbank.models import new_payment_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
-from nodes.core.registry import DeclaredUser
 from nodes.http_server.gateway import Gateway
 from nodes.web.customers.demo_users import working_demo_users
-from orchestrator.config.topology import ClusterConfig
+from nodes.web.options import ConsoleOptions
 
 _PAYMENTS_PER_S = 30
 _RETRY_INTERVAL_S = 0.25
@@ -56,19 +54,19 @@ class DemoPayment:
 
 
 class DemoLoad:
-    """Makes payments as ``users``, logging in with their demo passwords.
+    """Makes payments as the demo users, logging in with their demo passwords.
 
     Call `choose_routes` before switching the load on.
     """
 
-    def __init__(self, config: ClusterConfig, gateway: Gateway, users: Collection[DeclaredUser]) -> None:
+    def __init__(self, config: ConsoleOptions, gateway: Gateway) -> None:
         self.error = ""
         """The reason why the load switched itself off, or "" if it did not."""
         self.delayed: deque[DemoPayment] = deque(maxlen=_DELAYED_MAX)
         """The latest payments that were slow to get their outcome."""
         self._currency, self._gateway = config.currency, gateway
         # A merchant may have no money, and its payments should be those of its own site.
-        self._users = [user for user in users if not user.merchant]
+        self._users = [user for user in config.demo_users if user.kind != "merchant"]
         self._routes: list[tuple[str, str]] = []
         self._on = asyncio.Event()
         self._open: set[DemoPayment] = set()

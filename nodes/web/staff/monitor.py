@@ -31,7 +31,7 @@ from nodes.control.probes import HealthProbe, create_probe
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES
 from nodes.reports.status import leaders
 from nodes.telemetry.metrics import BUCKETS_MS
-from orchestrator.config.topology import ClusterConfig, Member
+from nodes.web.options import ConsoleOptions, Process
 
 PAYMENT_ROLES = (GATEWAY, "bank", POSTGRES, LEDGER)
 """The roles of the processes on which payments depend."""
@@ -55,7 +55,7 @@ class Sample(NamedTuple):
 
 
 class Event(NamedTuple):
-    """An event in the life of a node. See `orchestrator.supervisor.events`."""
+    """An event in the life of a node. ``event`` is an `EventCode`."""
 
     at: datetime
     node: str
@@ -178,7 +178,7 @@ def _quantile_ms(counts: Sequence[int], quantile: float) -> float | None:
 class Monitor(History):
     """A `History` that collects its own status reports. ``get_tls`` returns the console's certificate."""
 
-    def __init__(self, config: ClusterConfig, get_tls: Callable[[], Tls]) -> None:
+    def __init__(self, config: ConsoleOptions, get_tls: Callable[[], Tls]) -> None:
         super().__init__()
         self.events: deque[Event] = deque(maxlen=_EVENTS_MAX)
         self.is_supervised = False
@@ -192,7 +192,7 @@ class Monitor(History):
             with suppress(OSError):
                 await first_to_end(self._follow_status(), self._follow_events())
             self.is_supervised = False
-            nodes = await asyncio.gather(*map(self._probe, self._config.members))
+            nodes = await asyncio.gather(*map(self._probe, self._config.processes))
             was_ready = {node.name: node.is_ready for node in self.nodes}
             for node in nodes:
                 if node.is_ready != was_ready.get(node.name):
@@ -225,16 +225,18 @@ class Monitor(History):
 
     async def _follow(self, request: Message, on_response: Callable[[Message], None]) -> None:
         """Pass each of the supervisor's responses to ``on_response``, until the stream ends. Raises OSError."""
-        with short_socket_path(self._config.folder.control_socket) as address:
+        if self._config.control_socket is None:
+            return
+        with short_socket_path(self._config.control_socket) as address:
             reader, writer = await asyncio.open_unix_connection(address, limit=sys.maxsize)
         with closing(writer):
             writer.write(json.dumps(request).encode() + b"\n")
             while (line := await reader.readline()).endswith(b"\n"):
                 on_response(parse_response(line))
 
-    async def _probe(self, member: Member) -> NodeStatus:
-        role = GATEWAY if member.node == GATEWAY else "bank"
-        spec = NodeSpec(member.name, role, member.config.address, [], replica_of=member.node)
+    async def _probe(self, process: Process) -> NodeStatus:
+        role = GATEWAY if process.node == GATEWAY else "bank"
+        spec = NodeSpec(process.name, role, process.address, [], replica_of=process.node)
         if spec.name not in self._probes:
             target = {"role": role, "node": spec.node, "address": spec.address}
             self._probes[spec.name] = create_probe(target, self._get_tls)

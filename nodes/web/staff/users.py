@@ -281,9 +281,7 @@ async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[s
 
 async def _refuse_demo_password(console: Console, name: str) -> None:
     """Refuse as `cluster user enable` does. A cluster can be exported with demo users who are only disabled."""
-    config = console.config
-    is_allowed = config.allow_demo_passwords or (config.demo and not config.exposures)
-    if not is_allowed and await has_supplied_password(console.gateway, name):
+    if not console.config.allow_demo_passwords and await has_supplied_password(console.gateway, name):
         raise InvalidArgument(
             f"{name} has a demo password, which everybody knows: secure the account first, which removes it"
         )

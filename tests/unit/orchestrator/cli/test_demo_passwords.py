@@ -4,10 +4,11 @@ import json
 
 import pytest
 
+from nodes.security.demo_passwords import DEMO_HASHES
 from nodes.security.passwords import hash_password, verify_password
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
-from orchestrator.config.users import DEMO_HASHES, find_demo_passwords
+from orchestrator.config.users import find_demo_passwords
 
 SETTINGS = """
 second_approver: false

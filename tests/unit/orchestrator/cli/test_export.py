@@ -11,6 +11,7 @@ import yaml
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.operator_files import unpack
+from tests.support.console_options import console_options
 
 pytestmark = pytest.mark.slow
 
@@ -85,8 +86,9 @@ def test_compose_passes_on_the_settings_and_gives_a_recovery_every_commit_log(ex
     assert volumes["recover-hdfc"] == volumes["hdfc"], "a bank must not read the backups"
     assert volumes["gateway-1"]["/var/lib/interbank"] != volumes["gateway-2"]["/var/lib/interbank"]
 
-    seen = load_config(out / "files/console/cluster.yaml")
-    assert (seen.currency, seen.time_zone, seen.banks["HDFC"].net_debit_cap) == ("EUR", "Europe/Berlin", "500")
+    seen = console_options(*services["console"]["command"])
+    assert (seen.currency, seen.time_zone, seen.banks) == ("EUR", "Europe/Berlin", ("HDFC", "SBI"))
+    assert not {"cluster.yaml", "users.json"} & {path.name for path in (out / "files/console").iterdir()}
     operator = unpack(out / "files/operator", tmp_path / "operator")
     assert (operator.root / "staff.secret").exists()
     addresses = json.loads((out / "files/operator/addresses.json").read_text())

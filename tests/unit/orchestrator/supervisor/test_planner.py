@@ -168,8 +168,8 @@ liveness: {interval: 2s, hung_after: 60s}
 def test_each_setting_reaches_exactly_the_processes_that_it_concerns(config, tmp_path):
     plan = make_plan(config(SETTINGS))
     expected = {
-        "--currency EUR": "gateway",
-        "--time-zone Asia/Tokyo": "gateway",
+        "--currency EUR": "gateway console",
+        "--time-zone Asia/Tokyo": "gateway console",
         "--close-at 17:00": "gateway",
         "--monitoring localhost:1004": "gateway",
         "--max-concurrent-calls 7": "gateway",
@@ -186,6 +186,7 @@ def test_each_setting_reaches_exactly_the_processes_that_it_concerns(config, tmp
         "--trusted-proxy 10.0.0.0/8": "api",
         "--trusted-proxy 11.0.0.0/8": "api console",
         "--idle-timeout 300s": "console",
+        "--payment-timeout 2s": "gateway HDFC SBI AXIS api console",
         "--clock-fault": "",
     }
     for flag, names in expected.items():

@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,10 +16,12 @@ from nodes.common.lock import file_lock, is_held
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control import client as control
 from nodes.control.client import SupervisorNotRunning, is_responding, wait_for_nodes
+from nodes.control.node_status import Health
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.authority import stage_next, trust_next
 from orchestrator.supervisor import fingerprint, up
 from orchestrator.supervisor.fingerprint import PROGRAM_CHANGED
+from orchestrator.supervisor.planner import make_plan
 from orchestrator.supervisor.up import bring_up, is_settled, join_or_start, prepare, refresh, restart_nodes
 from tests.support.described import node
 from tests.support.fake_cluster import TIMEOUT_S
@@ -164,6 +167,26 @@ def test_a_fatal_node_fails_a_restart_with_its_output_and_the_next_up_starts_it(
     broken.unlink()
     nodes, is_new = bring_up(config, TIMEOUT_S)
     assert ([each.is_ready for each in nodes], is_new) == ([True, True], False)
+
+
+@pytest.mark.parametrize(
+    ("edit", "is_applied"),
+    [("", True), ("gateway: {address: localhost:1003}", False), ("no_such_key: 1", False)],
+)
+def test_a_restarted_console_learns_of_a_new_bank_unless_the_file_would_break_it(
+    tmp_path, monkeypatch, edit, is_applied
+):
+    path, text = tmp_path / "cluster.yaml", "console: {}\nbanks:\n  HDFC: {address: localhost:1001}\n"
+    path.write_text(text)
+    plan, sent = make_plan(load_config(path)), Mock(side_effect=SupervisorNotRunning)
+    running = [Health().describe(spec, "RUNNING") for spec in plan.nodes]
+    monkeypatch.setattr("orchestrator.supervisor.up.fetch_nodes", lambda _: running)
+    monkeypatch.setattr("orchestrator.supervisor.up.send_command", sent)
+    path.write_text(text + "  AXIS: {address: localhost:1002}\n" + edit)
+    with pytest.raises(SupervisorNotRunning):
+        next(restart_nodes(plan.folder, "console", TIMEOUT_S))
+    spec = sent.call_args.args[1]["spec"]
+    assert "AXIS" in spec["command"] if is_applied else spec is None
 
 
 def test_a_rolling_restart_takes_the_local_banks_first(make_cluster):

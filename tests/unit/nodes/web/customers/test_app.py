@@ -1,4 +1,4 @@
-"""A console for customers has only the portal's files, although most tests run a console that has all."""
+"""A console for customers has only its own package's files, although most tests run a console that has all."""
 
 import re
 from importlib.resources import files
@@ -8,20 +8,20 @@ import httpx
 from nodes.web.customers.app import CUSTOMER_SCREENS, create_app
 
 
-def find_in_portal(pattern):
-    portal = files("nodes.web.customers")
-    sources = [*portal.glob("*.py"), *portal.glob("templates/*")]
+def find_in_package(pattern):
+    package = files("nodes.web.customers")
+    sources = [*package.glob("*.py"), *package.glob("templates/*")]
     return {match for source in sources for match in re.findall(pattern, source.read_text())}
 
 
-def test_the_portal_contains_every_template_that_it_names():
-    named = find_in_portal(r'"(\w+\.html\.j2)"')
+def test_the_package_contains_every_template_that_it_names():
+    named = find_in_package(r'"(\w+\.html\.j2)"')
     assert "approval.html.j2" in named
     assert named <= set(create_app(None, None, [CUSTOMER_SCREENS]).state.templates.list_templates())
 
 
-async def test_the_portal_serves_every_static_file_that_its_pages_load():
-    paths = find_in_portal(r'(?:href|src)="(/static/.+?)"')
+async def test_the_package_serves_every_static_file_that_its_pages_load():
+    paths = find_in_package(r'(?:href|src)="(/static/.+?)"')
     assert "/static/shared/theme.css" in paths
     transport = httpx.ASGITransport(create_app(None, None, [CUSTOMER_SCREENS]))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:

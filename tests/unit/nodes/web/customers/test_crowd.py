@@ -1,4 +1,4 @@
-"""The portal in front of a gateway that a crowd keeps busy."""
+"""The customers' pages in front of a gateway that a crowd keeps busy."""
 
 import asyncio
 import time
@@ -33,7 +33,9 @@ async def test_a_new_session_knows_of_its_passkey_although_the_gateway_is_too_sl
     monkeypatch.setattr(sessions, "_sessions", known := {})
     monkeypatch.setattr(sessions.Session, "call", AsyncMock(side_effect=Unavailable("timed out")))
     login = pb.LoginResponse(user="alice", has_passkey=True, expires_at={"seconds": int(time.time()) + 3600})
-    sessions.adopt_session(Mock(), console := Mock(idle_timeout_s=900), login, Response(), cookies.APPROVAL_PATH)
+    sessions.adopt_session(
+        Mock(), console := Mock(config=Mock(idle_timeout=900)), login, Response(), cookies.APPROVAL_PATH
+    )
     [session] = known.values()
     await session.confirm(console)
     assert session.has_passkey

@@ -15,11 +15,10 @@ from nodes.web.customers import sessions
 from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.customers.pages import live
 from nodes.web.customers.state import Console
-from orchestrator.config.schema import OperatorConfig
+from tests.support.console_options import console_options
 from tests.support.credentials import Authority
 from tests.support.pages import LoginStub
 
-CONFIG = SimpleNamespace(operator=OperatorConfig(), operator_name="test")
 TIMEOUT_S = 900
 CONSOLE, APPROVAL = "/activity", f"/pay/{'a' * 43}/activity"
 
@@ -48,7 +47,7 @@ def start_replica(tmp_path, clock):
 
     def start(cookies=None, timeout_s=TIMEOUT_S):
         sessions._sessions.clear()
-        console = Console(CONFIG, server, LoginStub(), [], False, timeout_s)
+        console = Console(console_options(f"--idle-timeout={timeout_s}s"), server, LoginStub())
         app = create_app(console, asyncio.Event(), [Screens(CUSTOMER_SCREENS.package, [router]), CUSTOMER_SCREENS])
         return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost", cookies=cookies)
 

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import httpx
 import lxml.html
 import pytest
-import yaml
 from babel import Locale
 from babel.messages import Catalog
 from fastapi import APIRouter, Request
@@ -21,8 +20,8 @@ from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.customers.i18n import ENGLISH, _, current_locale, negotiate
 from nodes.web.customers.pages import live, load_templates, page
 from nodes.web.customers.state import Console
-from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.schema import OperatorConfig
+from tests.support.console_options import console_options
 from tests.support.credentials import Authority
 from tests.support.pages import ALICE, LoginStub
 from tests.support.translations import catalogue_problems, unmarked_text
@@ -56,18 +55,16 @@ async def bug():
 
 
 @pytest.fixture
-def config(tmp_path):
-    settings = {"gateway": {"address": "localhost:5000"}, "banks": {"UNI": {"address": "localhost:5001"}}}
-    settings |= {"time_zone": "Europe/Berlin", "operator": {"name": "<Uni>", **LINKS}}
-    (tmp_path / "cluster.yaml").write_text(yaml.safe_dump(settings))
-    return load_config(tmp_path / "cluster.yaml")
+def config():
+    links = (f"--{name.replace('_', '-')}={url}" for name, url in LINKS.items())
+    return console_options("--time-zone=Europe/Berlin", "--operator-name=<Uni>", *links)
 
 
 @pytest.fixture
 def browser(tmp_path, config):
     server = SimpleNamespace(tls=Authority(tmp_path).tls(PeerKind.CLIENT, "console"))
     screens = [Screens(CUSTOMER_SCREENS.package, [router]), CUSTOMER_SCREENS]
-    app = create_app(Console(config, server, LoginStub(), [], False, 900), asyncio.Event(), screens)
+    app = create_app(Console(config, server, LoginStub()), asyncio.Event(), screens)
     transport = httpx.ASGITransport(app, raise_app_exceptions=False)
     headers = {"accept": "text/html", "accept-language": "de-DE,de;q=0.9"}
     return httpx.AsyncClient(transport=transport, base_url="http://localhost", headers=headers)

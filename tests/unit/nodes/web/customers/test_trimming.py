@@ -1,4 +1,4 @@
-"""What a route of the portal or the console receives of the text that a person has typed or pasted."""
+"""What a route of the console receives of the text that a person has typed or pasted."""
 
 import re
 from importlib.resources import files

@@ -94,7 +94,7 @@ async def test_the_monitor_follows_the_supervisors_status_and_events_without_pol
         async for event in recorder.read(request["count"], follow=request["follow"]):
             yield event
 
-    monitor = Monitor(SimpleNamespace(folder=SimpleNamespace(control_socket=socket)), None)
+    monitor = Monitor(SimpleNamespace(control_socket=socket), None)
     with closing(recorder), closing(await serve_control_socket(socket, handle)):
         recorder.write("HDFC", "started", "")
         running = asyncio.create_task(monitor.run())
