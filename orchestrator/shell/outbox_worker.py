@@ -1,14 +1,35 @@
-"""Background delivery of a user's payments while the shell is open, and tracking of those still pending.
+"""The thread that sends a user's queued payments while the shell is open.
 
-The worker runs `OutboxSender` in rounds. After any error, a round starts with a read-only probe, retried with
-back-off. Nothing is sent while the gateway is unavailable, so payments queued meanwhile can still be cancelled,
-and an expired session is renewed before a payment needs it.
+The worker runs in *rounds*. A round is one pass of `OutboxSender` over the outbox, which keeps the payments in
+order and makes each only once. After a failure, the next round begins with a *probe*: a read-only call that is
+retried with back-off, and that renews an expired session. Nothing is sent until the probe succeeds, so payments
+that are queued during an outage can still be cancelled.
+
+The worker is always in one `State`, which only an `Event` changes. An empty cell leaves the state as it is.
+
+    state        WAKE         PROBE_PASSED   FAILURE    NO_SESSION   ROUND_END
+    ----------   ----------   ------------   --------   ----------   ----------
+    IDLE         SENDING
+    SENDING                                  RETRYING   RETRYING     IDLE
+    RETRYING                                                         PAUSED
+    PAUSED       PROBING
+    PROBING                   SENDING                   LOGGING_IN   PAUSED
+    LOGGING_IN                SENDING        PROBING                 LOGGED_OUT
+    LOGGED_OUT   LOGGING_IN
+
+STOP leads from each of these states to STOPPING, and DETACH leads from there to STOPPED.
+
+A WAKE during a round cuts that round short, and is repeated after ROUND_END. Both the shell's thread and the
+worker's thread fire events. One lock guards every change, and is never held during a call to the gateway or the
+outbox.
 """
 
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
 
 from tenacity import Retrying, retry_if_exception_type
 
@@ -20,15 +41,13 @@ from interbank import (
     OutboxError,
     OutboxItem,
     OutboxSender,
-    OutboxState,
     OutcomeUnknown,
-    PaymentOrder,
     Unauthenticated,
     Unavailable,
 )
 from interbank.deadlines import deadlines
-from interbank.failpoints import failpoint
 from interbank.outbox_sender import BACKOFF
+from orchestrator.shell.pending import PendingPayments
 
 UNREACHABLE = (Unavailable, OutcomeUnknown)
 
@@ -38,85 +57,75 @@ _RECHECK_TIMEOUT_S = 1.0
 """How long it waits after an earlier error: enough to notice that the gateway is back, but short if it hangs."""
 
 
-class PendingPayments:
-    """Tracks a user's pending payments, so that each outcome is reported once, whichever shell sent the payment.
+class State(Enum):
+    """What the worker is doing."""
 
-    The *current* payment is the payment that a `pay` command is making at the moment. That command reports its
-    outcome.
-    """
+    IDLE = auto()
+    """It rests after a round in which nothing failed."""
+    SENDING = auto()
+    """It sends payments, and nothing has failed in this round."""
+    RETRYING = auto()
+    """It continues a round in which something has failed."""
+    PAUSED = auto()
+    """It rests, and must probe before it sends again."""
+    PROBING = auto()
+    """It probes until the gateway responds."""
+    LOGGING_IN = auto()
+    """It probes, but the gateway refused the user's credentials the last time."""
+    LOGGED_OUT = auto()
+    """It rests, because only the user can provide new credentials."""
+    STOPPING = auto()
+    """It starts no other payment, but still reports the outcome of the one in flight."""
+    STOPPED = auto()
+    """It reports nothing, because the shell may already serve another user."""
 
-    def __init__(self, outbox: Outbox) -> None:
-        self.on_final: Callable[[OutboxItem], None] = lambda _: None
-        """Called when any payment except the current one becomes final, usually on the worker's thread."""
-        self.is_current_saved = False
-        self._outbox = outbox
-        self._user = ""
-        self._items: dict[str, OutboxItem] = {}
-        self._current_id = ""
-        self._lock = threading.Lock()
 
-    @property
-    def items(self) -> tuple[OutboxItem, ...]:
-        """The pending payments, oldest first."""
-        return tuple(sorted(self._items.values(), key=lambda item: item.saved_at))
+class Event(Enum):
+    """What can happen to the worker."""
 
-    def switch_user(self, user: str) -> None:
-        """Forget the payments of the previous user."""
-        self._user, self._items = user, {}
+    WAKE = auto()
+    PROBE_PASSED = auto()
+    FAILURE = auto()
+    NO_SESSION = auto()
+    ROUND_END = auto()
+    STOP = auto()
+    DETACH = auto()
 
-    def refresh(self) -> bool:
-        """Read the outbox and report the payments that became final; return whether any was never sent."""
-        with self._lock:
-            waiting = {item.request.payment_id: item for item in self._outbox.waiting(self._user)}
-            ended = [each for each in self._items if each not in waiting and each != self._current_id]
-            items = [self._outbox.find(self._items.pop(each).user, each) for each in ended]
-            self._items |= waiting
-        for item in filter(None, items):
-            self.on_final(item)
-        return any(item.state is OutboxState.NEVER_SENT for item in waiting.values())
 
-    def record_final(self, item: OutboxItem) -> None:
-        """Report one payment without reading the outbox, which may be long."""
-        payment_id = item.request.payment_id
-        with self._lock:
-            is_news = payment_id != self._current_id and self._items.pop(payment_id, None) is not None
-        if is_news:
-            self.on_final(item)
+_RESTING = (State.IDLE, State.PAUSED, State.LOGGED_OUT)
+_ENDING = (State.STOPPING, State.STOPPED)
 
-    def cancel(self, payment_id: str) -> OutboxItem:
-        """Cancel a payment that was never sent. Raises `CannotCancel`."""
-        with self._lock:
-            item = self._outbox.cancel(self._user, payment_id)
-            self._items.pop(item.request.payment_id, None)
-        return item
+TRANSITIONS = {
+    (State.IDLE, Event.WAKE): State.SENDING,
+    (State.SENDING, Event.FAILURE): State.RETRYING,
+    (State.SENDING, Event.NO_SESSION): State.RETRYING,
+    (State.SENDING, Event.ROUND_END): State.IDLE,
+    (State.RETRYING, Event.ROUND_END): State.PAUSED,
+    (State.PAUSED, Event.WAKE): State.PROBING,
+    (State.PROBING, Event.PROBE_PASSED): State.SENDING,
+    (State.PROBING, Event.NO_SESSION): State.LOGGING_IN,
+    (State.PROBING, Event.ROUND_END): State.PAUSED,
+    (State.LOGGING_IN, Event.PROBE_PASSED): State.SENDING,
+    (State.LOGGING_IN, Event.FAILURE): State.PROBING,
+    (State.LOGGING_IN, Event.ROUND_END): State.LOGGED_OUT,
+    (State.LOGGED_OUT, Event.WAKE): State.LOGGING_IN,
+    **{(state, Event.STOP): State.STOPPING for state in State if state not in _ENDING},
+    (State.STOPPING, Event.DETACH): State.STOPPED,
+}
 
-    def save_current(self, request: PaymentOrder) -> OutboxItem:
-        """Save a new payment in the outbox, and make it the current one."""
-        self._current_id = request.payment_id
-        failpoint("client.payment.before-save")
-        item = self._outbox.save(self._user, request)
-        with self._lock:
-            self._items[request.payment_id] = item
-        self.is_current_saved = True
-        failpoint("client.payment.after-save")
-        return item
 
-    def load_current(self) -> OutboxItem | None:
-        """Return the current payment, or None if it was not saved. A final one is no longer tracked."""
-        with self._lock:
-            item = self._outbox.find(self._user, self._current_id) if self._current_id else None
-            if item is not None and not item.state.is_final:
-                self._items[self._current_id] = item
-            else:
-                self._items.pop(self._current_id, None)
-        return item
+@dataclass(frozen=True, eq=False)
+class _Failure:
+    """One failed attempt. It is compared by identity, so that a new failure differs from an identical old one."""
 
-    def release_current(self) -> None:
-        """Treat the current payment like any other from now on."""
-        released, self._current_id, self.is_current_saved = self._current_id, "", False
-        if released in self._items:
-            with suppress(OutboxError):  # the next refresh reports it
-                self.refresh()
+    message: str
+
+
+class _Awaited(NamedTuple):
+    """The arguments of the `OutboxWorker.flush` call that is waiting."""
+
+    payment_id: str
+    is_new: bool
 
 
 class OutboxWorker:
@@ -138,69 +147,94 @@ class OutboxWorker:
         renew_session: Callable[[], bool],
     ) -> None:
         self.user = user
-        self.error = ""
-        """The reason why payments are waiting, or an empty string while they are being sent."""
-        self.needs_login = False
-        self.newest_id = ""
-        """The payment ID of the last `pay` command, or an empty string if that payment was already queued."""
         self._sender = OutboxSender(outbox, client, user, self._on_report, is_new=self._is_new)
+        self._pending = pending
         self._ping = ping
-        self._pending: PendingPayments | None = pending
         self._renew_session = renew_session
-        self._changed = threading.Condition()
-        self._wakeup = threading.Event()
-        self._needs_probe = not is_logged_in
-        self._is_error_new = False
-        self._is_idle = True
-        self._is_stopping = False
-        self._awaited_id = ""
+
+        self._changed = threading.Condition()  # the lock for the next three attributes
+        self._state = State.IDLE if is_logged_in else State.PAUSED
+        self._failure: _Failure | None = None
+        self._awaited: _Awaited | None = None
+
+        self._wakeup = threading.Event()  # ends a rest, a back-off or the sender's pass
         self._thread = threading.Thread(target=self._run, daemon=True, name="outbox-worker")
         self._thread.start()
 
+    def _fire(self, event: Event) -> None:
+        """Apply an event. Nothing else changes the state."""
+        with self._changed:
+            self._state = TRANSITIONS.get((self._state, event), self._state)
+            self._changed.notify_all()
+
+    # The shell's thread
+
     @property
-    def is_probing(self) -> bool:
-        """Whether the worker needs a response from the gateway before it sends any payment."""
-        return self._needs_probe
+    def error(self) -> str:
+        """The reason why payments are waiting, or an empty string while they are being sent."""
+        with self._changed:
+            return self._failure.message if self._failure else ""
+
+    @property
+    def needs_login(self) -> bool:
+        """Whether nothing can be sent until the user logs in."""
+        return self._state in (State.LOGGING_IN, State.LOGGED_OUT)
+
+    @property
+    def needs_probe(self) -> bool:
+        """Whether the next round needs a response from the gateway before it sends any payment."""
+        return self._state not in (State.IDLE, State.SENDING)
 
     def wake(self) -> None:
         """Start a round, or cut a back-off short."""
         with self._changed:
-            if self._is_idle:
-                self.error = ""
-            self._is_idle = self._is_error_new = False
+            if self._state in _RESTING:
+                self._failure = None
+            self._fire(Event.WAKE)
             self._wakeup.set()
 
-    def flush(self, payment_id: str = "", *, patience_s: float) -> None:
-        """Wake the worker and wait for all payments, or for one. After an error, wait only ``patience_s``."""
+    def flush(self, payment_id: str = "", *, patience_s: float, is_new: bool = False) -> None:
+        """Wake the worker and wait for all payments, or for one. After an error, wait only ``patience_s``.
+
+        ``is_new`` means that the user has just ordered that payment (see `OutboxSender`).
+        """
         deadline = time.monotonic() + patience_s
-        round_s = deadlines.attempt_s * _ROUND_MARGIN
         with self._changed:
-            self._awaited_id = payment_id
             try:
+                self._awaited = _Awaited(payment_id, is_new)
                 self.wake()
-                while not self._is_idle and (not payment_id or self._awaited_id):
-                    grace_s = 0.0 if self._is_error_new else _RECHECK_TIMEOUT_S if self.error else round_s
-                    remaining_s = deadline + grace_s - time.monotonic()
+                earlier = self._failure
+                while self._awaited is not None and self._state not in _RESTING:
+                    remaining_s = deadline + self._grace_s(earlier) - time.monotonic()
                     if remaining_s <= 0:
                         return
                     self._changed.wait(remaining_s)
             finally:
-                self._awaited_id = ""
+                self._awaited = None
+
+    def _grace_s(self, earlier: _Failure | None) -> float:
+        """Return how long `flush` waits beyond its patience. ``earlier`` is the failure that preceded the call."""
+        if self._failure is None:
+            return deadlines.attempt_s * _ROUND_MARGIN
+        return _RECHECK_TIMEOUT_S if self._failure is earlier else 0.0
 
     def stop(self, timeout_s: float) -> None:
         """Stop sending, and wait up to ``timeout_s`` for a payment in flight."""
-        self._is_stopping = True
+        self._fire(Event.STOP)
         self._wakeup.set()
         self._thread.join(timeout_s)
-        self._pending = None  # a later outcome must not be shown to the next user
+        self._fire(Event.DETACH)
+
+    # The worker's thread
 
     def _run(self) -> None:
-        while not self._is_stopping:
+        while self._state not in _ENDING:
             self._sleep(None)
             self._run_round()
-            with self._changed:
-                self._is_idle = not self._wakeup.is_set()
-                self._changed.notify_all()
+            with self._changed:  # in one step, or `flush` would take the gap between two rounds for a rest
+                self._fire(Event.ROUND_END)
+                if self._wakeup.is_set():
+                    self._fire(Event.WAKE)
 
     def _sleep(self, seconds: float | None) -> None:
         self._wakeup.wait(seconds)
@@ -208,63 +242,76 @@ class OutboxWorker:
 
     def _run_round(self) -> None:
         try:
-            if self._needs_probe:
-                Retrying(
-                    wait=BACKOFF,
-                    retry=retry_if_exception_type(UNREACHABLE),
-                    stop=lambda _: self._is_stopping,
-                    sleep=self._sleep,
-                    reraise=True,
-                )(self._probe)
-            if self._is_stopping:
-                return
-            for item in self._sender.deliver_all(until=self._wakeup):
-                if not item.state.is_final:
-                    self._record_error(item.reason)
-            if (pending := self._pending) and pending.refresh():
-                self._wakeup.set()  # another shell has saved a payment during the round
-        except DeliveryError as error:
-            if not isinstance(error.__cause__, Unauthenticated):
-                self._record_error(str(error))
-            elif not self._is_stopping:
-                self._needs_probe = True  # which renews the session
-                self._wakeup.set()
-        except (ClientError, OutboxError) as error:
-            self._record_error(str(error), needs_login=isinstance(error, Unauthenticated))
+            if self._state in (State.PROBING, State.LOGGING_IN):
+                self._probe_until_answered()
+            if self._state is State.SENDING:
+                self._send_all()
+        except Unauthenticated as error:
+            self._fail(str(error), Event.NO_SESSION)
+        except (ClientError, DeliveryError, OutboxError) as error:
+            self._fail(str(error))
+
+    def _probe_until_answered(self) -> None:
+        Retrying(
+            wait=BACKOFF,
+            retry=retry_if_exception_type(UNREACHABLE),
+            stop=lambda _: self._state in _ENDING,
+            sleep=self._sleep,
+            reraise=True,
+        )(self._probe)
+        with self._changed:
+            self._failure = None
+            self._fire(Event.PROBE_PASSED)
 
     def _probe(self) -> None:
-        """Check that the gateway responds and that the session is valid, renewing it if necessary."""
         try:
-            try:
-                self._ping()
-            except Unauthenticated:
-                if self._is_stopping or not self._renew_session():
-                    raise
-                self._ping()
+            self._ensure_session()
         except UNREACHABLE as error:
-            self._record_error(str(error))
+            self._fail(str(error))
             raise
-        self.error = ""
-        self.needs_login = self._needs_probe = self._is_error_new = False
+
+    def _ensure_session(self) -> None:
+        """Check the session, and renew it if it has ended. Raises `Unauthenticated` if that needs the user."""
+        try:
+            self._ping()
+        except Unauthenticated:
+            if self._state in _ENDING or not self._renew_session():
+                raise
+            self._ping()
+
+    def _send_all(self) -> None:
+        try:
+            items = self._sender.deliver_all(until=self._wakeup)
+        except DeliveryError as error:
+            if not isinstance(error.__cause__, Unauthenticated):
+                raise
+            self._fire(Event.NO_SESSION)
+            self.wake()  # the next round's probe may renew the session, so the user is told nothing yet
+            return
+        for item in items:
+            if not item.state.is_final:  # the sender has skipped it, because it needs an operator
+                self._fail(item.reason)
+        if self._state is not State.STOPPED and self._pending.refresh():
+            self.wake()  # another shell has saved a payment during the round
 
     def _is_new(self, item: OutboxItem) -> bool:
-        return item.request.payment_id == self._awaited_id == self.newest_id
+        return self._awaited == _Awaited(item.request.payment_id, is_new=True)
 
     def _on_report(self, item: OutboxItem, reason: str) -> None:
+        """Handle the result of one attempt. An outcome goes to the caller that awaits it, or else to the user."""
         if not item.state.is_final:
-            self._record_error(reason)
+            self._fail(reason)
             return
         with self._changed:
-            is_awaited = item.request.payment_id == self._awaited_id
-            if is_awaited:
-                self._awaited_id = ""
-            self.error, self._is_error_new = "", False
+            self._failure = None
             self._changed.notify_all()
-        if not is_awaited and (pending := self._pending):
-            pending.record_final(item)
+            if self._awaited is not None and self._awaited.payment_id == item.request.payment_id:
+                self._awaited = None
+                return
+        if self._state is not State.STOPPED:
+            self._pending.record_final(item)
 
-    def _record_error(self, message: str, *, needs_login: bool = False) -> None:
+    def _fail(self, message: str, event: Event = Event.FAILURE) -> None:
         with self._changed:
-            self.error, self.needs_login = message, needs_login
-            self._needs_probe = self._is_error_new = True
-            self._changed.notify_all()
+            self._failure = _Failure(message)
+            self._fire(event)
