@@ -155,6 +155,7 @@ def shell(
             from orchestrator.shell import repl  # scripts do not load prompt_toolkit
         interpreter = Interpreter(
             session,
+            banks=config.banks,
             is_json=output == "json",
             file_format=_file_format(output, lines),
             is_interactive=is_interactive,
@@ -171,7 +172,7 @@ def shell(
             may_run = keep_going
             if not keep_going and interpreter.exit_code == OK:
                 script = list(script)
-                may_run = interpreter.check_script(script, config.banks)
+                may_run = interpreter.check_script(script)
             if may_run:
                 interpreter.run_lines(script, keep_going=keep_going)
                 interpreter.send_pending()

@@ -11,7 +11,7 @@ import sys
 import tempfile
 import textwrap
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Self
 
@@ -29,6 +29,7 @@ _NUMBER = re.compile(r"[+-]?([^\w\s]|[A-Z]{3} )?[0-9,]+(\.[0-9]+)?(%| [a-zA-Z]{1
 _RICH_ROWS_MAX = 500
 """rich takes about a millisecond per row, so longer tables are plain."""
 _LAST_COLUMN_MIN = 16
+_ELLIPSIS = "..."
 
 
 def print_result(output: str, message: str, **fields: object) -> None:
@@ -54,6 +55,50 @@ def render_table(rows: Sequence[Sequence[str]]) -> list[str]:
         if remaining >= min(widths[-1], _LAST_COLUMN_MIN):
             return fit_terminal(_render_with_rich(rows, numeric))
     return fit_terminal(_align(row, widths, numeric) for row in rows)
+
+
+def fits_terminal(rows: Sequence[Sequence[str]]) -> bool:
+    """Return whether `render_table` needs only one line for each row, as it always does in a pipe."""
+    needed = sum(width + _GAP for width in _safe_widths(rows))
+    return not sys.stdout.isatty() or needed <= shutil.get_terminal_size().columns
+
+
+def render_shortened_table(rows: Sequence[Sequence[str]], shares: Mapping[str, int]) -> list[str]:
+    """Return a table whose cells are cut so that each row fits one line of the terminal.
+
+    ``shares`` maps the titles of the columns that may be cut to their relative shares of the space. No column
+    becomes narrower than its title, so the rows still wrap in a very narrow terminal.
+    """
+    titles, widths = rows[0], _safe_widths(rows)
+    for _ in range(sum(widths) + _GAP * (len(widths) - 1) - shutil.get_terminal_size().columns):
+        if cuttable := [at for at, title in enumerate(titles) if title in shares and widths[at] > len(title)]:
+            widths[max(cuttable, key=lambda at: widths[at] / shares[titles[at]])] -= 1
+    cells = [[escape_unprintable(cell) for cell in row] for row in rows]
+    columns = [_cut(column, width) for column, width in zip(zip(*cells, strict=True), widths, strict=True)]
+    widths, numeric = [max(map(len, column)) for column in columns], [*map(_is_numeric, columns)]
+    return fit_terminal(_align(row, widths, numeric) for row in zip(*columns, strict=True))
+
+
+def _safe_widths(rows: Sequence[Sequence[str]]) -> list[int]:
+    return [_safe_width([*map(escape_unprintable, column)]) for column in zip(*rows, strict=True)]
+
+
+def _safe_width(column: Sequence[str]) -> int:
+    """Return the width of a padded column as `fit_terminal` counts it."""
+    return max(map(len, column)) + max(map(_count_non_ascii, column))
+
+
+def _count_non_ascii(text: str) -> int:
+    return len(text) - len(text.encode("ascii", "ignore"))
+
+
+def _cut(column: Sequence[str], width: int) -> Sequence[str]:
+    """Shorten the longest cells of a column until it fits ``width``."""
+    length = width
+    while _safe_width(column) > width and length >= len(_ELLIPSIS):
+        column = [cell if len(cell) <= length else cell[: length - len(_ELLIPSIS)] + _ELLIPSIS for cell in column]
+        length -= 1
+    return column
 
 
 def render_long_table(rows: Iterable[Sequence[str]]) -> Iterator[str]:
@@ -128,7 +173,7 @@ def fit_terminal(lines: Iterable[str]) -> list[str]:
     fitted: list[str] = []
     for line in lines:
         # Terminals disagree on the width of characters outside ASCII, so each counts as two.
-        width = max(1, columns // 2, columns - sum(not letter.isascii() for letter in line))
+        width = max(1, columns // 2, columns - _count_non_ascii(line))
         if len(click.unstyle(line)) <= width:
             fitted.append(line)
         else:

@@ -33,151 +33,7 @@ from interbank.names import (
 from interbank.sanitize import quote
 from nodes.reports.mandates import PERIODS
 from orchestrator.output.local_time import from_local
-
-HELP = """\
-Replace the words in capitals with your own values. Parts in [brackets] are
-optional. Put quotes around text that contains spaces.
-
-Logging in
-  login [USER]
-      Log in. The shell asks for your password or an API key.
-  logout [everywhere]
-      Log out of this session, or with `everywhere`, out of all your sessions.
-  sessions
-      List your active sessions.
-  password
-      Change your password. This also ends your other sessions, and revokes
-      your API keys.
-
-Making payments
-  pay USER@BANK AMOUNT from BANK [memo "..."] [id KEY] [--force]
-      Pay another account from your account at a bank.
-      Example: pay bob@HDFC 1000 from ICICI memo "rent"
-        id KEY     Set an idempotency key of your choice. The payment is made
-                   only once, however often you run the command with this key.
-        --force    Pay even if this looks like a repeat of an earlier payment.
-  pay-file FILE [id KEY] [OPTIONS]
-      Make all payments in a CSV or ISO 20022 pain.001 file. A CSV file needs
-      `id KEY`, which identifies the file so that it is never paid twice.
-        --dry-run        Check the file without paying anything.
-        --report PATH    Write the report of outcomes to PATH. By default, the
-                         report is written next to the file.
-        --encoding NAME  Read a CSV file that is not in UTF-8, for example
-                         with --encoding windows-1252.
-        --force          Pay even if the file repeats an earlier file.
-  outbox ls
-      List the recent and queued payments that you made on this machine.
-      Payments are queued while the gateway or a bank is unavailable.
-  outbox send
-      Try to send your queued payments now.
-  outbox cancel ID
-      Cancel a queued payment that has never been sent.
-
-Viewing your accounts
-  balance [BANK]
-      Show your balance at one bank, or at all of your banks.
-  history [OPTIONS]
-      List your transactions, newest first. You can combine these options:
-        -n COUNT             Show up to COUNT transactions instead of 20.
-        kind refund,capture  Show only these kinds of transaction.
-        outcome declined     Show only transactions with this outcome.
-        with USER            Show only transactions with this user.
-        ref TEXT             Show only transactions with this end-to-end ID.
-        during 2026-12       Show only this month, day or range of dates.
-        request ID           Show only the transactions of a payment request.
-        under MANDATE        Show only the transactions under a mandate.
-  payment ID
-      Show one payment. ID is its transaction ID or your idempotency key.
-  statement [PERIOD] [OPTIONS]
-      Show a statement for each of your accounts. PERIOD is a month (2026-12),
-      a day (2026-12-31) or a range of months or days (2026-04-01..2027-03-31).
-      The default is the current month.
-        at BANK          Show only your account at this bank.
-        in ZONE          Use this time zone instead of the cluster's.
-        --format FORMAT  Print the statement as csv, camt053 or camt053.08.
-  watch [--for 10s]
-      Show new payments as they arrive, for the given time or until Ctrl-C.
-
-  Auditors can add `of USER` to balance, history and statement to view another
-  user's accounts.
-
-Refunds and authorizations
-  refund ID [AMOUNT]
-      Refund a payment that you received. Without AMOUNT, everything that has
-      not been refunded yet is returned to the payer.
-  authorize USER@BANK AMOUNT from BANK [for 3d]
-      Reserve money in your account for a payee to capture later. The
-      reservation expires after 7 days, or after the time given with `for`.
-  capture ID [AMOUNT]
-      Collect all or part of the money that a payer has authorized for you.
-      Any remainder is released to the payer.
-  void ID
-      Release the money that a payer has authorized for you, without
-      collecting any of it.
-
-  ID is the transaction ID of the payment or authorization. A merchant can
-  also give the ID or idempotency key of the payment request. With `of PAYER`,
-  refund, capture and void take effect only if that user is the payer. Like
-  pay, all four commands accept memo "...", id KEY and --force.
-
-Payment requests and mandates
-  A payment request is a link with which a merchant asks to be paid. It can
-  also ask for a mandate, which lets the merchant charge the payer later.
-
-  approve URL from BANK [accept AMOUNT] [--mandate]
-      Show the payment request at URL, and pay it if you confirm. A script
-      cannot be asked to confirm, so it must state the expected amount with
-      `accept AMOUNT`, and agree to any mandate with --mandate.
-  mandate ls
-      List the mandates that you have granted or received.
-  mandate revoke ID
-      Revoke a mandate, so that no more charges can be made under it.
-
-For merchants
-  request create AMOUNT to BANK [OPTIONS]
-      Create a payment request for your account at BANK, and print its link.
-        memo "..."    Describe to the payer what the request is for.
-        for 3d        Keep the request open for this long instead of an hour.
-        from PAYER    Allow only this user to pay the request.
-        ref TEXT      Attach an end-to-end ID, such as an invoice number.
-        id KEY        Set an idempotency key, so that the request is created
-                      only once, however often you run the command.
-        --manual      Only authorize the amount when the payer approves, so
-                      that you can capture it later.
-        mandate AMOUNT per PERIOD
-                      Also ask for a mandate to charge up to AMOUNT in each
-                      calendar day, week, month, quarter or year. To count the
-                      periods from the day of approval, write anchored_ before
-                      the period, as in `per anchored_month`.
-        each AMOUNT   Limit each charge under the mandate to this amount.
-        until DAY     Set the last day on which the mandate is valid.
-  request ls [STATUS] [-n COUNT]
-      List your payment requests. STATUS is open, paid, cancelled or expired.
-  request show ID
-      Show one payment request. ID is its transaction ID or idempotency key.
-  request cancel ID
-      Cancel a payment request that has not been paid.
-  charge MANDATE AMOUNT [memo "..."] [id KEY]
-      Charge a payer under the mandate whose ID is MANDATE.
-
-API keys
-  key create NAME SCOPE,... [limit AMOUNT] [for 90d]
-      Create an API key. The shell asks for your password. The scopes are read,
-      requests, refunds, charge, webhooks and pay. A key with the scope pay
-      needs `limit AMOUNT`, which is the most that it may pay in one day.
-      With `for`, the key expires after the given time.
-  key ls
-      List your API keys.
-  key revoke ID
-      Revoke an API key permanently.
-
-Other commands
-  menu
-      Show the numbered menu. Type a number to be prompted for the details.
-  help
-      Show this list of commands.
-  quit
-      Leave the shell."""
+from orchestrator.shell.help import TOPICS
 
 MENU = """\
 1  login
@@ -212,8 +68,8 @@ _OPTIONS |= {"accept": "accept AMOUNT", "--mandate": "--mandate", "--manual": "-
 _OPTIONS |= {"mandate": "mandate AMOUNT", "per": "per month", "each": "each AMOUNT", "until": "until 2027-12-31"}
 _OPTIONS |= {"-n": "-n COUNT", "kind": "kind refund", "outcome": "outcome declined", "with": "with USER"}
 _OPTIONS |= {"ref": "ref TEXT", "during": "during 2026-12", "request": "request ID", "under": "under MANDATE"}
-_OPTIONS |= {"--encoding": "--encoding windows-1252"}
-_FLAGS = ("--force", "--dry-run", "--mandate", "--manual")
+_OPTIONS |= {"--encoding": "--encoding windows-1252", "--wide": "--wide"}
+_FLAGS = ("--force", "--dry-run", "--mandate", "--manual", "--wide")
 _REQUEST_OPTIONS = ("memo", "for", "from", "ref", "id", "--manual", "mandate", "per", "each", "until")
 _HISTORY_FILTERS = {"kind": "kind", "outcome": "outcome", "with": "counterparty", "ref": "end_to_end_id"}
 _HISTORY_FILTERS |= {"request": "request_id", "under": "mandate_id"}
@@ -234,7 +90,6 @@ class Simple(Enum):
     LIST_OUTBOX = auto()
     SEND_OUTBOX = auto()
     SHOW_MENU = auto()
-    HELP = auto()
     QUIT = auto()
 
 
@@ -409,6 +264,7 @@ class ShowHistory:
     count: int = 20
     user: str = ""
     conditions: PaymentFilter = field(default_factory=PaymentFilter)
+    is_wide: bool = False
 
 
 @dataclass(frozen=True)
@@ -461,6 +317,13 @@ class RevokeKey:
 
 
 @dataclass(frozen=True)
+class ShowHelp:
+    """Explain one command, or list all commands if ``topic`` is empty."""
+
+    topic: str = ""
+
+
+@dataclass(frozen=True)
 class MenuChoice:
     """Run a command of the menu, prompting for its parameters."""
 
@@ -488,6 +351,7 @@ Command = (
     | CreateKey
     | ListKeys
     | RevokeKey
+    | ShowHelp
     | MenuChoice
 )
 
@@ -515,7 +379,7 @@ def parse(line: str) -> Command | None:
             raise ParseError("this command takes no arguments")  # not quoted: they may be a password
         return _SIMPLE[name]
     if name not in _PARSERS:
-        raise ParseError(f"there is no command {words[0][:40]!r}; `help` lists all commands")
+        raise _unknown_command(words[0])
     return _PARSERS[name](arguments)
 
 
@@ -791,8 +655,8 @@ def _parse_options(words: list[str], names: tuple[str, ...], after: str) -> dict
 
 
 def _parse_history(words: list[str]) -> Command:
-    words, user = _split_user(words)
-    options = _parse_options(words, ("-n", *_HISTORY_FILTERS, "during"), "history")
+    words, user = _split_user(sorted(words, key=lambda word: word != "--wide"))  # it may also follow `of USER`
+    options = _parse_options(words, ("-n", *_HISTORY_FILTERS, "during", "--wide"), "history")
     given: dict[str, Any] = {name: options[word] for word, name in _HISTORY_FILTERS.items() if word in options}
     if "kind" in given:
         given["kind"] = given["kind"].lower().split(",")
@@ -805,7 +669,9 @@ def _parse_history(words: list[str]) -> Command:
         filter_to_proto(conditions)
     except InvalidArgument as error:
         raise ParseError(str(error)) from error
-    return ShowHistory(_parse_count("history", options.get("-n", "20")), user, conditions)
+    return ShowHistory(
+        _parse_count("history", options.get("-n", "20")), user, conditions, is_wide="--wide" in options
+    )
 
 
 def _parse_count(command: str, text: str) -> int:
@@ -909,6 +775,17 @@ def _parse_watch(words: list[str]) -> Command:
     return Watch(float(seconds))
 
 
+def _parse_help(words: list[str]) -> Command:
+    topic = words[0].lower() if words else ""  # a topic includes its subcommands, so other words are ignored
+    if topic and topic not in TOPICS:
+        raise _unknown_command(words[0])
+    return ShowHelp(topic)
+
+
+def _unknown_command(word: str) -> ParseError:
+    return ParseError(f"there is no command {word[:40]!r}; `help` lists all commands")
+
+
 _PARSERS: dict[str, Callable[[list[str]], Command]] = {
     "login": _parse_login,
     "logout": _parse_logout,
@@ -926,13 +803,13 @@ _PARSERS: dict[str, Callable[[list[str]], Command]] = {
     "outbox": _parse_outbox,
     "watch": _parse_watch,
     "key": _parse_api_key,
+    "help": _parse_help,
+    "?": _parse_help,
 }
 _SIMPLE = {
     "password": Simple.CHANGE_PASSWORD,
     "sessions": Simple.LIST_SESSIONS,
     "menu": Simple.SHOW_MENU,
-    "help": Simple.HELP,
-    "?": Simple.HELP,
     "quit": Simple.QUIT,
     "exit": Simple.QUIT,
 }
@@ -943,7 +820,8 @@ _KEYWORDS = {
     "mandate": ("ls", "revoke"),
     "charge": ("memo", "id", "--force"),
     "balance": ("of",),
-    "history": ("-n", *_HISTORY_FILTERS, "during", "of"),
+    "history": ("-n", *_HISTORY_FILTERS, "during", "--wide", "of"),
+    "help": COMMAND_WORDS,
     "key": ("create", "ls", "revoke", "limit", "for", *SCOPES),
     "logout": ("everywhere",),
     "outbox": ("ls", "send", "cancel"),

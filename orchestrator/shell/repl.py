@@ -14,7 +14,7 @@ from prompt_toolkit.patch_stdout import patch_stdout
 from orchestrator.output.console import fit_terminal
 from orchestrator.shell.commands import Interpreter
 from orchestrator.shell.parser import MENU, ParseError, complete, parse
-from orchestrator.shell.rendering import describe_left_behind, relabel_fields
+from orchestrator.shell.rendering import describe_error, describe_left_behind
 from orchestrator.shell.session import ShellSession
 
 
@@ -75,7 +75,7 @@ def run_repl(interpreter: Interpreter, session: ShellSession, history: Path, ban
 
 def _status_line(session: ShellSession) -> str:
     user = session.user if session.is_logged_in else f"{session.user or 'nobody'} (not logged in)"
-    state = relabel_fields(session.wait_reason) or ("connected" if session.is_logged_in else "-")
+    state = describe_error(session.wait_reason) or ("connected" if session.is_logged_in else "-")
     if session.needs_login:
         state = f"log in to send what is queued: login {session.user}"
     return f" {user} | {state} | {len(session.pending.items)} queued"

@@ -19,13 +19,15 @@ members and list items than the page shows.
 """
 
 import re
+import shutil
+import subprocess
 import sys
 
 import click
 import pytest
 
 from orchestrator.cli.main import cluster as cluster_command
-from tests.support.guides import Reader, code_blocks, find_difference
+from tests.support.guides import Reader, assert_shows, code_blocks, find_difference
 from tests.support.running_cluster import (
     ROOT,
     RunningCluster,
@@ -70,6 +72,23 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
         finally:
             for lock in tmp_path.rglob("state/supervisor.lock"):  # also of any cluster that the page has created
                 call(lock.parents[1], "down")
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_simulator_catches_the_students_edit_and_passes_once_it_is_undone(tmp_path):
+    """The exercise edits a copy of the code. Each ``sh`` block must print the ``text`` block that follows it."""
+    shutil.copytree(ROOT / "nodes", tmp_path / "nodes")
+    for name in ("client", "orchestrator", "tests"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    blocks = code_blocks(ROOT / "docs/tutorials/student.md")
+    exercise = [text for _, text in blocks[[language for language, _ in blocks].index("sh") :]]
+    for script, shown in zip(exercise[::2], exercise[1::2], strict=True):
+        done = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert_shows(shown, done.stdout + done.stderr)
+    edited = "nodes/core/coordinator.py"
+    assert (tmp_path / edited).read_text() == (ROOT / edited).read_text()
 
 
 @pages_with("sh")

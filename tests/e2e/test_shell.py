@@ -25,10 +25,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def test_the_numbered_menu_works_in_a_pipe(cluster):
-    lines = "1\nalice\n3\nHDFC\n2\nbob@HDFC\n5\nICICI\nmenu\n4\n5\n"
+    lines = "1\nalice\n3\nHDFC\n2\nbob@HDFC\n5\nICICI\nmenu\n2\nICICI\nbob\nHDFC\n6\n4\n5\n"
     done = cluster.run("shell", stdin=lines, password="alice123")
     assert "alice@HDFC" in done.stdout
     assert "Paid ₹5.00 to bob@HDFC" in done.stdout
+    assert "Paid ₹6.00 to bob@HDFC from alice@ICICI" in done.stdout
     assert "Logged out alice." in done.stdout
 
 

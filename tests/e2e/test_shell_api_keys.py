@@ -124,7 +124,7 @@ def test_payments_queued_under_a_password_and_a_key_are_paid_once_under_another_
 
     lines = "pay bob@HDFC 2 from ICICI", "pay bob@HDFC 4 from ICICI"
     shown = shell(cluster, first.secret, *lines, options=["--keep-going", "--wait=100ms"], expect=4)
-    assert "The gateway is unavailable" in shown
+    assert "Working offline" in shown
     cluster.run("up")
     assert "revoked: create a new one; the outbox keeps 3 queued" in shell(cluster, first.secret, "", expect=1)
     assert "3 still waiting" in shell(cluster, reader.secret, "outbox send", expect=4)

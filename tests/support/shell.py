@@ -14,7 +14,16 @@ from tests.support.fake_gateway import FakeGateway
 
 class Shell:
     def __init__(
-        self, path, gateway=None, *, is_json=False, is_interactive=False, passwords=None, answers=(), **options
+        self,
+        path,
+        gateway=None,
+        *,
+        is_json=False,
+        is_interactive=False,
+        passwords=None,
+        answers=(),
+        prompt=None,
+        **options,
     ):
         self.gateway = gateway or FakeGateway()
         passwords = passwords or Passwords("alice123")
@@ -25,9 +34,10 @@ class Shell:
         self.confirm = lambda: "y"
         self.interpreter = Interpreter(
             self.session,
+            banks=("HDFC", "ICICI", "SBI"),
             is_json=is_json,
             is_interactive=is_interactive,
-            prompt=lambda question: self.confirm() if "[y/N]" in question else next(given),
+            prompt=prompt or (lambda question: self.confirm() if "[y/N]" in question else next(given)),
         )
 
     def run(self, *lines, keep_going=False):

@@ -78,7 +78,7 @@ def test_a_change_of_the_password_offers_to_revoke_each_active_mandate_that_the_
 
 
 def test_a_script_that_could_not_approve_pays_nothing_before_it(open_shell):
-    assert not open_shell().interpreter.check_script([PAY, APPROVE], ["HDFC", "ICICI"])
+    assert not open_shell().interpreter.check_script([PAY, APPROVE])
 
 
 @pytest.mark.parametrize(("answer", "approvals"), [("yes", [True]), ("", []), ("y", []), ("no", [])])

@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 
 from nodes.core.validation import ValidationError, parse_payment
 from orchestrator.shell import parser
-from orchestrator.shell.parser import COMMAND_WORDS, HELP, ParseError, complete, parse
+from orchestrator.shell.help import OVERVIEW, TOPICS
+from orchestrator.shell.parser import COMMAND_WORDS, ParseError, complete, parse
 from orchestrator.shell.rendering import relabel_fields
 
 ID = "01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d"
@@ -55,7 +56,9 @@ ID = "01932c07-5a7b-7c3e-9d0a-0f3c5a1b2c3d"
         ("watch --for 10s", parser.Watch(10.0)),
         ("menu", parser.Simple.SHOW_MENU),
         ("2", parser.MenuChoice(2)),
-        ("help", parser.Simple.HELP),
+        ("help", parser.ShowHelp()),
+        ("? Request create", parser.ShowHelp("request")),
+        ("history of bob --wide", parser.ShowHistory(20, "bob", is_wide=True)),
         ("exit", parser.Simple.QUIT),
     ],
 )
@@ -140,6 +143,7 @@ def test_a_statement_takes_a_known_format_anywhere():
         ("pay bob@HDFC 1 from ICICI id", "`id` needs a value"),
         ('pay bob@HDFC 1 from ICICI id ""', "key"),
         ("pay bob@HDFC 1 from ICICI id K --force", "never made twice"),
+        ("help pya", "there is no command"),
         ("history -n 0", "history -n 50"),
         ("history -n ²", "history -n 50"),
         ("history -n " + "9" * 5000, "history -n 50"),
@@ -209,5 +213,12 @@ def test_a_word_is_completed_to_what_is_valid_there(line, found):
     assert complete(line, ["HDFC", "ICICI"]) == found
 
 
-def test_the_help_fits_the_usual_terminal():
-    assert max(map(len, HELP.splitlines())) <= 80
+def test_every_help_text_fits_one_screen_with_two_prompts_and_the_status_line():
+    for text in (OVERVIEW, *TOPICS.values()):
+        assert max(map(len, text.splitlines())) <= 80, text
+        assert len(text.splitlines()) <= 24 - 3, text
+
+
+def test_every_command_is_listed_and_explained():
+    assert set(TOPICS) == set(COMMAND_WORDS)
+    assert set(COMMAND_WORDS) - {word.strip("`,") for word in OVERVIEW.split()} == {"exit"}

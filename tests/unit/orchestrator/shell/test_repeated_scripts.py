@@ -37,10 +37,17 @@ class Machine:
         """Return the exit code. With an ``answer`` to its questions, the shell is interactive."""
         session = ShellSession(self.gateway, self.outbox, "INR", passwords=Passwords("alice123"))
         prompt = None if answer is None else lambda question: "y" if "[y/N]" in question else answer
-        shell = Interpreter(session, is_json=is_json, is_interactive=bool(prompt), prompt=prompt, **options)
+        shell = Interpreter(
+            session,
+            banks=("HDFC", "ICICI"),
+            is_json=is_json,
+            is_interactive=bool(prompt),
+            prompt=prompt,
+            **options,
+        )
         try:
             shell.run_line("login alice")
-            if keep_going or shell.check_script(lines, ("HDFC", "ICICI")):
+            if keep_going or shell.check_script(lines):
                 shell.run_lines(script or lines, keep_going=keep_going)
                 session.finish()
         finally:
