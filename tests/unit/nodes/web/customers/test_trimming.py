@@ -32,6 +32,6 @@ async def test_only_the_ends_of_a_field_are_trimmed(padding):
 
 
 async def test_no_password_field_of_any_page_is_trimmed():
-    pages = "".join(template.read_text() for template in files("orchestrator").glob("*/templates/*.j2"))
+    pages = "".join(template.read_text() for template in files("nodes.web").glob("*/templates/*.j2"))
     names = set(re.findall(r'<input(?=[^>]*type="password")[^>]* name="(\w+)"', pages))
     assert set(await receive(dict.fromkeys(names, " two words "))) == {" two words "}
