@@ -149,6 +149,14 @@ def test_during_an_outage_each_flush_probes_once_and_payments_can_be_cancelled(s
     assert rig.outbox.waiting("alice") == []
 
 
+def test_a_caller_waits_for_a_new_probe_instead_of_reporting_an_outage_that_is_over(start):
+    rig = start(is_logged_in=False)
+    rig.flush(("ping", DOWN), patience_s=0)
+    error = rig.shell.submit(lambda: rig.worker.flush(patience_s=0) or rig.worker.error)
+    rig.serve("ping")
+    assert error.result(DEADLINE_S) == ""
+
+
 def test_the_probe_is_retried_without_a_caller(start, monkeypatch):
     monkeypatch.setattr(outbox_worker, "BACKOFF", lambda _: 0)
     rig = start(is_logged_in=False)
