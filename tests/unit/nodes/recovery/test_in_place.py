@@ -8,7 +8,6 @@ import pytest
 from click.testing import CliRunner
 
 from interbank import Unavailable
-from nodes.recovery import in_place
 from nodes.security.hmac_keys import load_hmac_key
 from nodes.security.trust_record import encode_trust_record
 from orchestrator.cli.recovery_job import job
@@ -38,7 +37,7 @@ def run_job(lost, *options, consent="--yes", without_bank=""):
     arguments = recovery_arguments(config, "gateway", command, lost.root / "backups", folder.backup_key)
     arguments = [*arguments[arguments.index("-m") + 2 :], *map(str, options), *consent.split()]
     existed = lost.paths["gateway"].exists()
-    with patch.object(in_place, "AdminClient", side_effect=Unavailable("it does not respond")):
+    with patch("orchestrator.cli.recovery_job.AdminClient", side_effect=Unavailable("it does not respond")):
         error = CliRunner().invoke(job, arguments).exception
     assert existed or lost.paths["gateway"].exists() == (error is None), error
     return str(error or "")

@@ -168,9 +168,16 @@ def test_a_copy_that_fails_the_audit_is_not_installed(folder, database, migrate,
     assert (folder.database("HDFC").exists(), database_at(database).exists()) == (True, False)
 
 
-@pytest.mark.parametrize("step", ["roll_forward._Attempt._swap", "recover.retire_file", "moving.mark_database"])
+@pytest.mark.parametrize(
+    "step",
+    [
+        "nodes.recovery.roll_forward._Attempt._swap",
+        "orchestrator.backup.recover_cluster.retire_file",
+        "orchestrator.backup.moving.mark_database",
+    ],
+)
 def test_a_move_that_was_killed_is_repeated(folder, migrate, run, step):
-    with patch(f"orchestrator.backup.{step}", side_effect=KeyboardInterrupt):
+    with patch(step, side_effect=KeyboardInterrupt):
         assert migrate("gateway").code
     assert (migrate("gateway").code, folder.database("gateway").exists()) == (0, False)
     report = json.loads(run("audit", "--files", "-ojson").stdout)

@@ -28,7 +28,7 @@ def gateway_without(*banks):
     [
         ("doctor", "doctor.run_checks", {0: checks("ok", "warn"), 1: checks("warn", "fail", "ok")}),
         ("indoubt ls", "in_doubt.list_in_doubt", {0: ([], {}), 1: ([], {"SBI": "down"})}),
-        ("account ls", "admin_client.connect_gateway", {0: gateway_without(), 1: gateway_without("SBI")}),
+        ("account ls", "client.connect_gateway", {0: gateway_without(), 1: gateway_without("SBI")}),
         ("settlement positions", "settlement.current_settlement", {0: settlement(0), 8: settlement(1)}),
         ("settlement positions", "settlement.current_settlement", {9: settlement(1, {"SBI": "down"})}),
         ("apply", "apply.apply_declarations", {1: FailedPrecondition("refused"), 7: OutcomeUnknown("lost")}),

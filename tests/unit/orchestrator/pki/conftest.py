@@ -2,7 +2,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from orchestrator.config import files
+from nodes.common import files
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki import authority, certificates, rotation, x509
 
