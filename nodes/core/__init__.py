@@ -27,7 +27,8 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     heuristic         an operator's manual decision on an attempt that is stuck in doubt
     hash_chain        tamper evidence for each node's records
     settlement        settlement windows, and net positions between banks
-    registry          users and admitted banks, and how users.json is merged into the registry
+    registry          users and admitted banks
+    user_plan         what `cluster up` and `cluster apply` take from users.json
     merchants         validation of a merchant's display name and web origins
     listed_accounts   the banks at which a user name is valid
     enrolment         the customers that a bank adds itself

@@ -4,31 +4,16 @@ The registry is append-only. Each `RegistryChange` is recorded as an operator ac
 and adds a new `User` record for every user that it changes. Password hashes are stored separately, so that an
 audit does not need to read them. A user's record contains only a digest of the password hash.
 
-Users can be declared in users.json. `merge` applies that file in the same way as ``kubectl apply``, by comparing
-it with the version that was last applied:
-
-    change in the file                         result in the registry
-    -----------------------------------------  -------------------------------------------------------
-    a user or an account was added             it is created
-    a field was changed                        the field is set to the new value
-    a field is unchanged                       the field keeps its current value in the registry
-    a user was removed                         the user is disabled, and the name is never reassigned
-    a user was never in the file               the user is not changed
-    a user with a passkey has a new password   the password is ignored
-    a user was promoted                        the user's earlier credentials are removed (`set_role`)
-
-Source: Kubernetes, Declarative Management of Kubernetes Objects (the three-way merge).
+The file users.json is only an input to the registry; see `nodes.core.user_plan`.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import TypeVar
 
 from msgspec import DecodeError, json
 from msgspec.structs import replace
 
-from interbank.money import format_amount
 from nodes.core.activation import Activation
 from nodes.core.api_keys import ApiKey, KeyStatus, describe_keys
 from nodes.core.limits import UserLimits
@@ -37,11 +22,10 @@ from nodes.core.passkeys import Passkey, describe_passkeys
 from nodes.core.providers import DEFAULT_CLAIM, STAFF, Provider
 from nodes.core.roles import Role
 
-_Value = TypeVar("_Value")
-
 NO_LIMITS = UserLimits()
 APPLY_REASON = "cluster apply"
 """The reason that is recorded for the changes that come from cluster.yaml and users.json."""
+OPTIONAL_FIELDS = "is_disabled", "limits", "merchant"
 ACCESS_FIELDS = (
     "role",
     "password_digest",
@@ -119,9 +103,11 @@ class Declaration(Record, frozen=True):
     password_digest: str
     is_disabled: bool = False
     disabled_at: str = ""
+    """Unused. The field remains because the hash chain covers the records that contain it."""
     limits: UserLimits | None = None
     is_removed: bool = False
     merchant: Merchant | None = None
+    omitted: tuple[str, ...] = ()
 
 
 class Fingerprint(Record, frozen=True):
@@ -348,18 +334,18 @@ class DeclaredUser:
     name: str
     role: Role
     password_hash: str = field(repr=False)
+    """The hash, or an empty string if the entry declares no password."""
     accounts: Mapping[str, int] = field(default_factory=dict)
     """The opening balance at each bank, in minor units."""
     is_disabled: bool = False
-    disabled_at: str = ""
-    """When a command last wrote the user's status to the file.
-
-    If this value changes, the status is applied again even if it is the same as before.
-    """
     limits: UserLimits | None = None
     ibans: Mapping[str, str] = field(default_factory=dict)
     """The IBAN of each account, by bank."""
     merchant: Merchant | None = None
+    omitted: tuple[str, ...] = ()
+    """Which of `OPTIONAL_FIELDS` the entry does not declare."""
+    display_name: str = field(default="", repr=False)
+    """The name to give a user who has never had a display name."""
 
 
 def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
@@ -367,7 +353,7 @@ def new_user(declared: DeclaredUser, password_hash: str, actor: str) -> User:
 
     Raises `RegistryError` if the declared fields are incompatible.
     """
-    credentials = f"{declared.role:d} {password_hash}{declared.disabled_at}"
+    credentials = f"{declared.role:d} {password_hash}"
     user = User(
         declared.name,
         declared.role,
@@ -390,77 +376,14 @@ def import_user(declared: DeclaredUser, actor: str) -> User:
 
 def declaration_of(declared: DeclaredUser) -> Declaration:
     """Return the part of a users.json entry that the registry stores for comparison with the next file."""
-    digest = digest_password(declared.password_hash)
-    status = declared.is_disabled, declared.disabled_at
-    return Declaration(declared.role, digest, *status, declared.limits, merchant=declared.merchant)
-
-
-def merge(user: User, declared: DeclaredUser, pending: Sequence[str], actor: str, currency: str) -> User:
-    """Return ``user``, updated with the changes made to users.json since the file was last applied.
-
-    ``pending`` lists the banks that have not yet opened the user's account. Raises `RegistryError` if the file
-    conflicts with the registry.
-    """
-    new = declaration_of(declared)
-    if user.declared is None and new.password_digest != user.password_digest:
-        raise RegistryError(
-            f"{user.name} already exists, and is not from this file: remove the entry, or choose another name"
-        )
-    old = user.declared or Declaration(
-        user.role, user.password_digest, user.is_disabled, limits=user.limits, merchant=user.merchant
+    return Declaration(
+        declared.role,
+        declared.password_hash and digest_password(declared.password_hash),
+        declared.is_disabled,
+        limits=declared.limits,
+        merchant=declared.merchant,
+        omitted=declared.omitted,
     )
-    if old.is_removed and new.password_digest != old.password_digest:
-        raise RegistryError(
-            f"{user.name} is the name of a user who was removed from this file, and a new user with that name"
-            " would inherit the old accounts: choose another name, or restore the entry with its previous"
-            " password hash"
-        )
-    had, was, now = (version.limits or NO_LIMITS for version in (user, old, new))
-    limits = UserLimits(
-        _merge_field(had.per_payment_minor, was.per_payment_minor, now.per_payment_minor),
-        _merge_field(had.per_day_minor, was.per_day_minor, now.per_day_minor),
-    )
-    is_status_set = (old.is_disabled, old.disabled_at) != (new.is_disabled, new.disabled_at)
-    user = set_role(user, _merge_field(user.role, old.role, new.role))
-    password_digest = _merge_field(user.password_digest, old.password_digest, new.password_digest)
-    merged = replace(
-        user,
-        password_digest="" if user.passkeys else password_digest,
-        is_disabled=new.is_disabled if is_status_set else user.is_disabled,
-        locked_at_us=0 if is_status_set else user.locked_at_us,
-        limits=None if limits == NO_LIMITS else limits,
-        accounts=_merge_accounts(user, declared, pending, actor, currency),
-        merchant=_merge_field(user.merchant, old.merchant, new.merchant),
-        declared=new,
-    )
-    return check_user(merged)
-
-
-def _merge_field(current: _Value, applied: _Value, declared: _Value) -> _Value:
-    return current if declared == applied else declared
-
-
-def _merge_accounts(
-    user: User, declared: DeclaredUser, pending: Sequence[str], actor: str, currency: str
-) -> tuple[UserAccount, ...]:
-    """Merge the declared accounts into the user's accounts.
-
-    An account that was removed from the file is kept, because only a transaction can close an account.
-    """
-    accounts = {account.bank: account for account in user.accounts}
-    for bank, opening_minor in declared.accounts.items():
-        known = accounts.get(bank)
-        if known and known.opening_minor == opening_minor:
-            continue
-        if known and bank not in pending:
-            opened, listed = (format_amount(minor, currency) for minor in (known.opening_minor, opening_minor))
-            raise RegistryError(
-                f"{user.name}@{bank} was opened with {opened} {currency}, but the file has {listed}: editing the"
-                " opening balance does not move money, so change it back and use `cluster account deposit` or"
-                " `cluster account withdraw`"
-            )
-        accounts[bank] = UserAccount(bank, opening_minor, opened_by=actor)
-    return tuple(replace(account, iban=declared.ibans.get(bank, "")) for bank, account in accounts.items())
 
 
 def remove(user: User) -> User:
@@ -631,20 +554,9 @@ def stamp(old: User | None, new: User, actor: str, now_us: int) -> User:
     return replace(new, changed_at_us=at_us, changed_by=actor, set_at_us={**new.set_at_us, **changed})
 
 
-def declare_as(user: User, declared: Declaration | None) -> User:
-    """Return the user as if ``declared``, from an earlier users.json, were the last declaration applied.
-
-    Applying that earlier file again then does not undo any later change.
-    """
-    return replace(user, declared=declared, is_disabled=user.is_disabled or user.is_removed)
-
-
 def _credentials(user: User) -> tuple[object, ...]:
-    # If a user was disabled and enabled again while the cluster was down, the only evidence is a new value of
-    # ``disabled_at``.
-    disabled_at = user.declared.disabled_at if user.declared else ""
     login = user.password_digest, user.identity, bool(user.passkeys)
-    return user.role, login, user.is_enabled_or_locked, disabled_at, user.secured_at_us
+    return user.role, login, user.is_enabled_or_locked, user.secured_at_us
 
 
 def describe_change(old: User | None, new: User) -> str:

@@ -214,7 +214,7 @@ async def _lock_users(
                 if cause := _explain_withdrawal(then, user, is_frozen=user.name in frozen):
                     changed.append(stamp(then, _withdraw(then, user, now_us), actor, now_us))
                     result.locked[user.name] = cause
-            elif user.declared:  # The next apply would add this user again, with the first password.
+            elif user.declared:  # The next start would add this user again, with the first password.
                 changed.append(user)
             else:
                 result.removed.append(user.name)
@@ -247,7 +247,7 @@ def _withdraw(then: User, now: User, now_us: int) -> User:
         # Only the bank that has enrolled a user decides who logs in under that name.
         identity=now.identity if then.enrolled_by or then.identity == now.identity else None,
         is_unenrolled=now.is_unenrolled,
-        declared=now.declared,  # Otherwise, applying the current users.json could undo the lock.
+        declared=now.declared,  # A user who was removed from users.json stays removed.
     )
 
 

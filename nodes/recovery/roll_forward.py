@@ -32,7 +32,7 @@ from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.readmission import order_rebuild, record_ledger
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery import point_in_time
-from nodes.recovery.access import list_operators, outdate_users_file, was_users_file_applied_after
+from nodes.recovery.access import list_operators
 from nodes.recovery.copies import (
     OWN,
     AlteredDatabase,
@@ -140,10 +140,8 @@ class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
     """Whether each bank has its own ledger. For the other banks, this is inferred from the records."""
     declared: Sequence[DeclaredUser] = ()
     """The users that are declared in users.json."""
-    is_users_file_old: bool = False
-    """Whether users.json comes from a backup, so that applying it must not undo later changes."""
-    users_edited_at_us: int = 0
-    """The modification time of users.json, or 0. A file that predates the last apply contains no new edits."""
+    is_configuration_restored: bool = False
+    """Whether the configuration files come from a backup, which the operator must confirm."""
     losses: Sequence[str] = ()
     """The `RecoveryResult.losses` that the caller has found outside the databases."""
     dry_run: bool = False
@@ -249,7 +247,7 @@ class _Attempt:
         self._audit()
         result.backup = str(self.backup.path) if self.backup else None
         result.dropped_postings = sum(1 for read in self._dropped for _ in read())
-        if self._staged or result.remote_rebuilds or result.losses or order.is_users_file_old:
+        if self._staged or result.remote_rebuilds or result.losses or order.is_configuration_restored:
             order.confirm(result)
             if not order.dry_run:
                 await self._record()
@@ -485,11 +483,6 @@ class _Attempt:
             result.dropped_file = str(path)
             order.announce(f"wrote {path}")  # If the command is killed below, its repetition knows nothing of it.
         async with await self._newest(GATEWAY).open_gateway() as gateway:
-            edited_at_us = order.users_edited_at_us if result.gateway else 0
-            if order.is_users_file_old or (
-                edited_at_us and await was_users_file_applied_after(gateway, edited_at_us)
-            ):
-                await outdate_users_file(gateway, order.declared, order.actor)
             for bank, rolled in result.banks.items():
                 await record_ledger(gateway, bank, rolled.head, order.actor, order.reason)
             for bank in result.remote_rebuilds:

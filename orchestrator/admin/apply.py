@@ -1,14 +1,14 @@
 """`cluster apply`: sends the users and banks declared in users.json and cluster.yaml to the gateway's registry.
 
 The users are sent in pages. All pages are first sent as a dry run, so that nothing changes if there is a conflict.
-If an apply is interrupted, the next apply completes it. If users.json has not changed since the last apply,
-a start of the cluster does not parse it at all.
+If an apply is interrupted, the next apply completes it. If users.json has not changed since it last agreed with
+the gateway, a start of the cluster does not send it at all.
 """
 
 import stat
 import time
 from bisect import bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from operator import attrgetter
@@ -24,24 +24,33 @@ from nodes.common.waiting import Deadline, backoff_s
 from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, fetch_nodes, wait_for_nodes
 from nodes.core.providers import STAFF
 from nodes.core.registry import NO_LIMITS, DeclaredUser
+from orchestrator.admin import demo_passwords
 from orchestrator.admin.client import AdminClient, connect_gateway, connect_member
 from orchestrator.admin.providers import declare_provider
 from orchestrator.config.safeguards import require_choices
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.config.users import parse_declared, refuse_demo_passwords
+from orchestrator.config.users import find_demo_passwords, parse_declared
 from orchestrator.config.users_json import read_users_file
+from orchestrator.output.formats import summarize_names
 from orchestrator.supervisor.example_ledger import link_new_accounts
 from orchestrator.supervisor.planner import bank_addresses
 
 _PAGE_USERS, _PAGE_BYTES = 500, 100_000
+_PAGE_CHANGES_MAX = 1500
 _PAUSE_RANGE_S = 0.05, 1.0
 
 
 class Applied(NamedTuple):
-    """The result of an apply: each change as (name, description), and notes about anything left undone."""
+    """The result of an apply: the changes, and notes about anything left undone."""
 
-    changes: list[tuple[str, str]]
+    changes: list[pb.AppliedChange]
     notes: list[str]
+    unapplied: str = ""
+    """A line that reports the edits of users.json that adding alone does not apply, if there are any."""
+
+
+Confirm = Callable[[Sequence[pb.AppliedChange]], None]
+"""A function that receives the planned changes, and raises an exception unless they may be made."""
 
 
 def apply_declarations(
@@ -51,13 +60,13 @@ def apply_declarations(
     dry_run: bool = False,
     start_id: str = "",
     starting: Collection[str] = (),
-    force: bool = False,
+    confirm: Confirm | None = None,
 ) -> Applied:
     """Apply the files, and wait until the connected banks have opened the new accounts.
 
-    ``starting`` are banks that the supervisor is about to run. With ``force``, users.json is sent even if the
-    gateway reports its digest as applied, because a thief with the operator's key can record any digest. Raises
-    `CommandError`, `ConfigError` and `interbank.ClientError`.
+    ``starting`` are banks that the supervisor is about to run. Without ``confirm``, users and accounts are only
+    added. With it, existing users are overwritten once it has accepted the plan. Raises `CommandError`,
+    `ConfigError` and `interbank.ClientError`.
     """
     require_choices(config)
     has_users = config.users.exists() or not (config.deployment and config.deployment.is_operator_copy)
@@ -77,7 +86,7 @@ def apply_declarations(
             notes.append(f"{name} will be admitted once the supervisor has started it: run `cluster up`")
     if config.staff_oidc:
         banks.providers.append(declare_provider(config, STAFF, config.staff_oidc))
-    changes: list[pb.AppliedChange] = []
+    users = Applied([], [])
     with connect_gateway(config) as gateway:
         response = gateway.apply_banks(banks)
         if reused := ", ".join(name for name in starting if name in response.retired_banks):
@@ -90,16 +99,22 @@ def apply_declarations(
                 "a second approver is still required until you set `second_approver: false` in cluster.yaml"
             )
         if has_users:
-            changes += _apply_users(
-                config, gateway, pb.ApplyUsersRequest(actor=actor), "" if force else response.users_digest, dry_run
-            )
+            users = _apply_users(config, gateway, actor, response, confirm, dry_run=dry_run)
+        if start_id:
+            _refuse_demo_passwords_in_force(config)
         if not dry_run:
             banks.dry_run = False
             response = gateway.apply_banks(banks)
             banks.dry_run = True
-        changes += response.changes
         notes += response.notes if dry_run else _wait_for_accounts(gateway, banks)
-    return Applied([(each.name, each.description) for each in changes], notes)
+    return Applied([*users.changes, *response.changes], notes, users.unapplied)
+
+
+def _refuse_demo_passwords_in_force(config: ClusterConfig) -> None:
+    if demo_passwords.are_forbidden(config):
+        if (found := demo_passwords.find_in_force(config)) is None:
+            raise Unavailable("the gateway cannot be checked for demo passwords")
+        demo_passwords.refuse(config, found)
 
 
 def wait_for_gateway(config: ClusterConfig, timeout_s: float) -> None:
@@ -143,29 +158,55 @@ def _declare_bank(config: ClusterConfig, name: str) -> pb.DeclaredBank:
 
 
 def _apply_users(
-    config: ClusterConfig, gateway: AdminClient, request: pb.ApplyUsersRequest, applied_digest: str, dry_run: bool
-) -> list[pb.AppliedChange]:
+    config: ClusterConfig,
+    gateway: AdminClient,
+    actor: str,
+    banks: pb.ApplyBanksResponse,
+    confirm: Confirm | None,
+    *,
+    dry_run: bool,
+) -> Applied:
     text = read_users_file(config.users)
     if config.users.stat().st_mode & stat.S_IWOTH:
         raise CommandError(f"{config.users} is writable by all users: run `chmod o-w {config.users}`")
-    request.digest = sha256(f"{config.currency} {sorted(config.banks)} {text}".encode()).hexdigest()
-    if request.digest == applied_digest:
-        return []
-    users = parse_declared(config, text)
-    refuse_demo_passwords(config, is_export=bool(config.deployment), users=users)
-    ordered = sorted(users, key=attrgetter("name"))
-    request.dry_run = True
-    changes = list(_send_pages(gateway, request, ordered))
-    if dry_run:
-        return changes
-    link_new_accounts(config)
-    request.dry_run = False
-    return list(_send_pages(gateway, request, ordered))
+    digest = sha256(f"{sorted(config.banks)} {config.currency} {text}".encode()).hexdigest()
+    # An overwrite always compares the users, because the gateway may have changed while the file has not.
+    if not confirm and digest == banks.users_digest:
+        return Applied([], [])
+    users = sorted(parse_declared(config, text), key=attrgetter("name"))
+    mode = pb.APPLY_MODE_OVERWRITE if confirm else pb.APPLY_MODE_ADD
+    request = pb.ApplyUsersRequest(actor=actor, digest=digest, mode=mode, dry_run=True)
+    plan = _send_pages(gateway, request, users)
+    if demo_passwords.are_forbidden(config):
+        written = {each.name for each in plan.changes if each.overwrites or not each.details}
+        found = find_demo_passwords(config, users=[user for user in users if user.name in written])
+        demo_passwords.refuse(config, found, are_in_file=True)
+    unapplied = ""
+    if plan.unapplied:
+        names = summarize_names(list(plan.unapplied))
+        unapplied = f"{config.users.name} differs from the gateway for {names}: run `cluster apply`."
+        request.digest = digest[::-1]  # Any other digest makes the next start compare the users again.
+    if not dry_run:
+        if confirm and any(each.overwrites for each in plan.changes):
+            confirm([*plan.changes, *banks.changes])
+            if _send_pages(gateway, request, users) != plan:
+                raise CommandError(
+                    "nothing was applied, because a user has just changed: run `cluster apply` again"
+                )
+        link_new_accounts(config)
+        request.dry_run = False
+        plan = _send_pages(gateway, request, users, plan.changes if confirm else ())
+    return Applied(list(plan.changes), [], unapplied)
 
 
 def _send_pages(
-    gateway: AdminClient, request: pb.ApplyUsersRequest, users: Sequence[DeclaredUser]
-) -> Iterator[pb.AppliedChange]:
+    gateway: AdminClient,
+    request: pb.ApplyUsersRequest,
+    users: Sequence[DeclaredUser],
+    confirmed: Sequence[pb.AppliedChange] = (),
+) -> pb.ApplyUsersResponse:
+    """Send the whole file, and return the responses as one. Both sequences are ordered by name."""
+    result = pb.ApplyUsersResponse()
     while True:
         start, size = bisect_right(users, request.after, key=attrgetter("name")), 0
         del request.users[:]
@@ -174,11 +215,14 @@ def _send_pages(
             if (size := size + request.users[-1].ByteSize()) > _PAGE_BYTES:
                 break
         request.is_last = start + len(request.users) == len(users)
+        first = bisect_right(confirmed, request.after, key=attrgetter("name"))
+        request.confirmed[:] = [each.id for each in confirmed[first : first + _PAGE_CHANGES_MAX]]
         response = gateway.apply_users(request)
-        yield from response.changes
+        result.changes.extend(response.changes)
+        result.unapplied.extend(response.unapplied)
         request.after = response.next_after
         if not request.after:
-            return
+            return result
 
 
 def _declare_user(user: DeclaredUser) -> pb.DeclaredUser:
@@ -188,7 +232,8 @@ def _declare_user(user: DeclaredUser) -> pb.DeclaredUser:
         role=access_pb2.Role.ValueType(user.role),
         password_hash=user.password_hash,
         is_disabled=user.is_disabled,
-        disabled_at=user.disabled_at,
+        omitted=user.omitted,
+        display_name=user.display_name,
         merchant=pb.Merchant(name=user.merchant.name, origins=user.merchant.origins) if user.merchant else None,
         limits=pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor),
         accounts=[

@@ -124,8 +124,15 @@ class AdminClient(Connection):
         return self._call(lambda: self._operator.CollectTotals, request, timeout=deadlines.slow_call_s)
 
     def apply_users(self, request: admin_pb2.ApplyUsersRequest) -> admin_pb2.ApplyUsersResponse:
-        """Merge a page of users.json into the registry."""
+        """Apply a page of users.json to the registry."""
         return self._call(lambda: self._admin.ApplyUsers, request, timeout=deadlines.slow_call_s)
+
+    def match_users(self, names: Sequence[str], password_digest: str) -> admin_pb2.MatchUsersResponse:
+        """Return those of up to 500 users whose current password hash has this digest."""
+        request = admin_pb2.MatchUsersRequest()
+        for name in names:
+            request.candidates.add(name=name, password_digest=password_digest)
+        return self._call(lambda: self._admin.MatchUsers, request, timeout=deadlines.call_s)
 
     def apply_banks(self, request: admin_pb2.ApplyBanksRequest) -> admin_pb2.ApplyBanksResponse:
         """Replace the list of admitted banks. This is the last step of an apply."""

@@ -31,6 +31,7 @@ from nodes.reports.status import is_down, list_warnings
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError
+from orchestrator.admin import demo_passwords
 from orchestrator.admin.audit import find_unlisted_running, find_unlisted_stopped
 from orchestrator.admin.client import connect_gateway, load_operator_tls
 from orchestrator.admin.disks import explain_misplaced_backups, is_beside_databases, read_backup_place
@@ -45,7 +46,7 @@ from orchestrator.config.ports import bind_error
 from orchestrator.config.safeguards import require_choices
 from orchestrator.config.schema import OidcConfig
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.config.users import find_demo_passwords, read_users, refuse_demo_passwords
+from orchestrator.config.users import read_users
 from orchestrator.output.formats import format_size
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
@@ -195,14 +196,18 @@ def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
         users = read_users(config)
     except ConfigError as error:
         yield from (CheckResult("users", "fail", line) for line in str(error).splitlines())
+    else:
+        yield CheckResult("users", "ok", f"{len(users)} users")
+    if (found := demo_passwords.find_in_force(config)) is None:
+        detail = "the gateway cannot be checked for demo passwords"
+        yield CheckResult("passwords", "warn", detail, "run `cluster doctor` again while the cluster is running")
         return
-    yield CheckResult("users", "ok", f"{len(users)} users")
     try:
-        refuse_demo_passwords(config)
+        demo_passwords.refuse(config, found if demo_passwords.are_forbidden(config) else ())
     except CommandError as error:
         yield CheckResult("passwords", "fail", str(error))
         return
-    if names := list(find_demo_passwords(config))[:10]:
+    if names := list(found)[:10]:
         advice = "before you use the cluster in production, change each password with `cluster user passwd NAME`"
         yield CheckResult(
             "passwords", "warn", f"these users have well-known demo passwords: {', '.join(names)}", advice
@@ -230,21 +235,20 @@ def _check_second_approver(config: ClusterConfig, nodes: Nodes) -> Iterator[Chec
 
 def _check_operators(config: ClusterConfig, *, is_up: bool) -> Iterator[CheckResult]:
     """Check that two different people can act as operators. Only a running gateway knows all users."""
-    declared, demo_passwords = list[str](), dict[str, str]()
+    declared = []
     with suppress(ConfigError):  # `_check_users` reports an invalid file, and an operator's folder may have none.
         users = read_users(config)
         declared = [user.name for user in users if user.role is Role.OPERATOR and not user.is_disabled]
-        demo_passwords = find_demo_passwords(config, users=users)
     operators = [user for user in (list_users(config) if is_up else ()) if user.role == ROLE_OPERATOR]
     able = [user.name for user in operators if not (user.is_disabled or user.needs_password)]
-    demo_users = demo_passwords.keys() - {user.name for user in operators if user.passkeys}
+    demo_users = demo_passwords.find_in_force(config) or {}
     if len(able if is_up else declared) < 2:
         where = "can log in" if is_up else f"are enabled in {config.users.name}"
         detail = f"fewer than two operators {where}, so no proposal can be accepted"
         yield CheckResult(
             "approver", "warn", detail, "add an operator with `cluster user add NAME --role operator`"
         )
-    elif known := [name for name in declared if name in demo_users]:
+    elif known := [name for name in (able if is_up else declared) if name in demo_users]:
         detail = (
             f"any operator can accept their own proposals by logging in as {known[0]}, who has a demo password"
         )

@@ -1,16 +1,13 @@
-"""Changes individual users, through the running gateway or in users.json if the cluster is down."""
+"""Changes individual users through the running gateway."""
 
-import os
-import stat
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import TypeVar
 from uuid import uuid4
 
-import msgspec
 from tenacity import Retrying
 
 from interbank import OutcomeUnknown, Unavailable, retry
@@ -18,18 +15,11 @@ from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2, checkout_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.common.errors import CommandError
-from nodes.common.files import atomic_write
-from nodes.common.lock import cluster_lock
 from nodes.common.waiting import Deadline
 from nodes.control.client import is_responding
-from nodes.core.merchants import MerchantNames, takes_new_name
-from nodes.core.registry import RegistryError
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.config.users import read_users, refuse_demo_passwords
-from orchestrator.config.users_json import parse_users, read_users_file
 
-_LOCK_TIMEOUT_S = 60.0
 INVITED = "invited"
 LINK_EXPIRED = "link expired"
 _RETRY_FOR_S = 15.0
@@ -48,6 +38,14 @@ def is_running(config: ClusterConfig) -> bool:
     return (
         bool(config.deployment) or is_responding(config.folder.control_socket) or (is_remote and _responds(config))
     )
+
+
+def require_running(config: ClusterConfig) -> None:
+    """Raise `CommandError` unless a gateway is expected to respond."""
+    if not is_running(config):
+        raise CommandError(
+            "the cluster is not running, and only its gateway has the users: run `cluster up` first"
+        )
 
 
 def _responds(config: ClusterConfig) -> bool:
@@ -76,13 +74,6 @@ def describe_status(listed: admin_pb2.User) -> str:
     if not listed.HasField("link_expires_at"):
         return "no password"
     return INVITED if listed.link_expires_at.ToDatetime(UTC) > datetime.now(UTC) else LINK_EXPIRED
-
-
-def has_passkey(config: ClusterConfig, name: str) -> bool:
-    """Return whether a user of the running gateway has a passkey. Raises `interbank.ClientError`."""
-    with connect_gateway(config) as gateway:
-        listed = confirm(partial(gateway.list_users, prefix=name, page_size=1))
-    return any(user.name == name and user.passkeys for user in listed.users)
 
 
 def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dict[str, str]]:
@@ -136,8 +127,7 @@ def require_activation_page(config: ClusterConfig) -> None:
             f"an activation link opens in the web console, but {config.folder.config} has no `console` section:"
             " add one, or set passwords with `cluster user add` and `cluster user passwd`"
         )
-    if not is_running(config):
-        raise CommandError("activation links cannot be created while the cluster is down: run `cluster up` first")
+    require_running(config)
 
 
 def describe_link(
@@ -165,7 +155,7 @@ def describe_revoked(mandate: checkout_pb2.Mandate) -> str:
 
 
 def has_served(config: ClusterConfig) -> bool:
-    """Return whether a gateway has ever served users from this directory, in which case mandates may exist."""
+    """Return whether a gateway has ever served users from this directory."""
     return any(config.folder.logs.rglob("has-served"))
 
 
@@ -180,51 +170,3 @@ def confirm(call: Callable[[], _Response]) -> _Response:
 
 def _pending(user: admin_pb2.User, banks: Collection[str]) -> list[str]:
     return [each.bank for each in user.accounts if each.is_pending and each.bank in banks]
-
-
-def write_user(config: ClusterConfig, name: str, fields: Mapping[str, object], *, is_new: bool = False) -> None:
-    """Set ``fields`` in a user's entry in users.json, or add a new entry if ``is_new`` is true.
-
-    A field whose value is None is removed. All other values in the file are preserved exactly as written. Raises
-    `CommandError` or `ConfigError` before anything is written.
-    """
-    path = config.users.resolve()
-    with cluster_lock(config.folder.state, timeout_s=_LOCK_TIMEOUT_S):
-        users = read_users(config)
-        names = [user.name for user in users]
-        if is_new and name in names:
-            raise CommandError(f"{name} is already in {path.name}")
-        if not is_new and name not in names:
-            raise CommandError(
-                f"there is no user {name} in {path.name}: run `cluster user ls` to list the users; a user who was"
-                " added while the cluster was running can be changed only while it is running"
-            )
-        if fields.get("disabled") is False:
-            refuse_demo_passwords(config, is_export=bool(config.deployment), enabling=name)
-        file = msgspec.json.decode(read_users_file(path), type=dict[str, list[dict[str, msgspec.Raw]]])
-        if is_new:
-            file["users"].append({})
-        entry = file["users"][-1 if is_new else names.index(name)]
-        for key, value in ({"name": name, **fields} if is_new else fields).items():
-            if value is None:
-                entry.pop(key, None)
-            else:
-                entry[key] = msgspec.Raw(msgspec.json.encode(value))
-        [user] = parse_users(msgspec.json.encode({"users": [entry]}).decode(), config.currency, file=path.name)
-        if "merchant" in fields and not is_new and user.merchant == users[names.index(name)].merchant:
-            # An apply sets only what has changed in the file, and the gateway may have another merchant.
-            raise CommandError(
-                f"{path.name} already contains this merchant setting for {name}, so the gateway would see no"
-                " change and keep its current setting: run `cluster up`, and repeat the command"
-            )
-        merchants = {other.name: other.merchant for other in users}
-        if takes_new_name(merchants.get(name), user.merchant):
-            try:
-                MerchantNames(merchants | {name: user.merchant}).require_unique([name])
-            except RegistryError as error:
-                raise CommandError(str(error)) from None
-        content = msgspec.json.format(msgspec.json.encode(file), indent=2) + b"\n"
-        before = path.stat()
-        atomic_write(path, content, mode=stat.S_IMODE(before.st_mode))
-        with suppress(PermissionError):
-            os.chown(path, before.st_uid, before.st_gid)

@@ -23,7 +23,7 @@ from orchestrator.pki.revocation import known_revocations
 from orchestrator.pki.x509 import certificate_pem, load_certificates
 
 _WITH_CONFIGURATION = b"with the configuration\n"
-"""Written to `ClusterFolder.restoring`, to tell a repeated command that the users file came from a backup."""
+"""Written to `ClusterFolder.restoring`, to tell a repeated command that the configuration came from a backup."""
 
 
 class Filled(NamedTuple):
@@ -32,8 +32,8 @@ class Filled(NamedTuple):
     config: ClusterConfig
     notes: list[str]
     """Sentences to show to the operator."""
-    is_users_file_old: bool
-    """Whether the users file came from the backup, so that it lacks the changes made since."""
+    is_from_backup: bool
+    """Whether the configuration came from the backup, so that it lacks the changes made since."""
 
 
 def copy_configuration(config: ClusterConfig, target: ClusterFolder) -> None:

@@ -124,16 +124,14 @@ def _prepare(
     scale_deadlines(config.gateway.payment_timeout)  # On a new machine, cluster.yaml has only just arrived.
     own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}
     heads = Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated)
-    declared = _read_declared(config)
     return filled, replace(
         options.order(heads, backups, reports=folder.logs),
         losses=find_lost_revocations(config.folder, keys, heads),
-        declared=declared,
-        users_edited_at_us=_edited_at_us(config.users) if declared else 0,
-        is_users_file_old=filled.is_users_file_old,
+        declared=_read_declared(config),
+        is_configuration_restored=filled.is_from_backup,
         time_zone=ZoneInfo(config.time_zone),
         own_ledgers=own_ledgers,
-        check_settings=partial(_require_current_settings, config, is_from_backup=filled.is_users_file_old),
+        check_settings=partial(_require_current_settings, config, is_from_backup=filled.is_from_backup),
     )
 
 

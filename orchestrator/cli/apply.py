@@ -1,7 +1,9 @@
 """`cluster apply`: send the users and banks in the configuration files to the running gateway."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -10,12 +12,21 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import OUTCOME_UNKNOWN
 
+if TYPE_CHECKING:
+    from interbank.v1.admin_pb2 import AppliedChange
+
 _CHANGES_SHOWN = 50
 _START_TIMEOUT_S = 30.0
 
 
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Show what would change, without changing anything.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation before existing users are changed.")
+@click.option(
+    "--add-only",
+    is_flag=True,
+    help="Change no existing user, as in `cluster up`: apply cluster.yaml, and add the new users and accounts.",
+)
 @click.option(
     "--first-start",
     "backups",
@@ -39,6 +50,8 @@ _START_TIMEOUT_S = 30.0
 def apply(
     *,
     dry_run: bool,
+    yes: bool,
+    add_only: bool,
     backups: Path | None,
     start_id: str,
     lifeline_fd: int | None,
@@ -48,16 +61,16 @@ def apply(
 ) -> None:
     """Load the users in users.json and the banks in cluster.yaml into the running gateway.
 
-    The command also sends each bank's net debit cap and the `second_approver` setting. You rarely need to run it
-    for a local cluster: `cluster up` runs it automatically, and the supervisor runs it whenever users.json is
-    saved.
+    The command shows how the gateway differs from the files, asks before it changes an existing user, and then
+    writes what the files declare, including each bank's net debit cap and the `second_approver` setting.
 
-    Only the values that have changed in the files since they were last applied take effect. For example, a user
-    whom you locked out with `cluster user disable` stays disabled. A user who has been removed from users.json is
-    disabled. If either file is invalid, nothing is changed.
+    A value in users.json replaces the gateway's value, even a password that the user has changed since. Every such
+    reversal is marked with WARNING. A user keeps the current `disabled`, `limits` or `merchant` if the entry omits
+    that key, and the current password if `password_hash` is null. A user who has been removed from users.json is
+    disabled, and a user who was never in it is left alone. If either file is invalid, nothing is changed.
 
-    The exit code is 0 on success, 1 if the files are rejected, and 7 if the gateway does not respond. It is safe
-    to run the command again.
+    The exit code is 0 on success, 1 if the files are rejected or you do not confirm, and 7 if the gateway does not
+    respond. It is safe to run the command again.
 
     \b
     Examples:
@@ -67,7 +80,7 @@ def apply(
     from interbank import OutcomeUnknown, TlsError, Unavailable
     from interbank.errors import SnapshotExpired
     from nodes.common.process import exit_with_parent
-    from orchestrator.admin.apply import apply_declarations, wait_for_gateway
+    from orchestrator.admin.apply import Confirm, apply_declarations, wait_for_gateway
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.first_start import apply_first_start
 
@@ -81,18 +94,60 @@ def apply(
         if backups:
             applied = apply_first_start(config, actor, backups, lambda line: click.echo(line, err=True))
         else:
-            applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id, force=not start_id)
+            confirm: Confirm | None = None if add_only or start_id else (lambda _: None) if yes else _ask
+            applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id, confirm=confirm)
     except (Unavailable, OutcomeUnknown, SnapshotExpired, TlsError) as cause:  # the third: ABORTED
         error = click.ClickException(f"{cause}; the files may not have been applied, so run `cluster apply` again")
         error.exit_code = OUTCOME_UNKNOWN  # type: ignore[misc]
         raise error from cause
+    if not (dry_run or start_id or config.deployment):
+        _resume_rejected_start(folder)
     summary = ["Nothing was changed: this is a dry run."] if dry_run else []
     lines = [*describe_changes(applied.changes), *summary] if applied.changes else ["Nothing has changed."]
-    changes = [{"name": name, "change": change} for name, change in applied.changes]
-    print_result(output, "\n".join(lines + applied.notes), changes=changes, notes=applied.notes, dry_run=dry_run)
+    changes = [{"name": each.name, "change": each.description} for each in applied.changes]
+    unapplied = [applied.unapplied] if applied.unapplied else []
+    print_result(
+        output,
+        "\n".join(unapplied + lines + applied.notes),
+        changes=changes,
+        details=[f"{each.name}: {text}" for each in applied.changes for text in each.details],
+        warnings=_list_warnings(applied.changes),
+        notes=unapplied + applied.notes,
+        dry_run=dry_run,
+    )
 
 
-def describe_changes(changes: Sequence[tuple[str, str]]) -> list[str]:
-    """Return one line for each of the first 50 changes, and a final line that counts the remaining changes."""
-    more = [f"and {len(changes) - _CHANGES_SHOWN:,} more; -o json lists all"] if changes[_CHANGES_SHOWN:] else []
-    return [*(f"{name}: {change}" for name, change in changes[:_CHANGES_SHOWN]), *more]
+def _ask(changes: Sequence["AppliedChange"]) -> None:
+    click.echo("\n".join(describe_changes(changes)), err=True)
+    question = "Apply these changes despite the warnings?" if _list_warnings(changes) else "Apply these changes?"
+    try:
+        if click.confirm(question, err=True):
+            return
+    except click.Abort:
+        click.echo(err=True)
+    raise click.ClickException("nothing was changed: confirm with --yes, or pass --add-only to change no user")
+
+
+def _resume_rejected_start(folder: ClusterFolder) -> None:
+    """Let the supervisor finish a start that the earlier contents of the files have blocked."""
+    from nodes.common.warning_codes import WarningCode
+    from nodes.control.client import SupervisorNotRunning, fetch_nodes, send_command
+
+    with suppress(SupervisorNotRunning):
+        if any(node.has_warning(WarningCode.APPLY_REJECTED) for node in fetch_nodes(folder.control_socket)):
+            send_command(folder.control_socket, {"do": "apply"})
+
+
+def _list_warnings(changes: Sequence["AppliedChange"]) -> list[str]:
+    return [f"{each.name}: the file {text}" for each in changes for text in each.warnings]
+
+
+def describe_changes(changes: Sequence["AppliedChange"]) -> list[str]:
+    """Return the lines of a plan, with the warnings last. Only additions beyond the first 50 are left out."""
+    shown = [
+        each for index, each in enumerate(changes) if index < _CHANGES_SHOWN or each.overwrites or not each.id
+    ]
+    lines = ["\n  ".join([f"{each.name}: {each.description}", *each.details]) for each in shown]
+    if hidden := len(changes) - len(shown):
+        lines.append(f"and {hidden:,} more additions; -o json lists all")
+    return lines + [f"WARNING: {text}" for text in _list_warnings(changes)]

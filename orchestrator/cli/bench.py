@@ -260,8 +260,8 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     """
     from interbank import ClientError
     from nodes.control.client import all_ready
+    from orchestrator.admin.demo_passwords import require_safeguards
     from orchestrator.admin.status import exit_code, print_status
-    from orchestrator.config.safeguards import require_safeguards
     from orchestrator.lab.demo import Demo, choose_accounts
     from orchestrator.lab.harness.cluster import ClusterHandle
     from orchestrator.supervisor.preflight import require_databases

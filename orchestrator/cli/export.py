@@ -29,7 +29,7 @@ class _ExportGroup(Group):
 def export() -> None:
     """Generate the files that run the cluster, or one remote bank, without the supervisor.
 
-    An export fails if an enabled user in users.json still has a demo password, unless cluster.yaml contains
+    An export fails if an enabled user has or would get a demo password, unless cluster.yaml contains
     `allow_demo_passwords: true`. It also fails until cluster.yaml sets `second_approver`,
     `require_staff_passkeys` and each bank's `net_debit_cap`.
 
@@ -190,12 +190,12 @@ def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: Clu
     print_result(output, message, written=str(target))
 
 
-def _load_exportable(folder: ClusterFolder) -> "ClusterConfig":
+def _load_exportable(folder: ClusterFolder, *, ships_users: bool = False) -> "ClusterConfig":
+    from orchestrator.admin.demo_passwords import require_safeguards
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.config.safeguards import require_safeguards
 
     config = load_config(folder.config)
-    require_safeguards(config, is_export=True)
+    require_safeguards(config, is_export=True, ships_users=ships_users)
     return config
 
 
@@ -210,7 +210,7 @@ def _deploy(
     from orchestrator.deploy.processes import list_omissions
     from orchestrator.deploy.remote_host import mark_deployed
 
-    config = _load_exportable(folder)
+    config = _load_exportable(folder, ships_users=True)
     notes = write(config, target) or []
     ctx, directory = click.get_current_context(), folder.relative(target.resolve()) or target.resolve()
     namespace = ctx.params.get("namespace", "")

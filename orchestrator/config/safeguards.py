@@ -2,19 +2,6 @@
 
 from nodes.common.errors import CommandError
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.config.users import refuse_demo_passwords
-
-
-def require_safeguards(config: ClusterConfig, *, is_export: bool = False) -> None:
-    """Raise one `CommandError` for all the demo passwords and missing choices of an exposed cluster."""
-    problems = []
-    for check in (refuse_demo_passwords, require_choices):
-        try:
-            check(config, is_export=is_export)
-        except CommandError as error:
-            problems.append(str(error))
-    if problems:
-        raise CommandError("\n".join(problems))
 
 
 def require_choices(config: ClusterConfig, *, is_export: bool = False) -> None:

@@ -681,7 +681,7 @@ class ClusterSettings(Section):
     it to `true`.
     """
     allow_demo_passwords: bool = False
-    """Whether the cluster may be exposed while an enabled user in users.json has a publicly known demo password,
+    """Whether the cluster may be exposed while an enabled user has a publicly known demo password,
     such as `alice123`. With `false`, `cluster export` refuses to run while such a user exists. `cluster up`,
     `cluster apply` and `cluster user enable` also refuse if other hosts can reach the gateway, the HTTP API, the
     console or Envoy. Never enable this key with real money. The default is `false`.

@@ -1,11 +1,10 @@
 """Reading users.json for the orchestrator, which checks it against cluster.yaml and looks for demo passwords."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 
-from nodes.common.errors import CommandError, ConfigError, ConfigIssue
+from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.core.registry import DeclaredUser
 from nodes.core.roles import Role
 from nodes.security.demo_passwords import DEMO_HASHES
@@ -13,14 +12,22 @@ from nodes.security.passwords import verify_password
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users_json import parse_users, read_users_file
 
-_UNKNOWN_BANK = "which is not a bank in cluster.yaml: correct the name, remove the account, or add the bank there"
+_UNKNOWN_BANK = (
+    "which is not a bank in cluster.yaml: correct the name, remove it from `accounts`, or add the bank there"
+)
 _OWN_LEDGER = (
     "which has its own ledger: write 0 for every account at that bank, and fund the accounts in that ledger"
 )
+_DEMO_NAMES = {
+    "alice": "Alice Sharma",
+    "bob": "Bob Mehta",
+    "charlie": "Charlie Rao",
+    "dave": "Dave Nair",
+    "eve": "Eve Kapoor",
+}
+"""The file has no key for display names, because a real name must be erasable. The shop has a merchant name."""
 _FIRST_USERS = 10
 """How many users at the start of the file are always checked for a demo password. Each check takes 20 ms."""
-_NAMES_SHOWN = 10
-_DEMO_FILE_MAX_BYTES = 1024 * 1024
 
 
 def read_users(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
@@ -36,7 +43,7 @@ def read_users(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
 def parse_declared(config: ClusterConfig, text: str) -> tuple[DeclaredUser, ...]:
     """Do the same as `read_users`, but parse ``text`` instead of reading the file."""
     name = config.users.name
-    users = parse_users(text, config.currency, file=name)
+    users = tuple(map(_name_demo_user, parse_users(text, config.currency, file=name)))
     if retired := config.retired_banks:
         users = tuple(
             replace(
@@ -64,6 +71,11 @@ def parse_declared(config: ClusterConfig, text: str) -> tuple[DeclaredUser, ...]
     )
 
 
+def _name_demo_user(user: DeclaredUser) -> DeclaredUser:
+    is_demo = user.password_hash == DEMO_HASHES.get(user.name)
+    return replace(user, display_name=_DEMO_NAMES.get(user.name, "")) if is_demo else user
+
+
 def read_example_balances(config: ClusterConfig, bank: str) -> dict[str, int]:
     """Return the opening balances at a bank's example ledger, in minor units by user. Raises `ConfigError`."""
     users = parse_users(read_users_file(config.users), config.currency, file=config.users.name)
@@ -75,21 +87,10 @@ def users_with_demo_password(config: ClusterConfig) -> list[str]:
     return [name for name, password in find_demo_passwords(config).items() if password == f"{name}123"]
 
 
-def peek_demo_passwords(config: ClusterConfig, *, enabling: str = "") -> dict[str, str]:
-    """Return the result of `find_demo_passwords`, or an empty result if users.json is invalid or large.
-
-    A large file is slow to read, and is unlikely to belong to a demo.
-    """
-    with suppress(ConfigError, OSError):
-        if config.users.stat().st_size < _DEMO_FILE_MAX_BYTES:
-            return find_demo_passwords(config, enabling=enabling)
-    return {}
-
-
 def find_demo_passwords(
     config: ClusterConfig, *, enabling: str = "", users: Sequence[DeclaredUser] | None = None
 ) -> dict[str, str]:
-    """Return the demo password of each enabled user who has one, by user name. Raises `ConfigError`.
+    """Return the demo password of each enabled user who has one in the file, by name. Raises `ConfigError`.
 
     ``enabling`` is the name of a user who is about to be enabled, and who therefore counts as enabled.
 
@@ -98,7 +99,7 @@ def find_demo_passwords(
     """
     found, verify = {}, cache(verify_password)
     for index, user in enumerate(read_users(config) if users is None else users):
-        if user.is_disabled and user.name != enabling:
+        if not user.password_hash or (user.is_disabled and user.name != enabling):
             continue
         names = [name for name, known in DEMO_HASHES.items() if _salt(known) in user.password_hash]
         if index < _FIRST_USERS or user.name in DEMO_HASHES or user.role is not Role.CUSTOMER:
@@ -111,24 +112,3 @@ def find_demo_passwords(
 
 def _salt(password_hash: str) -> str:
     return password_hash.split("$")[-2]
-
-
-def refuse_demo_passwords(
-    config: ClusterConfig,
-    *,
-    is_export: bool = False,
-    enabling: str = "",
-    users: Sequence[DeclaredUser] | None = None,
-) -> None:
-    """Raise `CommandError` if other hosts could log in with a demo password, unless cluster.yaml allows that."""
-    if config.allow_demo_passwords or not (is_export or config.exposures):
-        return
-    if names := list(find_demo_passwords(config, enabling=enabling, users=users)):
-        where = "in an export" if is_export else f"when other hosts can log in ({config.exposures[0]})"
-        shown = ", ".join(names[:_NAMES_SHOWN]) + (" and others" if names[_NAMES_SHOWN:] else "")
-        raise CommandError(
-            f"{config.users.name} has demo passwords for {shown}. These passwords are publicly known, so they are"
-            f" not allowed {where}. For each user, run `cluster user passwd NAME` or `cluster user disable NAME`."
-            " Both commands work while the cluster is down. If the cluster handles no real money, you can instead"
-            f" write `allow_demo_passwords: true` into {config.folder.config}"
-        )

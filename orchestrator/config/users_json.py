@@ -1,6 +1,6 @@
 """The schema and validation of users.json: every user's role, password hash, opening balances and limits.
 
-`cluster apply` merges the file into the gateway's registry (`nodes.core.registry`)::
+The file is only an input to the gateway's registry (`nodes.core.user_plan`)::
 
     {"users": [{"name": "alice", "role": "customer",
                 "password_hash": "$argon2id$v=19$m=19456,t=2,p=1$<salt>$<hash>",
@@ -9,7 +9,7 @@
                 "limits": {"per_payment": "1,000.00", "per_day": "5,000.00"},
                 "merchant": {"name": "Alice's Books", "origins": ["https://books.example"]}}]}
 
-An error message identifies its location by a path such as ``users[2].role``, and never contains a password hash.
+An error message names the user and a path such as ``users[2].role``, and never contains a password hash.
 The docstrings of the models and their fields are Markdown, from which the reference for users.json is generated.
 """
 
@@ -23,7 +23,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, PlainValidator, Vali
 from pydantic_core import ErrorDetails
 
 from interbank.money import parse_amount
-from interbank.names import USER_NAME_RULE, normalize_bank, normalize_iban, normalize_user
+from interbank.names import USER_NAME_RULE, fold_user, is_user_name, normalize_bank, normalize_iban, normalize_user
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.core.limits import UserLimits
@@ -81,7 +81,9 @@ def parse_users(text: str, currency: str, *, file: object = "users.json") -> tup
         try:
             user = UserSchema.model_validate(row, context=currency).to_user()
         except ValidationError as error:
-            issues += [_to_issue(details, UserSchema, "users", index) for details in error.errors()]
+            issues += [
+                _to_issue(each, UserSchema, "users", index, suffix=_name_user(row)) for each in error.errors()
+            ]
         else:
             users.append(user)
             if (first := first_index.setdefault(user.name, index)) != index:
@@ -89,10 +91,16 @@ def parse_users(text: str, currency: str, *, file: object = "users.json") -> tup
                 issues.append(ConfigIssue(f"users[{index}].name", message))
             for bank, iban in user.ibans.items():
                 if (owner := iban_owners.setdefault(iban, f"{user.name}@{bank}")) != f"{user.name}@{bank}":
-                    issues.append(ConfigIssue(f"users[{index}].ibans.{bank}", f"is already the IBAN of {owner}"))
+                    message = f"is already the IBAN of {owner}{_name_user(row)}"
+                    issues.append(ConfigIssue(f"users[{index}].ibans.{bank}", message))
     if issues:
         raise ConfigError.from_issues(file, issues)
     return tuple(users)
+
+
+def _name_user(row: object) -> str:
+    name = row.get("name") if isinstance(row, dict) else None
+    return f" (user {name})" if isinstance(name, str) and is_user_name(fold_user(name)) else ""
 
 
 # The schema
@@ -147,15 +155,15 @@ class _Schema(BaseModel):
 class FileSchema(_Schema):
     """The top level of users.json, which declares users and their accounts.
 
-    `cluster apply` merges the file into the gateway's database. `cluster up` does so too, and so does a running
-    supervisor whenever you save the file. The merge applies only the fields that have changed since the file was
-    last applied. If the file is invalid, nothing changes.
+    The file is only an input: users live in the gateway's database, and no command writes them back. `cluster up`
+    adds the users and accounts that the gateway has never had. `cluster apply` shows how the other users differ,
+    asks, and then writes what the file declares. If the file is invalid, nothing changes.
     """
 
     users: list[object]
-    """The list of users, with one JSON object for each user. If you remove a user from the list, that user is
-    disabled, not deleted. Users who were never in the file are not affected. This key is required, but the list
-    may be empty.
+    """The list of users, with one JSON object for each user. If you remove a user from the list,
+    `cluster apply` disables that user. Users who were never in the file are not affected. This key is required,
+    but the list may be empty.
     """
 
 
@@ -225,7 +233,7 @@ class UserSchema(_Schema):
     last or follow another dot. Names are case-insensitive and must be unique. This key is required.
 
     A name is permanent. If you change it, you create a new user, whose accounts are opened with their opening
-    balances. The old user is disabled and keeps the old accounts.
+    balances. `cluster apply` disables the old user, who keeps the old accounts.
     """
     role: Literal["customer", "operator", "auditor"]
     """What the user is allowed to do. A `"customer"` pays and receives money. An `"auditor"` can read the records
@@ -233,11 +241,14 @@ class UserSchema(_Schema):
     role ends the user's sessions. A promotion also removes the user's password and passkeys, so change
     `password_hash` at the same time. This key is required.
     """
-    password_hash: Annotated[str, AfterValidator(validate_password_hash)]
+    password_hash: Annotated[str, AfterValidator(validate_password_hash)] | None
     """The Argon2id hash of the user's password, which begins with `$argon2id$v=19$`. Create it with
     `cluster user hash-password`. The hash must use 19 to 256 MiB of memory, 2 to 16 passes and 1 to 4 lanes, and
     its salt and digest must each be at least 16 bytes long. A new hash is ignored if the user has a passkey. This
     key is required.
+
+    Write `null` to leave the password to the user. An existing user then keeps the current password, and a new
+    user has none until you run `cluster user invite`.
     """
     accounts: Annotated[dict[str, _Amount], AfterValidator(_validate_bank_names)] = {}
     """The user's accounts, as an object that maps the name of each bank to the opening balance, such as
@@ -253,34 +264,42 @@ class UserSchema(_Schema):
     """The IBANs of the user's accounts, as an object that maps the name of a bank to an IBAN, such as
     `{"HDFC": "DE89 3704 0044 0532 0130 00"}`. Payment files can identify an account by its IBAN, and camt.053
     statements show it. The user must have an account at each of these banks. Each IBAN must be unique and have
-    correct check digits. The default is `{}`.
+    correct check digits. Only this file sets IBANs, so `cluster apply` removes any that it does not list.
     """
     disabled: bool = False
     """Whether the user is disabled. A disabled user cannot log in, but keeps their accounts. Write `true` or
-    `false`. The default is `false`.
+    `false`. Without this key, a new user is enabled, and an existing user keeps the current status.
     """
     disabled_at: str = ""
-    """The time at which `cluster user disable` or `cluster user enable` last wrote `disabled` into this file, such
-    as `"2026-03-01T09:30:00+00:00"`. Those commands maintain this key, so you do not need to write it. Whenever
-    its value changes, the gateway applies `disabled` again and ends the user's sessions. By default, it is empty.
-    """
+    """Ignored. The commands of release 2.0 wrote this key, and you can delete it."""
     limits: _LimitsSchema | None = None
-    """The limits on how much the user can pay, such as `{"per_payment": "1,000.00", "per_day": "5,000.00"}`. By
-    default, the user has no limits.
+    """The limits on how much the user can pay, such as `{"per_payment": "1,000.00", "per_day": "5,000.00"}`.
+    The object replaces both limits, and `{}` removes them. Without this key, a new user has no limits, and an
+    existing user keeps the current ones.
     """
     merchant: Annotated[_MerchantSchema, AfterValidator(_validate_merchant)] | None = None
     """The details that make this user a merchant, who can request payments from other users, such as
     `{"name": "Example Shop", "origins": ["https://shop.example"]}`. Only a user with the role `"customer"` can be
-    a merchant. By default, the user is not a merchant.
+    a merchant. `null` removes these details. Without this key, a new user is not a merchant, and an existing user
+    keeps the current details.
     """
 
     def to_user(self) -> DeclaredUser:
         """Return the user in the form that the gateway's registry accepts."""
         limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
-        role, status = Role[self.role.upper()], (self.disabled, self.disabled_at)
+        fields = {"disabled": "is_disabled", "limits": "limits", "merchant": "merchant"}
+        omitted = tuple(field for key, field in fields.items() if key not in self.model_fields_set)
         merchant = self.merchant.to_merchant() if self.merchant else None
         return DeclaredUser(
-            self.name, role, self.password_hash, self.accounts, *status, limits, self.ibans, merchant
+            self.name,
+            Role[self.role.upper()],
+            self.password_hash or "",
+            self.accounts,
+            self.disabled,
+            limits,
+            self.ibans,
+            merchant,
+            omitted,
         )
 
 
@@ -304,7 +323,7 @@ def _mark_duplicates(members: list[tuple[str, object]]) -> dict[str, object]:
     return result
 
 
-def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int) -> ConfigIssue:
+def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int, suffix: str = "") -> ConfigIssue:
     if details["type"] == "extra_forbidden":
         nested: dict[object, type[_Schema]] = {("limits",): _LimitsSchema, ("merchant",): _MerchantSchema}
         schema = nested.get(details["loc"][:-1], schema)
@@ -317,8 +336,12 @@ def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int) 
         message = 'must be a list like ["https://shop.example"]'
     else:
         message = _MESSAGES.get(details["type"], details["msg"].removeprefix("Value error, "))
+    if details["loc"] == ("password",):
+        message += "; create a hash with `cluster user hash-password`"
+    if message.endswith("hash-password`"):
+        message += ", and run `cluster apply` if the user already exists"
     path = "".join(_format_step(step) for step in (*prefix, *details["loc"]))
-    return ConfigIssue(path.removeprefix("."), message)
+    return ConfigIssue(path.removeprefix("."), message + suffix)
 
 
 def _format_step(step: str | int) -> str:

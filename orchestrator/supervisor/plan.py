@@ -26,8 +26,6 @@ class Plan:
     health_check_command: list[str]
     renewal_command: list[str]
     apply_command: list[str] = field(default_factory=list)
-    declarations: list[str] = field(default_factory=list)
-    """The paths of users.json and cluster.yaml, which ``apply_command`` applies."""
     is_test: bool = False
     links: list[Link] = field(default_factory=list)
     """The connections that pass through the fault proxy. Empty, except in a test cluster."""

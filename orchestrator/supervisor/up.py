@@ -73,7 +73,7 @@ _RELOAD_DELAY_S = 0.5
 """The longest that a node takes to notice a changed file."""
 
 Apply = Callable[[list[str]], int | None]
-"""A function that runs `cluster apply`, given the banks that are about to start.
+"""A function that runs `cluster apply --add-only`, given the banks that are about to start.
 
 It returns the number of changes, or None if the gateway did not respond.
 """

@@ -75,8 +75,13 @@ def test_the_cluster_starts_with_a_small_disk_for_the_banks(site):
     site.create_cluster(NEW, f"{SAFEGUARDS}clients: [kiosk]\n")
     site.banks.run("mount --mkdir -t tmpfs -o size=128m,mode=755 tmpfs /var/lib/interbank")
     site.run(f"sed -i 's|^api: {{|&webhooks: {{allow: [{site.outsider.address}/32]}}, |' cluster.yaml")
-    for user in ("carol", "mallory"):  # They go into users.json, which `apply` must not use to undo a change.
-        site.run(f"echo {PASSWORD} | ./cluster user add {user} --account HDFC=100")
+    for user in ("carol", "mallory"):  # They go into users.json, which must not undo a later change.
+        entry = f'{{name: "{user}", role: "customer", password_hash: $hash, accounts: {{HDFC: "100"}}}}'
+        site.run(f"""
+            hash=$(echo {PASSWORD} | ./cluster user hash-password)
+            users=$(jq --arg hash "$hash" '.users += [{entry}]' users.json)
+            echo "$users" > users.json
+        """)
     site.follow("Deliver the files")
     site.follow("Start the timers")
     site.run(f"cp -a certs {STOLEN}")
@@ -112,7 +117,7 @@ def test_going_back_undoes_the_later_payments_but_no_withdrawal(site):
     site.follow("Recover a bank")
     site.follow("Recover a bank", replace={"hdfc": "icici", "HDFC": "ICICI"})
     site.run(f"echo {NEW_PASSWORD} | ./cluster user passwd carol; ./cluster user enable carol")  # She was locked.
-    site.operator.until("./cluster apply", cwd=DIRECTORY)
+    site.operator.until("./cluster apply --add-only", cwd=DIRECTORY)
     site.start_paying(site.payer)
     site.wait_until_healthy()
     assert_credentials_stay_withdrawn(site)
@@ -142,7 +147,7 @@ def test_a_bank_joins_the_running_deployment(site):
         scp -rp systemd/sbi h3.test:
         ssh h3.test sbi/install
     """)
-    site.operator.until("./cluster apply", cwd=DIRECTORY)
+    site.operator.until("./cluster apply --add-only", cwd=DIRECTORY)
     site.run("./cluster user set carol --account SBI")
     site.wait_until_healthy()
     site.run("CLUSTER_PASSWORD=alice123 ./cluster shell -u alice -e 'pay carol@SBI 1 from HDFC'")

@@ -63,7 +63,7 @@ def test_with_a_second_approver_a_resolution_waits_and_shows_its_amount(cluster,
     def apply(setting):
         path = cluster.folder / "cluster.yaml"
         path.write_text(f"second_approver: {setting}\n" + path.read_text().removeprefix("second_approver: true\n"))
-        cluster.run("apply")
+        cluster.run("apply", "--add-only")
 
     apply("true")
     page = open_page(cluster, "dave", f"{DETAILS}&verb=commit")

@@ -41,7 +41,7 @@ def cluster(tmp_path_factory):
     cluster = Deployed(tmp_path_factory.mktemp("deployed"))
     try:
         cluster.start(*PROCESSES)
-        cluster.run("apply")
+        cluster.run("apply", "--add-only")
         yield cluster
     finally:
         cluster.stop(*cluster.children)
@@ -164,7 +164,7 @@ def replicated(tmp_path):
     cluster = Deployed(tmp_path, has_two_consoles=True)
     try:
         cluster.start("gateway", "HDFC", "ICICI", "console-1", "console-2")
-        cluster.run("apply")
+        cluster.run("apply", "--add-only")
         yield cluster
     finally:
         cluster.stop(*cluster.children)

@@ -309,7 +309,14 @@ def test_apply_undoes_a_users_file_that_a_thief_sent_under_the_real_files_digest
         query = admin_pb2.ApplyBanksRequest(currency="INR", actor="thief", banks=[{"name": "HDFC"}], dry_run=True)
         digest = gateway.apply_banks(query).users_digest
         gateway.apply_users(admin_pb2.ApplyUsersRequest(actor="thief", digest=digest, users=forged, is_last=True))
-    assert [change["name"] for change in cluster.report("apply")["changes"]] == ["eve"]
+    assert {"name": "eve", "change": "enabled"} in cluster.report("apply", "--dry-run")["changes"]
+    text = config.users.read_text()
+    entries = [
+        each if each["name"] == "eve" else each | {"password_hash": None} for each in json.loads(text)["users"]
+    ]
+    config.users.write_text(json.dumps({"users": entries}))  # Earlier incidents have replaced those passwords.
+    assert [change["name"] for change in cluster.report("apply", "--yes")["changes"]] == ["eve"]
+    config.users.write_text(text)
 
 
 @pytest.mark.ci
@@ -318,7 +325,7 @@ def test_a_thief_who_cracked_passwords_from_a_backup_is_locked_out(cluster, take
     use_spare = partial(browse, cluster, payment_pb2, "PaymentService/Login", user="dave", password="dave123")
     assert use_spare()
     follow(cluster, *BACKUP)
-    cluster.run("apply")  # users.json still contains the cracked hashes.
+    cluster.run("apply", expect=1, stdin="")  # users.json still contains the cracked hashes.
     assert not use_spare()
     assert_locked_out(cluster, thief)
 
@@ -340,12 +347,12 @@ def abuse_operators_key(cluster, directory, operator):
     config = directory / "cluster.yaml"
     config.write_text(config.read_text().replace("second_approver: true", "second_approver: false"))
     decline_safeguards(config)
-    for command in ["apply"], ["user", "add", operator, "--role", "operator"]:
+    for command in ["apply", "--add-only"], ["user", "add", operator, "--role", "operator"]:
         cluster.run(*command, "-f", str(config), stdin=NEW_PASSWORD)
 
     def remains():
         login = browse(cluster, payment_pb2, "PaymentService/Login", user=operator, password=NEW_PASSWORD)
-        return bool(login), bool(cluster.report("apply", "--dry-run")["changes"])
+        return bool(login), bool(cluster.report("apply", "--add-only", "--dry-run")["changes"])
 
     assert remains() == (True, True)
     return remains

@@ -183,7 +183,7 @@ def test_an_account_is_funded_once_and_only_from_the_file(on_sqlite):
     content["users"][0]["accounts"]["HDFC"] = "1"
     content["users"][2]["accounts"]["HDFC"] = "12"
     path.write_text(json.dumps(content))
-    cluster.run("apply")
+    cluster.run("apply", "--yes")
     assert example_balances(cluster.folder) == before | {"charlie": 1200}
     cluster.run("down")
     cluster.run("up")
@@ -257,7 +257,7 @@ def test_a_bank_joins_with_a_key_and_a_ledger_that_the_operator_never_sees(tmp_p
             text = config.read_text()
             write_ledger(cluster.folder, "SBI", {})  # only for its zeros in users.json
             config.write_text(text)
-            cluster.run("apply")
+            cluster.run("apply", "--yes")
             wait_until(lambda: cluster.run("status", expect=None).returncode == 0, "all is well")
             add = "user", "add", "frank", *BY_EVE, "--account"
             assert "SBI has its own ledger" in cluster.run(*add, "SBI=5", stdin=NEW_PASSWORD, expect=1).stderr

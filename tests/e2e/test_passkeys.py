@@ -99,7 +99,6 @@ def test_the_first_passkey_replaces_the_password_after_a_warning_about_api_keys(
     with pytest.raises(Unauthenticated):
         cluster.client("alice")
     assert "invalidated" in cluster.run("user", "keys", "alice").stderr
-    assert "demo password replaced" in cluster.run("user", "passwd", "alice", stdin=NEW_PASSWORD).stderr
     assert "--remove-passkeys" in cluster.run("user", "passwd", "alice", stdin=NEW_PASSWORD, expect=1).stderr
 
 
@@ -221,11 +220,10 @@ def test_a_merchant_confirms_a_new_webhook_endpoint_with_the_passkey(cluster, lo
 
 
 @pytest.mark.ci
-def test_a_replaced_demo_password_does_not_take_effect_after_the_user_is_secured(cluster, open_page):
+def test_the_password_in_the_file_does_not_take_effect_after_the_user_is_secured(cluster, open_page):
     add_first_passkey(cluster, open_page(cluster, "charlie", "/security"), "charlie")
-    cluster.run("user", "passwd", "charlie", stdin=NEW_PASSWORD)
     cluster.run("user", "secure", "charlie", "--reason", "theft")
-    cluster.run("apply")
+    cluster.run("apply", "--add-only")
     assert "no password" in cluster.run("user", "ls", "charlie").stdout
 
 
@@ -349,7 +347,7 @@ def test_invited_users_choose_a_password_or_a_passkey_on_a_phone(cluster, log_in
 def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(cluster, log_in, open_page):
     with (cluster.folder / "cluster.yaml").open("a") as config:
         config.write("second_approver: true\n")
-    cluster.run("apply")
+    cluster.run("apply", "--add-only")
     second = log_in(cluster, "heidi", "/")
     page = log_in(cluster, "dave", "/users/heidi?verb=invite")
     expect(page.locator(".command")).to_have_text("./cluster user invite heidi")

@@ -127,7 +127,7 @@ def test_an_applied_limit_holds_at_once_and_an_invalid_one_changes_nothing(clust
 
     def save(**limits):
         set_limits(cluster, "edited", **limits)
-        return cluster.run("apply", check=False)
+        return cluster.run("apply", "--yes", check=False)
 
     assert save(per_payment=0).returncode == 0
     assert pay(edited, "edited@A", "0.01") == USER_LIMIT

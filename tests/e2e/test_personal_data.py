@@ -17,7 +17,8 @@ def test_personal_data_is_only_where_the_reference_says_and_a_display_name_can_b
         return {path.stem if path.parts[0] == "state" else path.parts[0] for path in paths}
 
     def read_names():
-        return {user["display_name"] for user in cluster.report("user", "ls")["users"]} - {""}
+        users = cluster.report("user", "ls")["users"]
+        return {user["display_name"] for user in users if user["name"] in ("bob", "m2", "m48213")} - {""}
 
     folder, members = tmp_path / "payments", tmp_path / "members.csv"
     folder.mkdir()
@@ -42,7 +43,7 @@ def test_personal_data_is_only_where_the_reference_says_and_a_display_name_can_b
 
         [note] = cluster.report("user", "disable", "m48213")["notes"]
         assert "--display-name" in note
-        assert not cluster.report("user", "disable", "alice")["notes"]
+        assert not cluster.report("user", "disable", "shop")["notes"]
         cluster.run("account", "close", "m2@ICICI", "--reason", "has left")
         assert places_of("Quillfeather") == {"commit-log", "backups"}
         cluster.run("backup")

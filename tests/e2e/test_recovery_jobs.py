@@ -140,7 +140,7 @@ def test_the_jobs_lose_no_payment_and_no_revocation_with_all_data_volumes(cluste
     cluster.settings["clients"] = ["till"]
     cluster.export()
     cluster.start(*cluster.processes)
-    cluster.run("apply")
+    cluster.run("apply", "--add-only")
     cluster.pay()
     cluster.run("backup")
     cluster.run("certs", "rotate", "gateway", "HDFC", "--revoke")
@@ -167,7 +167,7 @@ def test_running_banks_complete_a_shipped_log_and_follow_a_step_back(cluster):
     log = cluster.root / "var/lib/interbank-commit-log/gateway"
     cluster.export()
     cluster.start(*cluster.processes)
-    cluster.run("apply")
+    cluster.run("apply", "--add-only")
     cluster.pay()
     cluster.run("backup")
     cluster.pay()
@@ -198,7 +198,7 @@ def test_running_banks_complete_a_shipped_log_and_follow_a_step_back(cluster):
 def test_the_jobs_move_the_gateway_and_a_bank_to_postgresql(cluster, postgres):
     cluster.export()
     cluster.start(*cluster.processes)
-    cluster.run("apply")
+    cluster.run("apply", "--add-only")
     cluster.pay()
     cluster.stop("gateway")
     shutil.rmtree(cluster.root / "var/lib/interbank-commit-log")  # The SQLite file alone must be enough.
@@ -220,7 +220,7 @@ def test_one_replicas_log_is_enough_and_a_replica_with_a_longer_log_follows(clus
     gateway |= {"replicas": [gateway.pop("address"), f"localhost:{reserve_port()}"], "lease_duration": "5s"}
     cluster.use_empty_database("gateway", postgres)
     cluster.start("gateway-2", *BANKS)
-    cluster.run("apply")
+    cluster.run("apply", "--add-only")
     cluster.pay()
     cluster.run("backup")
     cluster.start("gateway-1")

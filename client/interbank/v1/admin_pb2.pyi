@@ -7,6 +7,7 @@ import builtins
 import collections.abc
 import google.protobuf.descriptor
 import google.protobuf.internal.containers
+import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
 import interbank.v1.access_pb2
@@ -23,6 +24,34 @@ else:
     import typing_extensions
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+
+class _ApplyMode:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _ApplyModeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ApplyMode.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    APPLY_MODE_UNSPECIFIED: _ApplyMode.ValueType  # 0
+    """For clients of release 2.0, which cannot ask for confirmation. Only the fields that were edited since the
+    last apply are written. The two limits count as one field.
+    """
+    APPLY_MODE_ADD: _ApplyMode.ValueType  # 1
+    """Adds the users and accounts that the gateway has never had, and changes nothing else."""
+    APPLY_MODE_OVERWRITE: _ApplyMode.ValueType  # 2
+    """Writes everything that the file declares, and disables the users who came from the file and have left it."""
+
+class ApplyMode(_ApplyMode, metaclass=_ApplyModeEnumTypeWrapper):
+    """What `ApplyUsers` may do to the users who already exist."""
+
+APPLY_MODE_UNSPECIFIED: ApplyMode.ValueType  # 0
+"""For clients of release 2.0, which cannot ask for confirmation. Only the fields that were edited since the
+last apply are written. The two limits count as one field.
+"""
+APPLY_MODE_ADD: ApplyMode.ValueType  # 1
+"""Adds the users and accounts that the gateway has never had, and changes nothing else."""
+APPLY_MODE_OVERWRITE: ApplyMode.ValueType  # 2
+"""Writes everything that the file declares, and disables the users who came from the file and have left it."""
+Global___ApplyMode: typing_extensions.TypeAlias = ApplyMode
 
 @typing.final
 class UserLimits(google.protobuf.message.Message):
@@ -229,18 +258,22 @@ class DeclaredUser(google.protobuf.message.Message):
     LIMITS_FIELD_NUMBER: builtins.int
     ACCOUNTS_FIELD_NUMBER: builtins.int
     MERCHANT_FIELD_NUMBER: builtins.int
+    OMITTED_FIELD_NUMBER: builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The user name, in lower case. Required."""
     role: interbank.v1.access_pb2.Role.ValueType
     """The role of the user. Required."""
     password_hash: builtins.str
-    """The user's password, as an Argon2id hash in PHC string format. Required."""
+    """The user's password, as an Argon2id hash in PHC string format. If it is empty, an existing user keeps the
+    current password, and a new user has none.
+    """
     is_disabled: builtins.bool
     """If true, the user cannot log in."""
     disabled_at: builtins.str
-    """The time at which the user was last disabled or enabled in the file, as text of up to 64 characters. Optional.
-    A new value revokes the user's sessions, even if the user was disabled and enabled again between two applies.
-    """
+    """Ignored. Clients of release 2.0 may send it."""
+    display_name: builtins.str
+    """A display name, which is set only if the user has this password hash and has never had a display name."""
     @property
     def limits(self) -> Global___UserLimits:
         """The limits on how much the user may pay. If it is omitted, the file declares no limits."""
@@ -253,6 +286,12 @@ class DeclaredUser(google.protobuf.message.Message):
     def merchant(self) -> Global___Merchant:
         """The user's merchant registration. Omit it if the user is not a merchant."""
 
+    @property
+    def omitted(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The fields that the file does not declare, out of `is_disabled`, `limits` and `merchant`. An existing user
+        keeps their current values.
+        """
+
     def __init__(
         self,
         *,
@@ -264,9 +303,11 @@ class DeclaredUser(google.protobuf.message.Message):
         limits: Global___UserLimits | None = ...,
         accounts: collections.abc.Iterable[Global___UserAccount] | None = ...,
         merchant: Global___Merchant | None = ...,
+        omitted: collections.abc.Iterable[builtins.str] | None = ...,
+        display_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "disabled_at", b"disabled_at", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "password_hash", b"password_hash", "role", b"role"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "disabled_at", b"disabled_at", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "omitted", b"omitted", "password_hash", b"password_hash", "role", b"role"]) -> None: ...
 
 Global___DeclaredUser: typing_extensions.TypeAlias = DeclaredUser
 
@@ -278,17 +319,37 @@ class AppliedChange(google.protobuf.message.Message):
 
     NAME_FIELD_NUMBER: builtins.int
     DESCRIPTION_FIELD_NUMBER: builtins.int
+    ID_FIELD_NUMBER: builtins.int
+    OVERWRITES_FIELD_NUMBER: builtins.int
+    DETAILS_FIELD_NUMBER: builtins.int
+    WARNINGS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the user, bank or setting that changes."""
     description: builtins.str
     """A human-readable summary of the change, such as `created` or `changed password, limits`."""
+    id: builtins.str
+    """Identifies a change of a user, for `ApplyUsersRequest.confirmed`. It lapses if anybody changes the user."""
+    overwrites: builtins.bool
+    """True if the change does more than add a user or an account."""
+    @property
+    def details(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The old and the new value of each changed field, as human-readable lines. They never contain a password hash."""
+
+    @property
+    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Human-readable warnings that the change restores access, or undoes a change that was made at the gateway."""
+
     def __init__(
         self,
         *,
         name: builtins.str = ...,
         description: builtins.str = ...,
+        id: builtins.str = ...,
+        overwrites: builtins.bool = ...,
+        details: collections.abc.Iterable[builtins.str] | None = ...,
+        warnings: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["description", b"description", "name", b"name"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["description", b"description", "details", b"details", "id", b"id", "name", b"name", "overwrites", b"overwrites", "warnings", b"warnings"]) -> None: ...
 
 Global___AppliedChange: typing_extensions.TypeAlias = AppliedChange
 
@@ -304,6 +365,8 @@ class ApplyUsersRequest(google.protobuf.message.Message):
     IS_LAST_FIELD_NUMBER: builtins.int
     DRY_RUN_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    MODE_FIELD_NUMBER: builtins.int
+    CONFIRMED_FIELD_NUMBER: builtins.int
     digest: builtins.str
     """A hash that identifies the version of `users.json`, as up to 64 hexadecimal digits. Required. Send the same
     value with every page.
@@ -316,10 +379,18 @@ class ApplyUsersRequest(google.protobuf.message.Message):
     """If true, the gateway validates the request and reports the changes that it would make, without making them."""
     actor: builtins.str
     """The user name of the person who applies the configuration, which is recorded in the audit log. Required."""
+    mode: Global___ApplyMode.ValueType
+    """What the call may do to existing users."""
     @property
     def users(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredUser]:
         """The next users in the file whose names sort after `after`, in ascending order of name. A page contains at most
         500 users, and only the last page may be empty.
+        """
+
+    @property
+    def confirmed(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The `id` of each change from the dry run that may be made. `APPLY_MODE_OVERWRITE` refuses a page that would
+        make any other change. A page makes at most 1,500 changes.
         """
 
     def __init__(
@@ -331,8 +402,10 @@ class ApplyUsersRequest(google.protobuf.message.Message):
         is_last: builtins.bool = ...,
         dry_run: builtins.bool = ...,
         actor: builtins.str = ...,
+        mode: Global___ApplyMode.ValueType = ...,
+        confirmed: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "after", b"after", "digest", b"digest", "dry_run", b"dry_run", "is_last", b"is_last", "users", b"users"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "after", b"after", "confirmed", b"confirmed", "digest", b"digest", "dry_run", b"dry_run", "is_last", b"is_last", "mode", b"mode", "users", b"users"]) -> None: ...
 
 Global___ApplyUsersRequest: typing_extensions.TypeAlias = ApplyUsersRequest
 
@@ -344,6 +417,7 @@ class ApplyUsersResponse(google.protobuf.message.Message):
 
     CHANGES_FIELD_NUMBER: builtins.int
     NEXT_AFTER_FIELD_NUMBER: builtins.int
+    UNAPPLIED_FIELD_NUMBER: builtins.int
     next_after: builtins.str
     """The last user name that this call processed, which can come before the end of the page. In the next request,
     pass it as `after` and send the users that follow it. It is empty when all users have been processed.
@@ -352,13 +426,18 @@ class ApplyUsersResponse(google.protobuf.message.Message):
     def changes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AppliedChange]:
         """The changes that this page made to users, or would make in a dry run."""
 
+    @property
+    def unapplied(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """With `APPLY_MODE_ADD`, the users whose entries were edited or deleted, and who now differ from the file."""
+
     def __init__(
         self,
         *,
         changes: collections.abc.Iterable[Global___AppliedChange] | None = ...,
         next_after: builtins.str = ...,
+        unapplied: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["changes", b"changes", "next_after", b"next_after"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["changes", b"changes", "next_after", b"next_after", "unapplied", b"unapplied"]) -> None: ...
 
 Global___ApplyUsersResponse: typing_extensions.TypeAlias = ApplyUsersResponse
 

@@ -123,13 +123,13 @@ class AdminServiceServicer(object):
     """
 
     def ApplyUsers(self, request, context):
-        """Merges one page of the users in `users.json` into the registry. First send all pages with `dry_run`, so that
+        """Applies one page of the users in `users.json` to the registry. First send all pages with `dry_run`, so that
         any conflict is found before anything is changed.
 
         Errors:
 
         - `INVALID_ARGUMENT`: a user is invalid, or the users are not in ascending order.
-        - `FAILED_PRECONDITION`: the file conflicts with the registry.
+        - `FAILED_PRECONDITION`: the file conflicts with the registry, or a change is not in `confirmed`.
         - `ABORTED`: another file is being applied at the same time. Start again from the first page.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -248,9 +248,9 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def MatchUsers(self, request, context):
-        """Reports which of the given users still have a password hash that the caller already knows. The console uses it
-        to find demo users whose passwords are unchanged. Password hashes are salted, so this call cannot be used to
-        guess passwords or user names.
+        """Reports which of the given users still have a password hash that the caller already knows. The console and
+        `cluster` use it to find the demo passwords that are in force. Password hashes are salted, so this call cannot
+        be used to guess passwords or user names.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -315,13 +315,13 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     ], channel: grpc.aio.Channel) -> None: ...
 
     ApplyUsers: _AdminServiceApplyUsersType
-    """Merges one page of the users in `users.json` into the registry. First send all pages with `dry_run`, so that
+    """Applies one page of the users in `users.json` to the registry. First send all pages with `dry_run`, so that
     any conflict is found before anything is changed.
 
     Errors:
 
     - `INVALID_ARGUMENT`: a user is invalid, or the users are not in ascending order.
-    - `FAILED_PRECONDITION`: the file conflicts with the registry.
+    - `FAILED_PRECONDITION`: the file conflicts with the registry, or a change is not in `confirmed`.
     - `ABORTED`: another file is being applied at the same time. Start again from the first page.
     """
 
@@ -410,9 +410,9 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     """
 
     MatchUsers: _AdminServiceMatchUsersType
-    """Reports which of the given users still have a password hash that the caller already knows. The console uses it
-    to find demo users whose passwords are unchanged. Password hashes are salted, so this call cannot be used to
-    guess passwords or user names.
+    """Reports which of the given users still have a password hash that the caller already knows. The console and
+    `cluster` use it to find the demo passwords that are in force. Password hashes are salted, so this call cannot
+    be used to guess passwords or user names.
     """
 
 AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
@@ -485,13 +485,13 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.admin_pb2.ApplyUsersRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.admin_pb2.ApplyUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ApplyUsersResponse]]:
-        """Merges one page of the users in `users.json` into the registry. First send all pages with `dry_run`, so that
+        """Applies one page of the users in `users.json` to the registry. First send all pages with `dry_run`, so that
         any conflict is found before anything is changed.
 
         Errors:
 
         - `INVALID_ARGUMENT`: a user is invalid, or the users are not in ascending order.
-        - `FAILED_PRECONDITION`: the file conflicts with the registry.
+        - `FAILED_PRECONDITION`: the file conflicts with the registry, or a change is not in `confirmed`.
         - `ABORTED`: another file is being applied at the same time. Start again from the first page.
         """
 
@@ -630,9 +630,9 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.admin_pb2.MatchUsersRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.admin_pb2.MatchUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.MatchUsersResponse]]:
-        """Reports which of the given users still have a password hash that the caller already knows. The console uses it
-        to find demo users whose passwords are unchanged. Password hashes are salted, so this call cannot be used to
-        guess passwords or user names.
+        """Reports which of the given users still have a password hash that the caller already knows. The console and
+        `cluster` use it to find the demo passwords that are in force. Password hashes are salted, so this call cannot
+        be used to guess passwords or user names.
         """
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

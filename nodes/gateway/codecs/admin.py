@@ -41,7 +41,7 @@ from nodes.core.providers import (
     is_scope,
     is_secret,
 )
-from nodes.core.registry import NO_LIMITS, Bank, DeclaredUser, Merchant, User, UserAccount
+from nodes.core.registry import NO_LIMITS, OPTIONAL_FIELDS, Bank, DeclaredUser, Merchant, User, UserAccount
 from nodes.core.roles import Role
 from nodes.rpc.errors import invalid_fields
 from nodes.security.passwords import validate_password_hash
@@ -167,18 +167,19 @@ def accounts_from_proto(messages: Iterable[pb.UserAccount]) -> list[UserAccount]
     return list(accounts.values())
 
 
-def declared_from_proto(message: pb.DeclaredUser) -> DeclaredUser:
-    """Decode a user who is declared in users.json."""
+def declared_from_proto(message: pb.DeclaredUser, retired: Collection[str]) -> DeclaredUser:
+    """Decode a user who is declared in users.json, without the accounts at ``retired`` banks."""
     check_field("users", is_user_name(message.name), f"must each have a name of {USER_NAME_RULE}")
-    check_field("disabled_at", is_key(message.disabled_at), KEY_RULE)
-    accounts = accounts_from_proto(message.accounts)
+    check_field("omitted", {*message.omitted} <= {*OPTIONAL_FIELDS}, f"must be among {', '.join(OPTIONAL_FIELDS)}")
+    accounts = [each for each in accounts_from_proto(message.accounts) if each.bank not in retired]
     return DeclaredUser(
         message.name,
         parse_role(message.role),
-        parse_password_hash(message.password_hash),
+        message.password_hash and parse_password_hash(message.password_hash),
         accounts={each.bank: each.opening_minor for each in accounts},
         is_disabled=message.is_disabled,
-        disabled_at=message.disabled_at,
+        omitted=tuple(name for name in OPTIONAL_FIELDS if name in message.omitted),
+        display_name=parse_display_name(message.display_name),
         limits=limits_from_proto(message.limits),
         ibans={each.bank: each.iban for each in accounts},
         merchant=merchant_from_proto(message),

@@ -21,10 +21,11 @@ from nodes.common.location import PostgresLocation
 from nodes.core.hash_chain import ChainHead
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import BankRecords, GatewayRecords
+from nodes.core.registry import User, current_users
 from nodes.storage.errors import CorruptDatabase, DatabaseError, DatabaseInUse
 from nodes.storage.interface import BankStore, Database, GatewayStore, Store
 from nodes.storage.kind_conditions import IS_NOT_OPEN
-from nodes.storage.postgres import schema, staging
+from nodes.storage.postgres import schema, staging, tables
 from nodes.storage.postgres.connection import Connection
 from nodes.storage.postgres.executor import PostgresExecutor
 from nodes.storage.postgres.gateway import unknown_banks
@@ -114,6 +115,12 @@ class PostgresDatabase(Database):
         with self._connect() as connection:
             owner, _ = block_on(schema.read_owner(connection, GATEWAY))
             return block_on(unknown_banks(connection, known, paid=True)) if owner else []
+
+    def read_users(self) -> list[User]:
+        with self._connect() as connection:
+            owner, _ = block_on(schema.read_owner(connection, GATEWAY))
+            rows = block_on(tables.GATEWAY_TABLES["user_record"].select(connection, "")) if owner else []
+        return list(current_users(rows))
 
     @contextmanager
     def read_gateway(self, after: ChainHead | None = None) -> Iterator[GatewayRecords]:

@@ -17,6 +17,7 @@ from typing import Self
 
 from nodes.core.hash_chain import ChainHead
 from nodes.core.records import BankRecords, GatewayRecords
+from nodes.core.registry import User
 from nodes.storage.interface import Database
 from nodes.storage.sqlite import reader
 from nodes.storage.sqlite.bank import SqliteBankStore, has_payments
@@ -54,6 +55,9 @@ class SqliteDatabase(Database):
 
     def unknown_banks_with_payments(self, known: Collection[str]) -> list[str]:
         return reader.peek(self.path, "gateway", lambda connection: unknown_banks(connection, known, paid=True))
+
+    def read_users(self) -> list[User]:
+        return reader.peek_users(self.path)
 
     async def open_gateway(self) -> SqliteGatewayStore:
         return await SqliteGatewayStore.open(self.path)

@@ -81,9 +81,11 @@ class Administered:
         set_caller(OPERATOR)
         return await getattr(self.admin, method)(request, None)
 
-    async def apply(self, users: Iterable[DeclaredUser], banks=BANKS, start_id: str = "") -> dict[str, str]:
+    async def apply(
+        self, users: Iterable[DeclaredUser], banks=BANKS, start_id: str = "", **fields
+    ) -> dict[str, str]:
         """Apply a file of one page, and return the description of each change of a user."""
-        response = await self.call("ApplyUsers", users_request(users))
+        response = await self.call("ApplyUsers", users_request(users, **fields))
         await self.call("ApplyBanks", banks_request(banks, start_id=start_id))
         return {each.name: each.description for each in response.changes}
 

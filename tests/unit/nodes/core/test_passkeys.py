@@ -8,31 +8,25 @@ from nodes.core.registry import (
     RegistryError,
     User,
     check_user,
-    digest_password,
-    merge,
     secure,
     stamp,
     user_rows,
 )
 from nodes.core.roles import Role
-from tests.support.user_records import WITH_BOTH, WITH_PASSWORD, WITH_PHONE, changed, declared
+from nodes.core.user_plan import plan_overwrite
+from tests.support.user_records import WITH_BOTH, WITH_PASSWORD, WITH_PHONE, changed
 
 RESET = changed(WITH_BOTH, 40, passkeys=(), password_digest="new")
 SECURED = stamp(WITH_BOTH, secure(WITH_BOTH, 40), "priya", 40)
 
 
 def test_users_json_changes_the_other_fields_but_sets_no_password_beside_a_passkey():
-    merged = merge(
+    written = plan_overwrite(
         WITH_PHONE, DeclaredUser(WITH_PHONE.name, Role.CUSTOMER, "new", is_disabled=True), [], "priya", "INR"
     )
-    assert (merged.is_disabled, merged.password_digest, merged.passkeys) == (True, "", WITH_PHONE.passkeys)
+    assert (written.is_disabled, written.password_digest, written.passkeys) == (True, "", WITH_PHONE.passkeys)
     with pytest.raises(RegistryError, match="--remove-passkeys"):
         check_user(replace(WITH_PHONE, password_digest="new"))
-
-
-def test_only_a_changed_password_in_users_json_lets_a_secured_user_in_again():
-    digests = [merge(SECURED, declared(text), [], "priya", "INR").password_digest for text in ("hash", "new")]
-    assert digests == ["", digest_password("new")]
 
 
 def test_the_first_passkey_and_securing_end_the_credentials_but_a_further_passkey_does_not():

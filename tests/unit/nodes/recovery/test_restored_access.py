@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from interbank.v1.activation_pb2 import ActivateRequest
-from interbank.v1.admin_pb2 import ChangeUserRequest
+from interbank.v1.admin_pb2 import APPLY_MODE_ADD, ChangeUserRequest
 from nodes.common.errors import CommandError
 from nodes.core.mandates import revocation_of
 from nodes.core.models import Kind
@@ -50,7 +50,7 @@ async def running(folder, file=FILE):
             logging_commits(store, log_location(folder.root)),
         ):
             await gateway.start()
-            await gateway.apply(file, MEMBERS)
+            await gateway.apply(file, MEMBERS, mode=APPLY_MODE_ADD)
             yield gateway
             await gateway.close()
 
@@ -222,8 +222,8 @@ def test_the_old_file_of_a_backup_does_not_undo_what_a_newer_one_withdrew(
 
 def test_a_file_that_the_operator_has_reverted_to_that_of_the_backup_still_withdraws_a_role(folder, backup):
     async def promote():
-        async with running(folder, [*FILE[:2], entry("carol", Role.OPERATOR), FILE[3]]):
-            pass
+        async with running(folder) as gateway:
+            await gateway.apply([*FILE[:2], entry("carol", Role.OPERATOR), FILE[3]], MEMBERS)
 
     asyncio.run(promote())
     restore_backup(folder, backup)

@@ -7,14 +7,17 @@ from types import SimpleNamespace
 
 import pytest
 
+from interbank.v1 import admin_pb2
 from nodes.common.errors import CommandError
 from nodes.rpc.errors import FailedPrecondition
+from nodes.security.demo_passwords import DEMO_HASHES
 from orchestrator.admin import apply as module
+from orchestrator.cli.apply import describe_changes
 from orchestrator.config.cluster_yaml import load_config
 from tests.support.gateway.fixtures import administered as administered
 from tests.support.gateway.fixtures import open_store as open_store
 from tests.support.gateway.fixtures import store as store
-from tests.support.registry import cached_hash
+from tests.support.registry import cached_hash, users_request
 
 NAMES = [f"user{number:02}" for number in range(12)]
 
@@ -38,7 +41,9 @@ async def apply(administered, tmp_path, monkeypatch):
         (tmp_path / "users.json").write_text(json.dumps({"users": [user | dict(fields) for user in users]}))
         (tmp_path / "users.json").chmod(mode)
         apply.pages, config = [], load_config(tmp_path / "cluster.yaml")
-        return dict((await asyncio.to_thread(module.apply_declarations, config, "priya", **options)).changes)
+        options = {"confirm": lambda _: None} | options
+        apply.result = await asyncio.to_thread(module.apply_declarations, config, "priya", **options)
+        return {each.name: each.description for each in apply.result.changes}
 
     apply.fails_at = 0
     client = SimpleNamespace(apply_users=apply_users, apply_banks=lambda request: call("ApplyBanks", request))
@@ -80,13 +85,13 @@ async def test_a_dry_run_reports_what_an_apply_then_changes(apply, administered)
     assert await apply(["aaron", *NAMES[:-1]]) == changes
 
 
-async def test_the_file_that_was_applied_last_is_not_sent_again(apply):
-    assert (await apply(NAMES[::-1]), apply.pages) == ({}, [])
+async def test_the_file_that_was_applied_last_is_not_sent_again_at_a_start(apply):
+    assert (await apply(NAMES[::-1], confirm=None), apply.pages) == ({}, [])
 
 
 async def test_the_previous_file_undoes_an_apply_that_was_interrupted(apply, administered):
     await apply(NAMES[1:], dry_run=True)
-    apply.fails_at = len(apply.pages) + 2
+    apply.fails_at = 2 * len(apply.pages) + 2
     with pytest.raises(ConnectionError):
         await apply(NAMES[1:])
     apply.fails_at = 0
@@ -136,3 +141,75 @@ async def test_a_user_who_is_disabled_in_the_file_a_second_time_is_disabled_agai
         await apply(NAMES[:1], fields={"disabled": True, "disabled_at": f"2026-01-0{day}T00:00:00+00:00"})
         assert await enabled(administered) == []
         await administered.change(NAMES[0], is_disabled=False)
+
+
+async def test_a_start_adds_users_and_accounts_but_revives_nobody_and_funds_no_namesake(apply, administered):
+    await apply(NAMES[:2])
+    await administered.change("user00", is_disabled=True, password_hash=cached_hash("her own"))
+    await administered.add("zed")
+    names, fields = ["aaron", *NAMES, "zed"], {"accounts": {"HDFC": 5}, "disabled": False}
+    changes = await apply(names, fields=fields, confirm=None)
+    assert changes == {"aaron": "created"} | dict.fromkeys(NAMES[:2], "accounts changed")
+    assert await enabled(administered) == ["aaron", "user01", "zed"]
+    assert await apply(names, fields=fields, confirm=None) == {}
+
+
+@pytest.mark.parametrize("edit", [{"role": "auditor"}, {"disabled": True}, {"limits": {"per_day": 1}}], ids=str)
+async def test_every_start_reports_an_edit_until_it_is_applied(apply, edit):
+    for _ in range(2):
+        assert await apply(NAMES, fields=edit, confirm=None) == {}
+        assert "cluster apply" in apply.result.unapplied
+    await apply(NAMES, fields=edit)
+    await apply([*NAMES, "zed"], fields=edit, confirm=None)
+    assert not apply.result.unapplied
+
+
+async def test_a_start_does_not_report_a_change_that_was_made_at_the_gateway(apply, administered):
+    await administered.change("user00", is_disabled=True, password_hash=cached_hash("her own"))
+    assert (await apply([*NAMES, "zed"], confirm=None), apply.result.unapplied) == ({"zed": "created"}, "")
+
+
+async def test_omitted_fields_and_users_from_elsewhere_stay_and_additions_need_no_question(apply, administered):
+    fields = {"password_hash": cached_hash("her own"), "limits": {"per_day_minor": 5}, "merchant": {"name": "Tea"}}
+    await administered.change("user00", is_disabled=True, **fields)
+    await administered.add("zed")
+    assert await apply(["a", *NAMES], fields={"password_hash": None}, confirm=pytest.fail) == {"a": "created"}
+
+
+async def test_a_long_plan_ends_with_a_warning_for_each_reversal(apply, administered, monkeypatch):
+    monkeypatch.setattr("orchestrator.cli.apply._CHANGES_SHOWN", 1)
+    fields = {"password_hash": cached_hash("her own"), "limits": {"per_day_minor": 5}}
+    await administered.change("user11", is_disabled=True, **fields)
+    shown = []
+    await apply(["a", "b", *NAMES], fields={"disabled": False, "limits": {}}, confirm=shown.extend)
+    assert shown == apply.result.changes
+    assert [line.startswith("WARNING: user11") for line in describe_changes(shown)] == [False] * 3 + [True] * 3
+
+
+async def test_a_lock_that_is_set_while_the_operator_reads_the_plan_stops_the_whole_apply(apply, administered):
+    def lock(_):
+        asyncio.run_coroutine_threadsafe(administered.change("user11", is_disabled=True), loop).result()
+
+    loop = asyncio.get_running_loop()
+    with pytest.raises(CommandError):
+        await apply(NAMES[1:], fields={"disabled": False}, confirm=lock)
+    with pytest.raises(FailedPrecondition):
+        await administered.call("ApplyUsers", users_request([], mode=admin_pb2.APPLY_MODE_OVERWRITE))
+    assert await enabled(administered) == NAMES[:-1]
+
+
+async def test_a_start_gives_no_new_user_the_iban_of_another(apply):
+    fields = {"accounts": {"HDFC": 0}, "ibans": {"HDFC": "DE89370400440532013000"}}
+    await apply(["a"], fields=fields, confirm=None)
+    with pytest.raises(FailedPrecondition, match="ibans"):
+        await apply(["b"], fields=fields, confirm=None)
+
+
+async def test_an_older_demo_user_gets_a_display_name_but_an_erased_one_stays_erased(apply, administered):
+    fields = {"password_hash": DEMO_HASHES["bob"]}
+    await administered.add("bob", **fields)
+    await apply(["bob"], fields=fields, confirm=None)
+    assert (await administered.users())["bob"].display_name
+    await administered.change("bob", display_name="")
+    await apply(["bob"], fields=fields)
+    assert not (await administered.users())["bob"].display_name

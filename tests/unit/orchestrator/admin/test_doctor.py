@@ -137,7 +137,7 @@ def write_newer_database(folder):
 )
 def test_a_problem_in_the_folder_is_found_and_fails_or_warns(folder, damage, check, status, found):
     damage(folder)
-    [result] = problems(folder)
+    [result] = [each for each in problems(folder) if "cannot be checked for demo" not in each.detail]
     assert (result.check, result.status) == (check, status)
     assert found in result.detail
     assert "no-hash" not in result.detail, "it may be a password"

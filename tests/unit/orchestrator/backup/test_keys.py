@@ -269,7 +269,7 @@ def test_an_interrupted_installation_can_be_repeated(machines, monkeypatch, name
             machines.fill()
     assert machines.new.restoring.exists()
     for filled in (machines.fill(), machines.fill()):
-        assert (problems(filled), filled.is_users_file_old) == ({}, True)
+        assert (problems(filled), filled.is_from_backup) == ({}, True)
 
 
 def test_an_edited_users_file_is_refused(machines):

@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -12,7 +11,8 @@ from click.testing import CliRunner
 from interbank import Outbox, PaymentOrder, new_payment_id
 from nodes.common.errors import CommandError
 from nodes.common.lock import cluster_lock, file_lock
-from nodes.core.registry import Bank, RegistryChange, StoredPassword, merge, remove
+from nodes.core.registry import Bank, RegistryChange, StoredPassword, remove
+from nodes.core.user_plan import plan_additions
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.security.trust_record import encode_trust_record
 from nodes.storage.errors import SchemaVersionError
@@ -207,7 +207,7 @@ def test_the_backups_users_file_does_not_bring_back_a_removed_user_on_a_new_mach
     [entry] = [user for user in read_users(load_config(new.folder.config)) if user.name == "bob"]
     with new.running() as nodes:
         bob = complete(nodes.gateway.store.registry.load_users(["bob"]))["bob"]
-    assert not merge(bob, replace(entry, accounts={}), [], "eve", "INR").is_enabled
+    assert not plan_additions(bob, entry, "eve").is_enabled
     assert new.contents() == site.before
 
 
@@ -296,8 +296,8 @@ def test_deleted_or_outdated_revocations_are_noticed_even_on_a_share_without_chm
     assert (site.recover().notes, known_revocations(folder)) == ([], revoked)
 
 
-@pytest.mark.parametrize(("edited_at_s", "is_enabled"), [(1, False), (3, True)], ids=["old copies", "new edits"])
-def test_only_files_that_were_edited_after_the_last_apply_can_undo_it(site, edited_at_s, is_enabled):
+@pytest.mark.parametrize(("edited_at_s", "is_new"), [(1, False), (3, True)], ids=["old copies", "new edits"])
+def test_only_a_newer_file_drops_the_second_approver_and_none_revives_a_user(site, edited_at_s, is_new):
     config, applied = load_config(site.folder.config), (0, "eve", "cluster apply", 2_000_000)
     with site.running() as nodes:
         store, chain = nodes.gateway.store, nodes.gateway.chain
@@ -309,14 +309,14 @@ def test_only_files_that_were_edited_after_the_last_apply_can_undo_it(site, edit
     site.folder.config.write_text(site.folder.config.read_text() + "second_approver: false\n")
     for path in (config.users, site.folder.config):
         os.utime(path, (edited_at_s, edited_at_s))
-    if not is_enabled:
+    if not is_new:
         site.assert_refused("second_approver")
         site.folder.config.touch()
     site.recover()
     [entry] = [user for user in read_users(config) if user.name == "bob"]
     with open_store(site.paths["gateway"]) as store:
         bob = complete(store.registry.load_users(["bob"]))["bob"]
-    assert merge(bob, replace(entry, accounts={}), [], "eve", "INR").is_enabled == is_enabled
+    assert not plan_additions(bob, entry, "eve").is_enabled
 
 
 @pytest.mark.parametrize("source", ["backup", "log", "own copy", "ledgers"])

@@ -1,14 +1,18 @@
 """Demo passwords are refused in exports and beyond loopback, unless cluster.yaml allows them."""
 
+import asyncio
 import json
+from dataclasses import replace
 
 import pytest
 
 from nodes.security.demo_passwords import DEMO_HASHES
 from nodes.security.passwords import hash_password, verify_password
+from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
-from orchestrator.config.users import find_demo_passwords
+from orchestrator.config.users import find_demo_passwords, read_users
+from tests.support.registry import seed_registry
 
 SETTINGS = """
 second_approver: false
@@ -41,7 +45,7 @@ def test_a_refusal_says_what_to_do_and_writes_nothing(run, configure, tmp_path, 
     configure("" if "export" in command else PUBLIC, "demo: true", "profile: test")
     code, _, stderr = run(*command.split())
     assert code == 1
-    assert all(text in stderr for text in (REFUSAL, "cluster user passwd", "allow_demo_passwords: true"))
+    assert all(text in stderr for text in (REFUSAL, "cluster user hash-password", "allow_demo_passwords: true"))
     assert {path.name for path in tmp_path.iterdir()} == {"cluster.yaml", "users.json"}
 
 
@@ -78,16 +82,40 @@ def test_demo_passwords_are_accepted_on_loopback_or_on_request(run, configure, s
     assert run("up", "--dry-run")[0] == 0
 
 
-def test_the_advice_works_on_a_stopped_cluster_and_enabling_does_not_undo_it(run, configure, tmp_path):
+def test_the_advice_works_before_the_first_start(run, configure, tmp_path):
     configure(PUBLIC)
     assert REFUSAL in run("doctor")[1]
-    (tmp_path / "new").touch(mode=0o600)
-    (tmp_path / "new").write_text("correct horse battery")
-    run("user", "passwd", "dave", "--password-file", "new")
-    for name in ("alice", "bob", "charlie", "eve", "shop"):
-        run("user", "disable", name)
-    assert "demo passwords for eve." in run("user", "enable", "eve")[2]
+    (tmp_path / "users.json").write_text('{"users": []}')
     assert run("up", "--dry-run")[0] == run("export", "compose")[0] == 0
+
+
+def store_users(config, users):
+    async def store():
+        async with await database_at(config.database("gateway")).open_gateway() as gateway:
+            await seed_registry(gateway, users, [])
+
+    config.folder.state.mkdir()
+    asyncio.run(store())
+
+
+@pytest.mark.slow
+def test_a_clean_file_does_not_hide_the_demo_passwords_of_a_stopped_gateway(run, configure, tmp_path):
+    configure(PUBLIC)
+    store_users(config := load_config(tmp_path / "cluster.yaml"), read_users(config))
+    config.users.write_text('{"users": []}')
+    for command in ("up --dry-run", "export compose", "doctor"):
+        assert REFUSAL in "".join(run(*command.split())[1:])
+    config.folder.database("gateway").write_text("unreadable")
+    assert "cannot be checked" in run("export", "compose")[2]
+
+
+@pytest.mark.slow
+def test_replaced_demo_passwords_in_the_file_stop_only_an_export_that_contains_it(run, configure, tmp_path):
+    configure(PUBLIC)
+    config, strong = load_config(tmp_path / "cluster.yaml"), hash_password("correct horse battery")
+    store_users(config, [replace(user, password_hash=strong) for user in read_users(config)])
+    assert run("up", "--dry-run")[0] == 0
+    assert REFUSAL in run("export", "compose")[2]
 
 
 @pytest.mark.slow

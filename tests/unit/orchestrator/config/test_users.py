@@ -65,3 +65,12 @@ def test_an_unreadable_file_is_named(folder, content, message):
         (folder.root / "users.json").write_bytes(content)
     with pytest.raises(ConfigError, match=rf"users\.json: .*{message}"):
         read_users(load_config(folder.config))
+
+
+@pytest.mark.parametrize("key", ["password", "password_hash"])
+def test_a_plain_password_is_not_repeated_and_its_error_names_the_user_and_the_commands(folder, key):
+    bob = {"name": "bob", "role": "customer", "password_hash": HASH, key: "violet ladder"}
+    (folder.root / "users.json").write_text(json.dumps({"users": [bob]}))
+    with pytest.raises(ConfigError, match=rf"{key}: .*hash-password.*cluster apply.*bob") as caught:
+        read_users(load_config(folder.config))
+    assert "violet" not in str(caught.value)

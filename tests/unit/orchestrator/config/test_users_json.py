@@ -23,7 +23,7 @@ def to_json(*rows):
 def errors(text, currency="INR"):
     with pytest.raises(ConfigError) as caught:
         parse_users(text, currency)
-    return [line.removeprefix("users.json: ") for line in str(caught.value).splitlines()]
+    return [line.removeprefix("users.json: ").partition(" (user ")[0] for line in str(caught.value).splitlines()]
 
 
 def test_the_supplied_file_has_six_users_with_demo_passwords():

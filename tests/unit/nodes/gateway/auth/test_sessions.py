@@ -681,9 +681,8 @@ async def test_a_users_own_password_is_hashed_at_the_cost_set_in_the_users_file(
         [replace(ALICE, password_hash=hash_cheaply("another1"))],
         [entry("alice")],
         [replace(ALICE, is_disabled=True)],
-        [replace(ALICE, disabled_at="noon")],
     ],
-    ids=["removed", "another role", "another password", "hashed again", "disabled", "disabled and enabled"],
+    ids=["removed", "another role", "another password", "hashed again", "disabled"],
 )
 async def test_a_changed_user_has_no_session_any_more(
     gateway: Administered, access: Access, changed: list[DeclaredUser], restart: bool

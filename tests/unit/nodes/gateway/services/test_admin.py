@@ -1,4 +1,4 @@
-"""The admin service: how a file is merged into the registry, what conflicts with it, and single changes."""
+"""The admin service: how a file is applied to the registry, what conflicts with it, and single changes."""
 
 from dataclasses import replace
 
@@ -52,7 +52,7 @@ def accounts_of(user):
     return {each.bank: (each.opening_minor, each.is_pending) for each in user.accounts}
 
 
-# -- the merge ------------------------------------------------------------------
+# -- the file -------------------------------------------------------------------
 
 
 async def test_an_unchanged_file_writes_nothing(gateway):
@@ -75,24 +75,16 @@ async def test_a_changed_field_is_set_whatever_a_command_has_made_of_it(gateway)
     assert [await can_log_in(gateway, "alice", each) for each in (NEW, "edited")] == [False, True]
 
 
-async def test_an_unchanged_field_stays_as_a_command_has_set_it(gateway):
+async def test_a_client_that_shows_no_plan_cannot_undo_what_a_command_has_set(gateway):
     fields = {"role": Role.AUDITOR, "password_hash": hash_cheaply(NEW), "limits": {"per_day_minor": 5}}
     await gateway.change("alice", is_disabled=True, **fields)
-    assert await gateway.apply([replace(ALICE, limits=UserLimits(20, 100)), BOB]) == {"alice": "limits changed"}
+    assert await gateway.apply([ALICE, BOB]) == {}
+    assert await gateway.apply([replace(ALICE, limits=UserLimits(20, 5)), BOB]) == {"alice": "limits changed"}
     alice = (await gateway.users())["alice"]
     assert (alice.is_disabled, alice.role) == (True, Role.AUDITOR)
     assert (alice.limits.per_payment_minor, alice.limits.per_day_minor) == (20, 5)
     await gateway.change("alice", is_disabled=False)
     assert [await can_log_in(gateway, "alice", each) for each in ("alice123", NEW)] == [False, True]
-
-
-@pytest.mark.parametrize("is_disabled", [False, True])
-async def test_a_new_disabled_at_sets_the_status_that_the_file_already_had(gateway, is_disabled):
-    declared = replace(BOB, is_disabled=is_disabled)
-    await gateway.apply([ALICE, declared])
-    await gateway.change("bob", is_disabled=not is_disabled)
-    await gateway.apply([ALICE, replace(declared, disabled_at="noon")])
-    assert await can_log_in(gateway, "bob") != is_disabled
 
 
 async def test_a_removed_user_is_disabled_keeps_the_accounts_and_returns_with_the_same_entry(gateway):

@@ -38,7 +38,6 @@ async def is_enabled(hooks, endpoint_id="we_1"):
     [
         {"password_hash": NEW_HASH},
         {"is_disabled": True},
-        {"disabled_at": "noon"},
         {"role": Role.AUDITOR},
         {"name": "bob"},
     ],
