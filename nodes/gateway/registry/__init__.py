@@ -3,5 +3,5 @@
 `live` commits changes to the registry. The other modules act on its contents: `bank_dialer` connects to the
 admitted banks, `opening` opens the accounts, and `limits` configures the payment limits.
 
-`idempotency` recognizes a repeated request to change a user.
+`idempotency` recognizes a repeated request to change a user, and `users_page` plans what users.json changes.
 """
