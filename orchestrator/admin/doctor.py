@@ -222,7 +222,7 @@ def _check_second_approver(config: ClusterConfig, nodes: Nodes) -> Iterator[Chec
         detail = (
             f"the gateway requires {'a' if in_force else 'no'} second approver, which does not match cluster.yaml"
         )
-        yield CheckResult("approver", "warn", detail, "run `cluster apply`")
+        yield CheckResult("approver", "warn", detail, "run `cluster apply --add-only`")
     elif in_force or config.second_approver:
         yield from _check_operators(config, is_up=in_force is not None)
     elif config.exposures or config.deployment:
@@ -372,7 +372,7 @@ def _check_provider(config: ClusterConfig, name: str, oidc: OidcConfig, label: s
         findings, place = response.findings, "the gateway"
         if not response.is_applied:
             detail = f"the gateway's settings for {label} differ from the settings in cluster.yaml"
-            yield CheckResult("providers", "warn", detail, "run `cluster apply`")
+            yield CheckResult("providers", "warn", detail, "run `cluster apply --add-only`")
     else:
         provider = Provider(
             name,

@@ -125,6 +125,6 @@ def calling_bank(registry: LiveRegistry, banks: Membership) -> str:
     if not banks.is_allowed(bank):
         raise PermissionDenied(
             f"{bank} is not among the banks of this cluster; to admit a new bank,"
-            " add it to cluster.yaml and run `cluster apply`"
+            " add it to cluster.yaml and run `cluster apply --add-only`"
         )
     return bank
