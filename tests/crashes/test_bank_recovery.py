@@ -10,6 +10,7 @@ from uuid import uuid4
 import pytest
 
 from interbank import PaymentOrder, PaymentResult
+from interbank.blocking import run_without_loop
 from nodes.bank.batch import Received, load_state, process_batch
 from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
 from nodes.control.client import send_command
@@ -18,7 +19,6 @@ from nodes.core.models import DecisionMessage
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.failpoints import held_at
-from tests.support.in_process_cluster import complete
 from tests.support.load import Load
 from tests.support.recovery import open_store
 from tests.support.remote_bank import Host, move_sbi_elsewhere
@@ -208,12 +208,12 @@ def test_on_postgresql_a_recovery_outlasts_failovers_of_the_gateway_and_kills_of
 def claim_that_the_gateway_lost_records(database):
     """Record an invented chain head of the gateway, with an altered proof, in a ledger that is otherwise valid."""
     with open_store(database) as store:
-        state = complete(load_state("SBI", store))
+        state = run_without_loop(load_state("SBI", store))
         state.chain.add_checkpoint("gateway", ChainHead(10**9, 10**9, bytes(32)))
         state.chain.flush_checkpoints()
         abort = DecisionMessage(bytes(16), "charlie", 1, False)
-        message = Received([], [], [abort], None, proof=b"\x7f" + complete(store.gateway_proof())[1:])
-        complete(process_batch(state, [message], time.time_ns() // 1000, lambda _: None))
+        message = Received([], [], [abort], None, proof=b"\x7f" + run_without_loop(store.gateway_proof())[1:])
+        run_without_loop(process_batch(state, [message], time.time_ns() // 1000, lambda _: None))
 
 
 def settle(cluster, window):

@@ -6,6 +6,7 @@ import apsw
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.recovery.manifest import write_manifest
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.point_in_time import END_OF_BACKUP
@@ -20,7 +21,7 @@ from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
 from tests.support.credentials import COMMIT_LOG_KEY
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import declare_in_file
 
 CONFIG = "banks:\n" + "".join(
@@ -68,11 +69,11 @@ def pay(folder):
 
 def at_gateway(folder, call):
     """Return the result of a call on the gateway's store."""
-    store = complete(database_at(folder.database("gateway")).open_gateway())
+    store = run_without_loop(database_at(folder.database("gateway")).open_gateway())
     try:
-        return complete(call(store))
+        return run_without_loop(call(store))
     finally:
-        complete(store.close())
+        run_without_loop(store.close())
 
 
 def save(folder):

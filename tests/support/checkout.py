@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.core import mandates
 from nodes.core.coordinator import Answer, Decided, Superseded
 from nodes.core.followups import refund_of
@@ -15,7 +16,7 @@ from nodes.gateway.actions.expiry import due_expiries
 from nodes.gateway.logs.commit_log import CommitLog
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import CHECKOUT_KINDS, DEADLINE_US, new_id
-from tests.support.in_process_cluster import InProcessCluster, complete
+from tests.support.in_process_cluster import InProcessCluster
 from tests.support.recovery import log_location
 
 TERMS = MandateTerms(60, 100, Period.DAY, "UTC")
@@ -58,14 +59,14 @@ def reason_of(answer: Answer) -> Reason:
 
 def follow_up(cluster: InProcessCluster) -> list[Kind]:
     """Do what is due, as the gateway would, and return the kinds that committed."""
-    due = [each for each, _ in complete(due_expiries(cluster.gateway, cluster.now_us))]
+    due = [each for each, _ in run_without_loop(due_expiries(cluster.gateway, cluster.now_us))]
     return [each.kind for each in due if not reason_of(cluster.submit(each))]
 
 
 def write_checkout_history(folder: Path) -> SimpleNamespace:
     """Leave a stopped cluster and its commit log in ``folder``. The banks know only of one revocation."""
     cluster, log = InProcessCluster(folder), CommitLog(log_location(folder), COMMIT_LOG_KEY)
-    complete(log.require_current(cluster.gateway.store)), complete(log.lead(cluster.gateway.store))
+    run_without_loop(log.require_current(cluster.gateway.store)), run_without_loop(log.lead(cluster.gateway.store))
     paid, cancelled, expired, still_open = request(10), request(11), request(12, deadline_us=1), request(13)
     anchored = replace(TERMS, period=Period.ANCHORED_MONTH)
     active, terminated, revoked = grant(cluster, anchored, 5), grant(cluster), grant(cluster)
@@ -104,6 +105,6 @@ def assert_checkout_behaves_like(history: SimpleNamespace, folder: Path) -> None
     assert follow_up(cluster) == [Kind.TERMINATION]
     assert reason_of(cluster.submit(approval(history.open))) is Reason.NONE
     cluster.now_us = DEADLINE_US
-    assert complete(due_expiries(cluster.gateway, cluster.now_us)) == []
+    assert run_without_loop(due_expiries(cluster.gateway, cluster.now_us)) == []
     cluster.stop()
     assert cluster.audit().findings == []

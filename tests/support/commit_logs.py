@@ -9,6 +9,7 @@ import apsw
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.core import mandates
 from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.models import Contradiction, Reason
@@ -25,7 +26,7 @@ from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import close, payment, settle
 from tests.support.gateway.administered import entry
-from tests.support.in_process_cluster import InProcessCluster, complete
+from tests.support.in_process_cluster import InProcessCluster
 from tests.support.recovery import log_location, logging_commits, open_store, rebuild_gateway, refuse_losses
 from tests.support.statuses import codes_from
 
@@ -58,12 +59,12 @@ class Logged:
             yield nodes
 
     def commit(self, **changes):
-        complete(self.nodes.gateway.store.commit(GatewayChanges(**changes)))
+        run_without_loop(self.nodes.gateway.store.commit(GatewayChanges(**changes)))
 
     def store_user(self, user, **passwords):
         state, change = self.nodes.gateway, RegistryChange(0, "eve", "why", self.nodes.now_us)
         stored = {name: StoredPassword(hashed) for name, hashed in passwords.items()}
-        complete(store_registry_change(state.store, state.chain, change, [user], stored))
+        run_without_loop(store_registry_change(state.store, state.chain, change, [user], stored))
 
     def use_everything(self):
         """Write to every table, and leave a key, a mandate and a request in force."""
@@ -94,7 +95,7 @@ class Logged:
 
     def what_still_works(self):
         with self.running() as nodes:
-            user = complete(nodes.gateway.store.registry.load_users(["alice"]))["alice"]
+            user = run_without_loop(nodes.gateway.store.registry.load_users(["alice"]))["alice"]
             return [
                 user.status_of(user.api_keys[0], 1) is KeyStatus.ACTIVE,
                 not reason_of(nodes.submit(charge(nodes, self.granted, 1))),
@@ -117,7 +118,7 @@ class Logged:
         assert self.recover(*others).losses == []
         assert self.tables() == before
         with open_store(self.database) as store:
-            assert complete(store.sessions()) == []
+            assert run_without_loop(store.sessions()) == []
 
     def assert_refused(self, message):
         """Require a refusal that leaves every file as it was."""

@@ -3,16 +3,17 @@
 import gzip
 import os
 import re
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
 import apsw
 from msgspec import json
 from msgspec.structs import astuple
 
+from interbank.blocking import run_without_loop
 from nodes.core.hash_chain import EntryContent, HashChain, extend_chain, genesis_head
 from nodes.core.ledger import Hold, Ledger
 from nodes.core.process_names import GATEWAY
@@ -21,17 +22,6 @@ from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.database import open_database
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.storage.sqlite.holds import read_holds
-
-Result = TypeVar("Result")
-
-
-def run_inline(coroutine: Coroutine[Any, Any, Result]) -> Result:
-    """Return the result of a coroutine that never suspends, like those of SQLite, with or without a loop."""
-    try:
-        coroutine.send(None)
-    except StopIteration as stop:
-        return stop.value
-    raise AssertionError("the coroutine suspended")
 
 
 def make_gateway_store() -> SqliteGatewayStore:
@@ -48,10 +38,10 @@ def make_bank_store(**accounts: int) -> SqliteBankStore:
     store, ledger = SqliteBankStore(connection), Ledger()
     for user, opening_minor in accounts.items():
         ledger.open_account(user, "INR", opening_minor, now_us=0)
-    changes, chain = ledger.take_changes(), HashChain(run_inline(store.chain_head()))
+    changes, chain = ledger.take_changes(), HashChain(run_without_loop(store.chain_head()))
     if changes.entries:
         chain.append(changes.entries, now_us=0)
-    run_inline(store.commit(changes, chain.take_changes()))
+    run_without_loop(store.commit(changes, chain.take_changes()))
     return store
 
 

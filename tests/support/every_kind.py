@@ -9,12 +9,13 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
 from nodes.core.kinds import WITHOUT_POSTING
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
 from nodes.gateway.batch import close_window, store_window
-from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 CHECKOUT_KINDS = WITHOUT_POSTING | {Kind.CHARGE}
 DEADLINE_US = 5_000_000_000
@@ -47,14 +48,14 @@ def opening(user: str, amount_minor: int, bank: str = "SBI") -> Transaction:
 
 
 def close(cluster: InProcessCluster):
-    return complete(close_window(cluster.gateway, "eve", cluster.now_us))
+    return run_without_loop(close_window(cluster.gateway, "eve", cluster.now_us))
 
 
 def settle(cluster: InProcessCluster, window) -> list[Transaction]:
     settlements = [debt.settlement(new_id(), "eve", "RTGS") for debt in window.debts()]
     assert {cluster.submit(each).decision.reason for each in settlements} <= {Reason.NONE, Reason.ALREADY_SETTLED}
     settled = replace(window, settled_at_us=cluster.now_us, settled_by="eve", reference="RTGS")
-    complete(store_window(cluster.gateway, settled, cluster.now_us))
+    run_without_loop(store_window(cluster.gateway, settled, cluster.now_us))
     return settlements
 
 
@@ -84,13 +85,13 @@ def write_history(folder: Path) -> SimpleNamespace:
     assert {each.kind for each in committed} == set(Kind) - CHECKOUT_KINDS
     history = SimpleNamespace(cluster=cluster, committed=committed, refused=refused, paid=paid, open=left_open)
     history.accounts, history.totals = _accounts(cluster), cluster.gateway.coordinator.totals
-    history.windows = complete(cluster.gateway.store.windows())
+    history.windows = run_without_loop(cluster.gateway.store.windows())
     cluster.stop()
     return history
 
 
 def _accounts(cluster: InProcessCluster) -> dict:
-    return {name: complete(bank.store.read_accounts("", 100)) for name, bank in cluster.banks.items()}
+    return {name: run_without_loop(bank.store.read_accounts("", 100)) for name, bank in cluster.banks.items()}
 
 
 def assert_behaves_like(history: SimpleNamespace, folder: Path) -> None:
@@ -105,8 +106,8 @@ def assert_behaves_like(history: SimpleNamespace, folder: Path) -> None:
     assert cluster.submit(order(Kind.WITHDRAWAL, "alice", 1)).decision.reason is Reason.ACCOUNT_FROZEN
     assert [each.status for each in _accounts(cluster)["SBI"][1:]] == [AccountStatus.FROZEN, AccountStatus.CLOSED]
 
-    assert complete(gateway.store.due_decisions(DEADLINE_US - 1, BANKS, 9)) == []
-    [due] = complete(gateway.store.due_decisions(DEADLINE_US, BANKS, 9))
+    assert run_without_loop(gateway.store.due_decisions(DEADLINE_US - 1, BANKS, 9)) == []
+    [due] = run_without_loop(gateway.store.due_decisions(DEADLINE_US, BANKS, 9))
     cluster.now_us = DEADLINE_US
     assert cluster.submit(expiry_of(due.transaction, DEADLINE_US)).decision.is_committed
 

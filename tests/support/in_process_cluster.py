@@ -2,12 +2,11 @@
 
 import copy
 import shutil
-from collections.abc import Coroutine
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 from uuid import UUID, uuid4
 
+from interbank.blocking import run_without_loop
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.bank import batch as bank_batch
@@ -27,15 +26,6 @@ BANKS = ("HDFC", "ICICI", "SBI")
 OPENING_MINOR = 1000
 
 
-def complete(coroutine: Coroutine) -> Any:
-    """Return the result of a coroutine that never suspends, such as a call of a SQLite store."""
-    try:
-        coroutine.send(None)
-    except StopIteration as returned:
-        return returned.value
-    raise AssertionError("the coroutine suspended")
-
-
 class InProcessCluster:
     """Call `pay`, then `stop`. The files are then as processes would have left them.
 
@@ -44,13 +34,13 @@ class InProcessCluster:
 
     def __init__(self, folder: Path) -> None:
         self.paths = {name: folder / f"{name}.db" for name in ("gateway", *BANKS)}
-        store = complete(database_at(self.paths["gateway"]).open_gateway())
-        self.gateway = complete(gateway_batch.begin_epoch(store, timeout_ms=1000))
+        store = run_without_loop(database_at(self.paths["gateway"]).open_gateway())
+        self.gateway = run_without_loop(gateway_batch.begin_epoch(store, timeout_ms=1000))
         self.banks = {}
         for name in BANKS:
-            ledger = complete(database_at(self.paths[name]).open_bank(name))
-            self.banks[name] = bank = complete(bank_batch.load_state(name, ledger))
-            complete(
+            ledger = run_without_loop(database_at(self.paths[name]).open_bank(name))
+            self.banks[name] = bank = run_without_loop(bank_batch.load_state(name, ledger))
+            run_without_loop(
                 bank_batch.open_accounts(bank, dict.fromkeys(("alice", "bob"), OPENING_MINOR), "INR", now_us=1)
             )
             self.gateway.coordinator.connect(name, [], {})
@@ -118,11 +108,13 @@ class InProcessCluster:
 
     def send(self, bank, prepares, decisions):
         """Run one batch of a bank, with every prepare authorized, and return its votes."""
-        proof = complete(HeadProofs.load(COMMIT_LOG_KEY, self.gateway.store)).issue(self.gateway.chain.head)
+        proof = run_without_loop(HeadProofs.load(COMMIT_LOG_KEY, self.gateway.store)).issue(
+            self.gateway.chain.head
+        )
         event = bank_batch.Received(prepares, [True] * len(prepares), decisions, None, 1, proof=proof)
         now_us = self.now_us - self.clock_lag_us[bank]
         responses = []
-        complete(bank_batch.process_batch(self.banks[bank], [event], now_us, responses.append))
+        run_without_loop(bank_batch.process_batch(self.banks[bank], [event], now_us, responses.append))
         self.gateway.chain.add_checkpoint(bank, self.banks[bank].chain.head)
         return responses[0].votes
 
@@ -130,7 +122,7 @@ class InProcessCluster:
         self.now_us += 10_000_000
         now = gateway_batch.Now(self.now_us // 1000, self.now_us)
         results = []
-        complete(gateway_batch.process_batch(self.gateway, events, now, results.append))
+        run_without_loop(gateway_batch.process_batch(self.gateway, events, now, results.append))
         for bank in self.banks.values():
             bank.chain.add_checkpoint("gateway", self.gateway.chain.head)
         return results[0]
@@ -154,12 +146,12 @@ class InProcessCluster:
         """Close the databases. Without ``flush_checkpoints`` they are as after a crash."""
         if flush_checkpoints:
             self.gateway.chain.flush_checkpoints()
-            complete(self.gateway.store.commit(GatewayChanges(chain=self.gateway.chain.take_changes())))
+            run_without_loop(self.gateway.store.commit(GatewayChanges(chain=self.gateway.chain.take_changes())))
             for bank in self.banks.values():
                 bank.chain.flush_checkpoints()
-                complete(bank.store.commit(LedgerChanges(), bank.chain.take_changes()))
+                run_without_loop(bank.store.commit(LedgerChanges(), bank.chain.take_changes()))
         for node in (self.gateway, *self.banks.values()):
-            complete(node.store.close())
+            run_without_loop(node.store.close())
 
     def audit(self, receipts: tuple[ClientReceipt, ...] = (), since: AuditCheckpoint | None = None) -> AuditReport:
         after = since.heads if since else {}

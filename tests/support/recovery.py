@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.bank.roll_forward import RolledLedger
 from nodes.common.location import LogLocation
 from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
@@ -24,7 +25,7 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_change import store_registry_change
 from tests.support.credentials import COMMIT_LOG_KEY
-from tests.support.in_process_cluster import BANKS, complete
+from tests.support.in_process_cluster import BANKS
 from tests.support.registry import declare, seed_registry
 
 
@@ -32,42 +33,44 @@ from tests.support.registry import declare, seed_registry
 def open_store(path: Path) -> Iterator[Any]:
     """Yield the store of the node that a file belongs to."""
     database = database_at(path)
-    store = complete(database.open_gateway() if path.stem == "gateway" else database.open_bank(path.stem))
+    store = run_without_loop(database.open_gateway() if path.stem == "gateway" else database.open_bank(path.stem))
     try:
         yield store
     finally:
-        complete(store.close())
+        run_without_loop(store.close())
 
 
 def commit_resolution(store: GatewayStore, chain: HashChain, resolution: Resolution) -> None:
     """Store a heuristic decision without a decision on its payment."""
     chain.append([], resolution.at_us, [resolution.action])
     resolutions = [replace(resolution, entry=chain.head.number)]
-    complete(store.commit(GatewayChanges(resolutions=resolutions, chain=chain.take_changes())))
+    run_without_loop(store.commit(GatewayChanges(resolutions=resolutions, chain=chain.take_changes())))
 
 
 def record_gateway_recovery(path: Path, **accepted: ChainHead) -> None:
     """Record a recovery that gives up everything after a gateway's file, except the ``accepted`` ledgers."""
     with open_store(path) as store:
-        chain = HashChain(head := complete(store.chain_head()))
+        chain = HashChain(head := run_without_loop(store.chain_head()))
         seen = encode_checkpoints(PeerCheckpoint(bank, head.number, head.hash) for bank in BANKS)
         recovery = Recovery(head.number + 1, head.number, "eve", "host lost", 1, seen)
         for bank, bank_head in accepted.items():
             chain.add_checkpoint(bank, bank_head)
         chain.append([], 1, [recovery.action])
-        complete(store.commit(GatewayChanges(recoveries=[recovery], chain=chain.take_changes())))
+        run_without_loop(store.commit(GatewayChanges(recoveries=[recovery], chain=chain.take_changes())))
 
 
 def declare_accounts(
     store: GatewayStore, opening_minor: Mapping[str, int], chain: HashChain | None = None
 ) -> None:
     """Make the registry say that these users, and no others, have an account at every bank."""
-    known = {user.name: user.account_at(BANKS[0]) for user in complete(store.registry.read_users("", 2**31))}
-    is_applied = complete(store.registry.newest_banks()) is not None
+    known = {
+        user.name: user.account_at(BANKS[0]) for user in run_without_loop(store.registry.read_users("", 2**31))
+    }
+    is_applied = run_without_loop(store.registry.newest_banks()) is not None
     if not is_applied or {name: each.opening_minor for name, each in known.items() if each} != opening_minor:
         users = [declare(name, accounts=dict.fromkeys(BANKS, minor)) for name, minor in opening_minor.items()]
         users += [declare(name) for name in known.keys() - opening_minor.keys()]
-        complete(seed_registry(store, users, map(Bank, BANKS), chain))
+        run_without_loop(seed_registry(store, users, map(Bank, BANKS), chain))
 
 
 def declare_in_file(gateway: Path, opening_minor: Mapping[str, int]) -> None:
@@ -79,10 +82,12 @@ def declare_in_file(gateway: Path, opening_minor: Mapping[str, int]) -> None:
 
 def record_retirement(store: GatewayStore, bank: str, at_us: int, chain: HashChain | None = None) -> None:
     """Make the registry say that ``bank`` was retired."""
-    settings = complete(store.registry.newest_banks())
+    settings = run_without_loop(store.registry.newest_banks())
     banks = tuple(other for other in settings.banks if other.name != bank)
     settings = replace(settings, banks=banks, retired=(bank,), at_us=at_us)
-    complete(store_registry_change(store, chain or HashChain(complete(store.chain_head())), settings))
+    run_without_loop(
+        store_registry_change(store, chain or HashChain(run_without_loop(store.chain_head())), settings)
+    )
 
 
 def log_location(folder: Path) -> LogLocation:
@@ -96,8 +101,8 @@ def logging_commits(
 ) -> Iterator[CommitLog]:
     """Record the commits of a SQLite store, as a gateway does."""
     with closing(CommitLog(location, key)) as log:
-        complete(log.require_current(store))
-        complete(log.lead(store))
+        run_without_loop(log.require_current(store))
+        run_without_loop(log.lead(store))
         yield log
     store.around_commit = None
 

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.core.registry import Bank
 from nodes.recovery.options import RecoveryOptions
@@ -23,7 +24,7 @@ from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.pki.key_file import save_keys
 from tests.support.credentials import COMMIT_LOG_KEY
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import log_location, logging_commits, open_store, refuse_losses
 from tests.support.registry import seed_registry
 
@@ -91,10 +92,12 @@ class Site:
         """Return the decisions and the balances, after a full audit."""
         assert self.nodes.audit().findings == []
         with open_store(self.paths["gateway"]) as store:
-            found = {"gateway": complete(store.read_decisions(0, 999))}
+            found = {"gateway": run_without_loop(store.read_decisions(0, 999))}
         for bank in BANKS:
             with open_store(self.paths[bank]) as store:
-                found[bank] = {account.name: account.posted for account in complete(store.read_accounts("", 99))}
+                found[bank] = {
+                    account.name: account.posted for account in run_without_loop(store.read_accounts("", 99))
+                }
         return found
 
     def files(self):
@@ -132,7 +135,7 @@ def original(tmp_path_factory):
     accounts = dict.fromkeys(BANKS, OPENING_MINOR)
     users = [replace(user, accounts=accounts) for user in read_users(config) if user.name in ("alice", "bob")]
     with site.running() as nodes:
-        complete(seed_registry(nodes.gateway.store, users, map(Bank, BANKS), nodes.gateway.chain))
+        run_without_loop(seed_registry(nodes.gateway.store, users, map(Bank, BANKS), nodes.gateway.chain))
     site.pay("early"), site.pay(), site.back_up("first"), site.pay("late")
     return site
 

@@ -28,6 +28,7 @@ from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2_grpc
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.v1 import (
@@ -121,7 +122,6 @@ from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import event_log
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
 from tests.integration.fuzz import history, logins, passkeys
-from tests.support.in_process_cluster import complete
 from tests.support.registry import seed_registry
 from tests.support.stored_certificates import StoredCertificates
 
@@ -264,8 +264,8 @@ class LocalBank:
         migrate(self.connection, "bank")
         self.connection.execute("INSERT INTO bank (name) VALUES (?)", (name,))
         self.store = SqliteBankStore(self.connection)
-        state = complete(load_state(name, self.store, "generation" if ledger else ""))
-        complete(open_accounts(state, {} if ledger else OPENING_BALANCES, "INR", 0))
+        state = run_without_loop(load_state(name, self.store, "generation" if ledger else ""))
+        run_without_loop(open_accounts(state, {} if ledger else OPENING_BALANCES, "INR", 0))
         self.engine = BankEngine(state, TokenVerifier(CLUSTER), report=lambda _: None, ledger=ledger)
         self.service = BankService(name, self.engine, SimpleNamespace(inquire=self._inquire), Mock(AuditLog))
         self._gateway = gateway
@@ -396,7 +396,7 @@ class FuzzCluster:
         self.connection = apsw.Connection(":memory:")
         migrate(self.connection, "gateway")
         self.store = SqliteGatewayStore(self.connection)
-        epoch = complete(self.store.begin_epoch())
+        epoch = run_without_loop(self.store.begin_epoch())
         issuer = TokenIssuer(TokenKeys(ec.generate_private_key(ec.SECP256R1())), CLUSTER)
         self._issuer = issuer
         bindings = {OPERATOR_USER: Caller(CONSOLE, "", None).binding}
@@ -413,7 +413,9 @@ class FuzzCluster:
         self._coordinator = _ManualClockCoordinator(epoch=epoch, last_sequence=0, timeout_ms=1)
         state = GatewayState(self._coordinator, HashChain(genesis_head("gateway")), self.store)
         self.gateway = PaymentEngine(state, Counters(0, 0), record=_record_nothing, report=lambda _: None)
-        complete(seed_registry(self.store, USERS, ADMITTED.values(), state.chain, providers=(logins.PROVIDER,)))
+        run_without_loop(
+            seed_registry(self.store, USERS, ADMITTED.values(), state.chain, providers=(logins.PROVIDER,))
+        )
         dialer: Any = SimpleNamespace(admit=self._admit)
         settings = PasskeySettings(CLUSTER, "id", (passkeys.ORIGIN,))
         self.access = Access(self.gateway, LiveRegistry(_NullAuditLog()), dialer, issuer, "INR", settings)
@@ -422,16 +424,16 @@ class FuzzCluster:
         self.access.step_up.is_login_fresh = lambda *_: True  # type: ignore[method-assign, assignment]
         self.access.passwords._limiter = LoginLimiter(count().__next__)
         self.access.passkeys._limiter = LoginLimiter(count(step=60).__next__)
-        alice = complete(self.store.registry.load_users(["alice"]))["alice"]
+        alice = run_without_loop(self.store.registry.load_users(["alice"]))["alice"]
         change, users = (
             RegistryChange(0, "alice", "why", 1),
             [replace(alice, api_keys=(API_KEY,)), logins.CUSTOMER],
         )
-        complete(store_registry_change(self.store, state.chain, change, users))
-        complete(self.store.commit(GatewayChanges(registry=RegistryWrites(opened=[("carol", "HDFC")]))))
-        complete(self.access.put_into_force(state))
+        run_without_loop(store_registry_change(self.store, state.chain, change, users))
+        run_without_loop(self.store.commit(GatewayChanges(registry=RegistryWrites(opened=[("carol", "HDFC")]))))
+        run_without_loop(self.access.put_into_force(state))
         for user in ("alice", OPERATOR_USER):  # as a login would
-            complete(self.access.sessions.follow_user(user, state))
+            run_without_loop(self.access.sessions.follow_user(user, state))
         self.banks = {name: LocalBank(name, self.gateway, issuer) for name in BANKS}
         for bank in self.banks.values():
             self.gateway.banks.add(bank)  # type: ignore[arg-type]

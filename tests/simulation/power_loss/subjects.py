@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 import apsw
 
+from interbank.blocking import run_without_loop
 from interbank.models import PaymentOrder
 from interbank.outbox import CannotCancel, Outbox, OutboxItem, OutboxState
 from nodes.bank import batch as bank_batch
@@ -21,7 +22,6 @@ from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChange
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
-from tests.support.databases import run_inline
 
 USERS = ("alice", "bob", "carol")
 
@@ -58,7 +58,7 @@ class _Stored:
     connection: apsw.Connection
 
     def check_ledger(self) -> list[str]:
-        return run_inline(self._store.check_tampering())
+        return run_without_loop(self._store.check_tampering())
 
     def rows(self) -> list[Any]:
         return read_tables(self.connection)
@@ -77,13 +77,13 @@ class BankSubject(_Stored):
     """A bank, with several prepares and decisions in each batch."""
 
     def __init__(self, path: Path) -> None:
-        self._store = run_inline(SqliteBankStore.open(path, "HDFC"))
+        self._store = run_without_loop(SqliteBankStore.open(path, "HDFC"))
         self.connection = self._store._connection
 
     def begin(self) -> None:
         """Open accounts, and load the holds in doubt."""
-        self._state = run_inline(bank_batch.load_state("HDFC", self._store))
-        run_inline(bank_batch.open_accounts(self._state, dict.fromkeys(USERS, 100_000), "INR", now_us=1))
+        self._state = run_without_loop(bank_batch.load_state("HDFC", self._store))
+        run_without_loop(bank_batch.open_accounts(self._state, dict.fromkeys(USERS, 100_000), "INR", now_us=1))
 
     def step(self, random: Random) -> None:
         """Process a batch of prepares and decisions."""
@@ -94,20 +94,20 @@ class BankSubject(_Stored):
             decisions.append(DecisionMessage(random.randbytes(16), "bob", 1, commit=False))
         prepares = [_draw_prepare(random) for _ in range(random.randrange(4))]
         event = bank_batch.Received(prepares, [True] * len(prepares), decisions, "stream")
-        run_inline(bank_batch.process_batch(self._state, [event], random.randrange(10**15), lambda _: None))
+        run_without_loop(bank_batch.process_batch(self._state, [event], random.randrange(10**15), lambda _: None))
 
 
 class GatewaySubject(_Stored):
     """The gateway: payments start, get votes and time out; banks register; sessions start and end."""
 
     def __init__(self, path: Path) -> None:
-        self._store = run_inline(SqliteGatewayStore.open(path))
+        self._store = run_without_loop(SqliteGatewayStore.open(path))
         self.connection = self._store._connection
         self._now_ms = 0
 
     def begin(self) -> None:
         """Begin an epoch."""
-        self._state = run_inline(gateway_batch.begin_epoch(self._store, timeout_ms=50))
+        self._state = run_without_loop(gateway_batch.begin_epoch(self._store, timeout_ms=50))
         self._rules = self._state.coordinator
         self._rules.connected.update(HDFC=True, ICICI=True)
 
@@ -118,20 +118,20 @@ class GatewaySubject(_Stored):
     def step(self, random: Random) -> None:
         """Process a batch of requests and votes, or store a bank, a session or a user."""
         if random.random() < 0.1:
-            run_inline(
+            run_without_loop(
                 self._store.save_bank(random.choice(("HDFC", "ICICI")), f"localhost:{random.randrange(9999)}")
             )
             return
         if random.random() < 0.1:
-            existing = [session.token_id for session in run_inline(self._store.sessions())]
+            existing = [session.token_id for session in run_without_loop(self._store.sessions())]
             session = Session(random.randbytes(4).hex(), "alice", "", "client/shell", "", random.random(), 1.0)
-            run_inline(self._store.commit(GatewayChanges(sessions=SessionChanges(existing[:3], [session]))))
+            run_without_loop(self._store.commit(GatewayChanges(sessions=SessionChanges(existing[:3], [session]))))
             return
         if random.random() < 0.1:
             password_hash, change = random.randbytes(4).hex(), RegistryChange(0, "priya", "why", self._now_ms)
             user = new_user(DeclaredUser("alice", Role.CUSTOMER, "", {"HDFC": 1}), password_hash, "priya")
             passwords = {"alice": StoredPassword(password_hash)}
-            run_inline(store_registry_change(self._store, self._state.chain, change, [user], passwords))
+            run_without_loop(store_registry_change(self._store, self._state.chain, change, [user], passwords))
             return
         events: list[gateway_batch.Event] = [
             gateway_batch.Voted(bank, [self._draw_vote(random, pending.transaction)], [], self._now_ms)
@@ -146,7 +146,7 @@ class GatewaySubject(_Stored):
         )
         self._now_ms += 20
         now = gateway_batch.Now(self._now_ms, random.randrange(10**15))
-        run_inline(gateway_batch.process_batch(self._state, events, now, lambda _: None))
+        run_without_loop(gateway_batch.process_batch(self._state, events, now, lambda _: None))
 
     def _draw_vote(self, random: Random, payment: Transaction) -> Vote:
         kind, reason = VoteKind.YES, Reason.NONE

@@ -9,6 +9,7 @@ from uuid import UUID
 import apsw
 import pytest
 
+from interbank.blocking import run_without_loop
 from nodes.bank.batch import load_state
 from nodes.bank.roll_forward import complete_until, explain_staleness, roll_forward
 from nodes.bank_history.reader import BankHistory
@@ -29,7 +30,7 @@ from tests.simulation.simulator.oracle import list_flows, posted_transactions, r
 from tests.simulation.simulator.randomness import RandomStreams
 from tests.simulation.simulator.schedule import Profile, SafetyPhase
 from tests.simulation.simulator.world import OPENING_MINOR, World
-from tests.support.in_process_cluster import InProcessCluster, complete
+from tests.support.in_process_cluster import InProcessCluster
 from tests.support.recovery import (
     declare_in_file,
     log_location,
@@ -113,7 +114,9 @@ def _settle(cluster: InProcessCluster, decided: Mapping[IdempotencyKey, Decision
 def _check_rules(cluster: InProcessCluster, observer: Observer) -> None:
     """Check that the recovered log has every commit, and that totals and windows follow from it."""
     state, totals = cluster.gateway, cluster.gateway.coordinator.totals
-    log = [each.transaction for each in complete(state.store.read_decisions(0, 2**62)) if each.is_committed]
+    log = [
+        each.transaction for each in run_without_loop(state.store.read_decisions(0, 2**62)) if each.is_committed
+    ]
     # A termination that the banks have posted stands for its revocation.
     kept, terminated = {each.key for each in log}, {each.mandate for each in log if each.kind is Kind.TERMINATION}
     lost = [each for each in observer.list_committed() if each.key not in kept]
@@ -199,15 +202,15 @@ def test_an_empty_an_old_and_the_newest_ledger_all_roll_forward_to_the_same_acco
         with open_store(folder / "gateway.db") as gateway:
             history, path, results = BankHistory(gateway, bank), folder / f"{bank}.db", []
             with open_store(path) as newest:
-                assert (seed, complete(explain_staleness(newest, history))) == (seed, "")
+                assert (seed, run_without_loop(explain_staleness(newest, history))) == (seed, "")
             for copy in (images[bank], copies[bank], None):
                 path.unlink()
                 if copy:
                     _write_file(path, copy)
                 with open_store(path) as store:
-                    start = complete(complete_until(store, history))
-                    rolled = complete(roll_forward(store, history, has_own_ledger=False))
-                    accounts = complete(store.read_accounts("", 100))
+                    start = run_without_loop(complete_until(store, history))
+                    rolled = run_without_loop(roll_forward(store, history, has_own_ledger=False))
+                    accounts = run_without_loop(store.read_accounts("", 100))
                 shortened += bool(start and rolled.committed)
                 results.append([account for account in accounts if account.is_customer or account.posted])
             assert results[0] == results[1] == results[2], seed
@@ -222,18 +225,18 @@ def test_a_gateway_with_a_stale_database_aborts_nothing_that_a_bank_has_posted()
         if seed >= _SCHEDULES and spared > 3:
             break
         _, copies, images = _run_and_crash(seed, None)
-        gateway = complete(begin_epoch(SqliteGatewayStore(Disk(copies[GATEWAY]).connection), timeout_ms=1))
+        gateway = run_without_loop(begin_epoch(SqliteGatewayStore(Disk(copies[GATEWAY]).connection), timeout_ms=1))
         disks = {name: Disk(images[name]) for name in BANKS}
         divergence, held = DivergenceCheck(proofs=PROOFS), {}
         for name, disk in disks.items():
-            bank = complete(load_state(name, SqliteBankStore(disk.connection)))
-            asked = complete(divergence.challenge(gateway, name))
-            complete(divergence.check(gateway, name, asked, complete(compare(bank, asked))))
+            bank = run_without_loop(load_state(name, SqliteBankStore(disk.connection)))
+            asked = run_without_loop(divergence.challenge(gateway, name))
+            run_without_loop(divergence.check(gateway, name, asked, run_without_loop(compare(bank, asked))))
             held[name] = set(bank.participant.in_doubt())
         gateway.coordinator.may_lack_records = divergence.may_lack_records(BANKS)
         posted = {key for disk in disks.values() for key in posted_transactions(read_journal(disk))}
         for name, transactions in held.items():
-            recorded = complete(gateway.store.load_decisions([each.key for each in transactions]))
+            recorded = run_without_loop(gateway.store.load_decisions([each.key for each in transactions]))
             answers = gateway.coordinator.answer_inquiry(name, transactions, recorded)
             assert (seed, [each for each in answers if not each.commit and each.attempt in posted]) == (
                 seed,

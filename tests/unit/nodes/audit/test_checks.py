@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.heuristic import Resolution, heuristic_decision
 from nodes.core.ledger import Hold
@@ -11,7 +12,7 @@ from nodes.core.records import RECORDS_PAGE, ClientReceipt
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from tests.support.databases import alter, flip_bit, rehash_chain
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 
 PAID_IN = OPENING_MINOR * 2 * len(BANKS)
 TRANSFER = "debit_account, credit_account, amount_minor, currency, at_us"
@@ -194,12 +195,12 @@ RESOLUTION = Resolution(bytes(16), "bob", 9, False, "eve", "restored", 7)
 
 
 def resolve(cluster, *decisions):
-    store = complete(database_at(cluster.paths["gateway"]).open_gateway())
-    chain = HashChain(complete(store.chain_head()))
+    store = run_without_loop(database_at(cluster.paths["gateway"]).open_gateway())
+    chain = HashChain(run_without_loop(store.chain_head()))
     chain.append(decisions, 7, [RESOLUTION.action])
     resolutions = [replace(RESOLUTION, entry=chain.head.number)]
-    complete(store.commit(GatewayChanges(decisions, resolutions=resolutions, chain=chain.take_changes())))
-    complete(store.close())
+    run_without_loop(store.commit(GatewayChanges(decisions, resolutions=resolutions, chain=chain.take_changes())))
+    run_without_loop(store.close())
 
 
 def test_a_hold_of_a_future_epoch_is_reported_until_it_is_resolved(in_doubt):
@@ -249,7 +250,7 @@ def test_a_heuristic_decision_in_a_future_epoch_is_no_finding(paid_once, tmp_pat
     hold = Hold(bytes(16), "bob", 9, "bob", "@HDFC/INR", 5, "INR", 7)
     resolve(cluster, replace(heuristic_decision(RESOLUTION, {"SBI": hold}), sequence=2))
     assert findings(cluster) == []
-    complete(complete(database_at(cluster.paths["gateway"]).open_gateway()).close())
+    run_without_loop(run_without_loop(database_at(cluster.paths["gateway"]).open_gateway()).close())
 
 
 def test_a_consistently_truncated_journal_is_detected_through_the_decisions(cluster):

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.audit.checks import audit
 from nodes.core.followups import capture_of, refund_of, void_of
 from nodes.core.models import Kind
@@ -13,7 +14,7 @@ from nodes.storage import database_at
 from nodes.storage.errors import TamperDetected
 from tests.support.databases import alter
 from tests.support.every_kind import authorization, close, new_id, order, payment, write_history
-from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 
 @pytest.fixture(scope="module")
@@ -96,7 +97,7 @@ def test_a_bank_does_not_start_with_an_altered_reservation_or_status(history, tm
     path = history.cluster.copy(tmp_path).paths[bank]
     alter(path, statement)
     with pytest.raises(TamperDetected, match=message):
-        complete(database_at(path).open_bank(bank))
+        run_without_loop(database_at(path).open_bank(bank))
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import pytest
 from msgspec.msgpack import decode, encode
 
 from interbank import errors
+from interbank.blocking import run_without_loop
 from interbank.deadlines import deadlines
 from interbank.v1 import audit_pb2 as pb
 from nodes.audit.remote import download_ledger
@@ -17,7 +18,7 @@ from nodes.core.hash_chain import ChainPage
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from nodes.storage.errors import NotInChain
-from tests.support.in_process_cluster import InProcessCluster, complete
+from tests.support.in_process_cluster import InProcessCluster
 
 
 class Client:
@@ -31,15 +32,15 @@ class Client:
 
     def read_state(self, request):
         try:
-            return complete(self._audit.ReadSnapshot(request, None))
+            return run_without_loop(self._audit.ReadSnapshot(request, None))
         except FailedPrecondition as error:
             raise errors.FailedPrecondition(str(error)) from error
 
     def read_records(self, after, until):
-        return complete(self._audit.ReadRecords(pb.ReadRecordsRequest(after=after, until=until), None))
+        return run_without_loop(self._audit.ReadRecords(pb.ReadRecordsRequest(after=after, until=until), None))
 
     def read_chain(self, after, until):
-        return complete(self._audit.ReadChain(pb.ReadChainRequest(after=after, until=until), None))
+        return run_without_loop(self._audit.ReadChain(pb.ReadChainRequest(after=after, until=until), None))
 
 
 @pytest.fixture
@@ -60,7 +61,7 @@ def download(client, folder):
 
 def contents(store):
     reads = store.read_accounts("", 99), store.holds(), store.read_entries(0, 99), store.read_chain(0, 99)
-    return [*map(complete, reads), complete(store.gateway_proof())]
+    return [*map(run_without_loop, reads), run_without_loop(store.gateway_proof())]
 
 
 def test_a_copy_receives_only_the_later_records_and_all_that_the_next_handshake_will_show(
@@ -74,10 +75,10 @@ def test_a_copy_receives_only_the_later_records_and_all_that_the_next_handshake_
     buffered = bank.chain.buffered["gateway"]
     download(client, tmp_path)
     client.read_records.assert_called_once_with(copied, copied + 1)
-    copy = complete(database_at(tmp_path / "copy").open_bank("HDFC"))
+    copy = run_without_loop(database_at(tmp_path / "copy").open_bank("HDFC"))
     assert contents(copy) == contents(bank.store)
     assert all(contents(copy))
-    assert complete(copy.newest_checkpoint("gateway")) == buffered
+    assert run_without_loop(copy.newest_checkpoint("gateway")) == buffered
 
 
 def test_a_ledger_that_does_not_continue_the_copy_is_reported(client, tmp_path, tmp_path_factory):

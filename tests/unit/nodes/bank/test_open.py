@@ -5,6 +5,7 @@ from uuid import UUID
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.audit.checks import audit, check_journal
 from nodes.bank import batch
 from nodes.core.consent import TokenClaims, fingerprint, has_consent
@@ -14,7 +15,7 @@ from nodes.storage import database_at
 from nodes.storage.sqlite import history_index
 from tests.support.banks import open_bank
 from tests.support.every_kind import new_id, opening, order
-from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
 from tests.support.recovery import rebuild_bank, rebuild_gateway
 
 PRELOADED = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
@@ -35,7 +36,7 @@ def reason_of(cluster, transaction) -> Reason:
 
 def balances(cluster) -> dict[str, int]:
     """Return those of the customers at SBI."""
-    accounts = complete(cluster.banks["SBI"].store.read_accounts("", 99))
+    accounts = run_without_loop(cluster.banks["SBI"].store.read_accounts("", 99))
     return {each.name: each.posted for each in accounts if each.is_customer}
 
 
@@ -70,7 +71,7 @@ def test_a_held_open_shows_no_account_even_after_a_restart_and_an_abort_leaves_n
     else:
         cluster.send("SBI", [Prepare(held, 1)], [])
     for _ in range(2):
-        assert not complete(batch.open_accounts(cluster.banks["SBI"], {"carol": 1}, "INR", 1))
+        assert not run_without_loop(batch.open_accounts(cluster.banks["SBI"], {"carol": 1}, "INR", 1))
         assert balances(cluster) == PRELOADED
         assert reason_of(cluster, pay("alice@HDFC", "carol@SBI")) is Reason.PAYEE_ACCOUNT_NOT_FOUND
         assert reason_of(cluster, order(Kind.FREEZE, "carol")) is Reason.PAYER_ACCOUNT_NOT_FOUND
@@ -99,7 +100,7 @@ def test_a_held_open_survives_the_eviction_of_cached_accounts(cluster, monkeypat
     ],
 )
 def test_an_account_that_exists_is_recognized_by_its_opening_balance(cluster, user, amount_minor, reason):
-    complete(batch.open_accounts(cluster.banks["SBI"], {"closed": 0}, "INR", 1))
+    run_without_loop(batch.open_accounts(cluster.banks["SBI"], {"closed": 0}, "INR", 1))
     assert not reason_of(cluster, order(Kind.CLOSE, "closed"))
     assert not reason_of(cluster, pay("alice@SBI", "bob@SBI"))
     assert reason_of(restart(cluster), opening(user, amount_minor)) is reason
@@ -186,5 +187,5 @@ def test_a_bank_is_rebuilt_although_a_rebuilt_gateway_has_a_credit_before_the_op
     cluster.submit(pay("alice@HDFC", "carol@SBI"))
     cluster.send("HDFC", [], [DecisionMessage(*late.transaction.key, late.epoch, True)])
     cluster = restart(cluster, "gateway", "SBI")
-    assert complete(cluster.gateway.store.read_decisions(0, 9))[-1].transaction.kind is Kind.OPEN
+    assert run_without_loop(cluster.gateway.store.read_decisions(0, 9))[-1].transaction.kind is Kind.OPEN
     assert balances(cluster)["carol"] == 1

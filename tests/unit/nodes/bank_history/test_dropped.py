@@ -6,6 +6,7 @@ from uuid import UUID
 
 import pytest
 
+from interbank.blocking import run_without_loop
 from interbank.names import transaction_id_from_key
 from nodes.bank_history.dropped import (
     DroppedPosting,
@@ -17,7 +18,7 @@ from nodes.bank_history.dropped import (
 from nodes.core.models import Kind
 from tests.support.checkout import write_checkout_history
 from tests.support.every_kind import write_history
-from tests.support.in_process_cluster import BANKS, complete
+from tests.support.in_process_cluster import BANKS
 from tests.support.recovery import open_store
 
 ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")
@@ -32,16 +33,18 @@ def test_entries_and_decisions_yield_the_same_postings_which_add_up_to_the_balan
         with open_store(tmp_path / f"{bank}.db") as store:
             posted += [
                 row
-                for entry in complete(store.read_entries(0, 999))
+                for entry in run_without_loop(store.read_entries(0, 999))
                 for row in postings_of_entry(bank, entry, "INR")
             ]
-            for account in complete(store.read_accounts("a", 99)):
+            for account in run_without_loop(store.read_accounts("a", 99)):
                 assert account.posted == sum(
                     row.amount_minor for row in posted if row.account == f"{account.name}@{bank}"
                 )
     with open_store(tmp_path / "gateway.db") as store:
         decided = [
-            row for decision in complete(store.read_decisions(0, 999)) for row in postings_of_decision(decision)
+            row
+            for decision in run_without_loop(store.read_decisions(0, 999))
+            for row in postings_of_decision(decision)
         ]
 
     def comparable(rows):

@@ -5,12 +5,13 @@ from uuid import uuid4
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.core.coordinator import Decided, IdempotencyConflict, Request
 from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
 from nodes.core.limits import UserLimits
 from nodes.core.models import Consent, Kind, Prepare, Reason, Transaction
 from nodes.gateway.batch import Begin, Now, Voted, process_batch
-from tests.support.in_process_cluster import InProcessCluster, complete
+from tests.support.in_process_cluster import InProcessCluster
 
 DEADLINE_US = 50_000_000
 COMMITTED = Reason.NONE
@@ -25,7 +26,7 @@ class Cluster(InProcessCluster):
         events, answers = [Begin(requests)], {}
         while events:
             results = []
-            complete(process_batch(self.gateway, events, Now(0, self.now_us), results.append))
+            run_without_loop(process_batch(self.gateway, events, Now(0, self.now_us), results.append))
             effects = results[0].effects
             answers |= {id(request): answer for request, answer in effects.answers[None]}
             events = [
@@ -47,8 +48,8 @@ class Cluster(InProcessCluster):
 
     def money(self) -> tuple[int, int, int]:
         """Return alice's balance and reservation, and bob's balance."""
-        [alice] = complete(self.banks["ICICI"].store.load_accounts(["alice"]))
-        [bob] = complete(self.banks["HDFC"].store.load_accounts(["bob"]))
+        [alice] = run_without_loop(self.banks["ICICI"].store.load_accounts(["alice"]))
+        [bob] = run_without_loop(self.banks["HDFC"].store.load_accounts(["bob"]))
         assert not alice.held + bob.held
         return alice.posted, alice.reserved, bob.posted
 

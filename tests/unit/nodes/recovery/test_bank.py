@@ -6,6 +6,7 @@ from uuid import uuid4
 
 import pytest
 
+from interbank.blocking import run_without_loop
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator, Request
@@ -21,7 +22,7 @@ from nodes.storage.errors import DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.support import stored_records
 from tests.support.databases import alter, flip_bit, rehash_chain
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import (
     commit_resolution,
     declare_accounts,
@@ -97,26 +98,33 @@ def findings(cluster):
 def handshake(cluster, bank="HDFC"):
     """Return why the gateway would refuse a bank; empty if it would not."""
     with open_store(cluster.paths["gateway"]) as decisions, open_store(cluster.paths[bank]) as store:
-        totals = complete(current_totals(decisions, UTC))
+        totals = run_without_loop(current_totals(decisions, UTC))
         coordinator = Coordinator(epoch=1, last_sequence=totals.sequence, timeout_ms=0, totals=totals)
-        gateway = GatewayState(coordinator, HashChain(complete(decisions.chain_head())), decisions)
-        state, divergence = complete(bank_batch.load_state(bank, store)), DivergenceCheck()
-        challenge = complete(divergence.challenge(gateway, bank))
-        head = complete(store.chain_entry(challenge.to_proto().number))
-        checkpoint, posted = complete(store.newest_checkpoint("gateway")), complete(store.newest_posted())
+        gateway = GatewayState(coordinator, HashChain(run_without_loop(decisions.chain_head())), decisions)
+        state, divergence = run_without_loop(bank_batch.load_state(bank, store)), DivergenceCheck()
+        challenge = run_without_loop(divergence.challenge(gateway, bank))
+        head = run_without_loop(store.chain_entry(challenge.to_proto().number))
+        checkpoint, posted = (
+            run_without_loop(store.newest_checkpoint("gateway")),
+            run_without_loop(store.newest_posted()),
+        )
         response = pb.CompareHeadsResponse(
             entry=head_to_proto(head) if head else None,
             peer_checkpoint=pb.ChainHead(number=checkpoint.number, hash=checkpoint.hash) if checkpoint else None,
             knows_committed=not challenge.committed
-            or complete(bank_batch.knows_committed(state, challenge.committed)),
+            or run_without_loop(bank_batch.knows_committed(state, challenge.committed)),
             posted=key_to_proto(posted) if posted else None,
         )
-        return complete(divergence.check(gateway, bank, challenge, response))
+        return run_without_loop(divergence.check(gateway, bank, challenge, response))
 
 
 def open_accounts(cluster, **opening_minor):
     with open_store(cluster.paths["HDFC"]) as store:
-        complete(bank_batch.open_accounts(complete(bank_batch.load_state("HDFC", store)), opening_minor, "INR", 5))
+        run_without_loop(
+            bank_batch.open_accounts(
+                run_without_loop(bank_batch.load_state("HDFC", store)), opening_minor, "INR", 5
+            )
+        )
 
 
 def commit_payment(cluster, payment):
@@ -192,9 +200,9 @@ def hold(cluster, bank, epoch, amount_minor):
     """Have an old copy hold a payment that alice once wanted to make from there to SBI."""
     payment = Transaction(uuid4().bytes, "alice", bank, "bob", "SBI", amount_minor, "INR", "")
     with open_store(cluster.paths[bank]) as store:
-        state = complete(bank_batch.load_state(bank, store))
+        state = run_without_loop(bank_batch.load_state(bank, store))
         received = bank_batch.Received([Prepare(payment, epoch)], [True], [], None)
-        complete(bank_batch.process_batch(state, [received], 7, lambda _: None))
+        run_without_loop(bank_batch.process_batch(state, [received], 7, lambda _: None))
     return payment
 
 
@@ -634,11 +642,11 @@ def test_an_opening_balance_that_the_lost_ledger_had_refused_is_not_recovered(tm
 def test_a_committed_change_of_an_account_shows_that_a_lost_ledger_was_built_in(tmp_path, kind, amount_minor):
     """A bank whose empty accounts have no decision declines their OPENs, like a bank with its own ledger."""
     cluster = InProcessCluster(tmp_path)
-    complete(cluster.banks["SBI"].store.close())
+    run_without_loop(cluster.banks["SBI"].store.close())
     cluster.paths["SBI"].unlink()
-    store = complete(database_at(cluster.paths["SBI"]).open_bank("SBI"))
-    complete(stored_records.open_accounts(store, alice=0, bob=0))
-    cluster.banks["SBI"] = complete(bank_batch.load_state("SBI", store))
+    store = run_without_loop(database_at(cluster.paths["SBI"]).open_bank("SBI"))
+    run_without_loop(stored_records.open_accounts(store, alice=0, bob=0))
+    cluster.banks["SBI"] = run_without_loop(bank_batch.load_state("SBI", store))
     cluster.pay(20, payee_bank="SBI")
 
     def order(kind, payer, payee, amount_minor):

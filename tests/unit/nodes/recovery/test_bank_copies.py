@@ -6,6 +6,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.bank.roll_forward import complete_until, explain_staleness, roll_forward
 from nodes.bank_history.reader import BankHistory
 from nodes.core.models import DecisionMessage, Outcome
@@ -15,7 +16,7 @@ from tests.support.backups import save_files
 from tests.support.checkout import write_checkout_history
 from tests.support.databases import alter, rehash_chain
 from tests.support.every_kind import write_history
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import declare_in_file, open_store, rebuild_bank, rebuild_gateway
 
 OPENING = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
@@ -23,10 +24,10 @@ OPENING = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
 
 def contents(store):
     """Return the accounts, the holds, and the posted transactions with their dates, in journal order."""
-    entries = complete(store.read_entries(0, 2**62))
+    entries = run_without_loop(store.read_entries(0, 2**62))
     posted = [entry for entry in entries if entry.payment_id and entry.outcome is Outcome.COMMITTED]
     journal = [replace(entry, sequence=0, held_at_us=0) for entry in posted]
-    return complete(store.read_accounts("", 100)), complete(store.holds()), journal
+    return run_without_loop(store.read_accounts("", 100)), run_without_loop(store.holds()), journal
 
 
 def pay(folder, times=1, **options):
@@ -60,11 +61,11 @@ def test_a_copy_from_before_any_batch_rolls_forward_to_the_original(tmp_path, mo
             history = BankHistory(gateway, bank)
             with open_store(tmp_path / f"{bank}.db") as original:
                 expected = contents(original)
-                assert not complete(explain_staleness(original, history))
+                assert not run_without_loop(explain_staleness(original, history))
             for path in paths:
                 with open_store(path) as copy:
-                    assert complete(explain_staleness(copy, history))
-                    complete(roll_forward(copy, history, has_own_ledger=False))
+                    assert run_without_loop(explain_staleness(copy, history))
+                    run_without_loop(roll_forward(copy, history, has_own_ledger=False))
                     assert contents(copy) == expected, path
 
 
@@ -82,13 +83,13 @@ def test_only_the_later_decisions_and_those_on_undelivered_commits_are_read(tmp_
     starts, read = set(), SqliteGatewayStore.read_decisions
     with open_store(cluster.paths["gateway"]) as gateway, open_store(cluster.paths["HDFC"]) as copy:
         monkeypatch.setattr(gateway, "read_decisions", lambda *span: starts.add(span[0]) or read(gateway, *span))
-        result = complete(roll_forward(copy, BankHistory(gateway, "HDFC"), has_own_ledger=False))
+        result = run_without_loop(roll_forward(copy, BankHistory(gateway, "HDFC"), has_own_ledger=False))
     assert (result.committed, result.in_doubt, starts) == (2, 0, {6})
 
 
 def starting_point(cluster, bank, audited=None):
     with open_store(cluster.paths["gateway"]) as gateway, open_store(cluster.paths[bank]) as copy:
-        return complete(complete_until(copy, BankHistory(gateway, bank, audited)))
+        return run_without_loop(complete_until(copy, BankHistory(gateway, bank, audited)))
 
 
 def test_an_audit_spares_an_idle_bank_the_search_unless_its_copy_lacks_an_audited_hold(tmp_path):

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import DecisionMessage, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
@@ -19,7 +20,7 @@ from tests.support.checkout import (
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.databases import alter
 from tests.support.every_kind import authorization
-from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
 from tests.support.recovery import (
     declare_accounts,
     log_location,
@@ -94,9 +95,9 @@ def test_a_request_that_is_open_in_an_old_copy_is_not_paid_again_even_if_that_co
     old.replace(cluster.paths["gateway"])
     stale = restart(cluster)
     assert reason_of(stale.submit(cancellation_of(asked, 1))) is Reason.NONE
-    complete(stale.gateway.store.close())
+    run_without_loop(stale.gateway.store.close())
     for bank in stale.banks.values():
-        complete(bank.store.close())
+        run_without_loop(bank.store.close())
     rebuild_gateway(cluster.paths)
     cluster = restart(stale)
     assert reason_of(cluster.submit(approval(asked))) is Reason.REQUEST_ALREADY_PAID

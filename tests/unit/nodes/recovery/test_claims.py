@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from interbank import Unavailable
+from interbank.blocking import run_without_loop
 from nodes.bank import batch as bank_batch
 from nodes.core.hash_chain import ChainHead
 from nodes.core.ledger import Account
@@ -14,7 +15,7 @@ from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.recovery.replay import Heads
 from tests.support.commit_logs import Logged
 from tests.support.credentials import COMMIT_LOG_KEY
-from tests.support.in_process_cluster import OPENING_MINOR, complete
+from tests.support.in_process_cluster import OPENING_MINOR
 from tests.support.recovery import declare_accounts, open_store, recover_files
 from tests.support.recovery_site import read_dropped
 
@@ -78,11 +79,11 @@ def test_a_recovery_can_leave_out_a_bank_that_voted_for_an_overdraft(tmp_path):
 def test_a_proof_outlasts_late_messages_and_a_kill_and_is_void_after_the_recovery_that_it_causes(tmp_path):
     cluster = Logged(tmp_path)
     with cluster.running() as nodes:
-        proof = complete(HeadProofs.load(COMMIT_LOG_KEY, nodes.gateway.store)).issue(UNKNOWN)
+        proof = run_without_loop(HeadProofs.load(COMMIT_LOG_KEY, nodes.gateway.store)).issue(UNKNOWN)
         messages = [bank_batch.Received([], [], [], None, proof=value) for value in (proof, b"")]
-        complete(bank_batch.process_batch(nodes.banks["HDFC"], messages, 1, lambda _: None))
+        run_without_loop(bank_batch.process_batch(nodes.banks["HDFC"], messages, 1, lambda _: None))
         nodes.pay()
     assert cluster.recover().losses
     with open_store(nodes.paths["HDFC"]) as store:
-        assert complete(store.gateway_proof()) == proof
+        assert run_without_loop(store.gateway_proof()) == proof
     assert cluster.recover() is None

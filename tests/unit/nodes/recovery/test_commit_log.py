@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from interbank.blocking import run_without_loop
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.errors import ConfigError
 from nodes.common.location import LogLocation
@@ -21,7 +22,6 @@ from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import close, payment, settle
 from tests.support.fsyncs import recording_fsyncs
 from tests.support.gateway.administered import entry
-from tests.support.in_process_cluster import complete
 from tests.support.recovery import logging_commits, open_store
 from tests.support.statuses import warning_codes
 from tests.support.timing import wait_until
@@ -321,7 +321,7 @@ def test_the_log_of_an_abandoned_timeline_is_not_replayed_as_payments(used, tmp_
     used.assert_refused("cannot be used: .* abandoned")
     used.recover()
     with open_store(used.database) as store:
-        assert complete(store.load_decisions([undone.key])) == {}
+        assert run_without_loop(store.load_decisions([undone.key])) == {}
 
 
 def test_a_window_that_the_banks_show_as_settled_is_not_settled_twice_after_a_gap(cluster):
@@ -382,4 +382,4 @@ def test_two_gateways_cannot_share_a_log(used):
         closing(CommitLog(used.location, COMMIT_LOG_KEY)) as second,
         pytest.raises(ConfigError, match="another gateway"),
     ):
-        complete(second.require_current(nodes.gateway.store))
+        run_without_loop(second.require_current(nodes.gateway.store))

@@ -4,6 +4,7 @@ from uuid import UUID
 
 import pytest
 
+from interbank.blocking import run_without_loop
 from nodes.core.followups import capture_of
 from nodes.core.models import Kind
 from tests.support.every_kind import (
@@ -14,7 +15,7 @@ from tests.support.every_kind import (
     settle,
     write_history,
 )
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import open_store, rebuild_bank, rebuild_gateway
 
 OPENINGS = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
@@ -42,7 +43,7 @@ def test_a_rebuilt_gateway_need_not_read_its_decisions_again_for_their_totals(hi
     paths["gateway"].unlink()
     rebuild_gateway(paths)
     with open_store(paths["gateway"]) as store:
-        assert complete(store.totals()).sequence == complete(store.chain_head()).last_sequence
+        assert run_without_loop(store.totals()).sequence == run_without_loop(store.chain_head()).last_sequence
 
 
 def lose_gateway(cluster, old_copy=None):
@@ -60,7 +61,9 @@ def settle_everything(cluster):
     close(cluster)
     for number in list(cluster.gateway.windows.unpaid):
         settle(cluster, cluster.gateway.windows.closed[number])
-    clearing, paid_in = sorted(complete(cluster.banks["HDFC"].store.own_accounts()), key=lambda each: each.name)
+    clearing, paid_in = sorted(
+        run_without_loop(cluster.banks["HDFC"].store.own_accounts()), key=lambda each: each.name
+    )
     cluster.stop()
     assert (clearing.posted, cluster.audit().findings) == (0, [])
     return -paid_in.posted - 2 * OPENING_MINOR
@@ -133,6 +136,6 @@ def test_an_original_is_rebuilt_before_its_follow_up_whatever_the_clocks_say(tmp
     cluster.clock_lag_us[late_bank] = 900_000_000
     cluster.submit(capture_of(original, new_id(), 20), missed_by=late_bank)
     _, cluster = lose_gateway(cluster)
-    decisions = complete(cluster.gateway.store.read_decisions(0, 9))
+    decisions = run_without_loop(cluster.gateway.store.read_decisions(0, 9))
     cluster.stop()
     assert [each.transaction.kind for each in decisions] == [Kind.AUTHORIZATION, Kind.CAPTURE]

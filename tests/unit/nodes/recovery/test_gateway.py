@@ -5,6 +5,7 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict, Request
 from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
@@ -19,7 +20,7 @@ from nodes.storage.errors import DatabaseError
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.registry_tables import RegistryWrites
 from tests.support.databases import alter, rehash_chain
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import commit_resolution, declare_in_file, open_store, rebuild_gateway, recover_files
 
 
@@ -68,11 +69,11 @@ def findings(cluster):
 
 def resend(store, payment_id, amount_minor, memo="rent"):
     """Return the answer that a client gets when it repeats a payment of alice's."""
-    coordinator = complete(begin_epoch(store, timeout_ms=1000)).coordinator
+    coordinator = run_without_loop(begin_epoch(store, timeout_ms=1000)).coordinator
     for name in BANKS:
         coordinator.connect(name, [], {})
     payment = Transaction(payment_id.bytes, "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", memo)
-    coordinator.begin(Request(payment, "client"), complete(store.load_decisions([payment.key])))
+    coordinator.begin(Request(payment, "client"), run_without_loop(store.load_decisions([payment.key])))
     [(_, answer)] = coordinator.take_effects().answers["client"]
     return answer
 
@@ -80,17 +81,17 @@ def resend(store, payment_id, amount_minor, memo="rent"):
 def send(cluster, bank, prepares=(), decisions=()):
     """Have a stopped bank process one more message."""
     with open_store(cluster.paths[bank]) as store:
-        state = complete(bank_batch.load_state(bank, store))
+        state = run_without_loop(bank_batch.load_state(bank, store))
         received = bank_batch.Received(prepares, [True] * len(prepares), decisions, None)
-        complete(bank_batch.process_batch(state, [received], 7, lambda _: None))
+        run_without_loop(bank_batch.process_batch(state, [received], 7, lambda _: None))
 
 
 def add_checkpoint_at_hdfc(cluster, head):
     with open_store(cluster.paths["HDFC"]) as store:
-        chain = HashChain(complete(store.chain_head()))
+        chain = HashChain(run_without_loop(store.chain_head()))
         chain.add_checkpoint("gateway", head)
         chain.flush_checkpoints()
-        complete(store.commit(LedgerChanges(), chain.take_changes()))
+        run_without_loop(store.commit(LedgerChanges(), chain.take_changes()))
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old copy", "lost"])
@@ -161,7 +162,7 @@ def test_a_heuristic_decision_after_the_recovery_is_final_for_the_payer_too(clus
     again = InProcessCluster(tmp_path)
     half = AttemptKey(cluster.half.bytes, "alice", 1)
     held = AttemptKey(cluster.lost.bytes, "alice", 1)
-    recorded = complete(again.gateway.store.load_decisions([held.key, half.key]))
+    recorded = run_without_loop(again.gateway.store.load_decisions([held.key, half.key]))
     assert again.gateway.coordinator.answer_inquiry("HDFC", [held, half], recorded) == [
         DecisionMessage(*half.key, 1, commit=True)
     ]
@@ -178,9 +179,9 @@ def test_a_heuristic_decision_after_the_recovery_is_final_for_the_payer_too(clus
         assert isinstance(answer, Decided)
         assert (answer.decision.is_committed, answer.replayed) == (commit, True)
         assert resend(store, cluster.lost, 5) == IdempotencyConflict("amount_minor")
-        assert complete(store.history("alice", 99, 1)) == [answer.decision]
+        assert run_without_loop(store.history("alice", 99, 1)) == [answer.decision]
         assert (
-            complete(store.history("bob", 99, 1))[0].transaction.payment_id
+            run_without_loop(store.history("bob", 99, 1))[0].transaction.payment_id
             == (cluster.lost if commit else cluster.half).bytes
         )
 
@@ -204,21 +205,21 @@ def test_banks_accept_the_recovered_gateway_and_continue_with_its_new_chain(clus
     cluster.paths["gateway"].unlink()
     recover(cluster)
     with open_store(cluster.paths["gateway"]) as store:
-        [recovery] = complete(store.recoveries())
+        [recovery] = run_without_loop(store.recoveries())
         assert recovery.entry > max(checkpoint.number for checkpoint in recovery.superseded().values())
-        assert complete(store.chain_head()).number > recovery.entry
+        assert run_without_loop(store.chain_head()).number > recovery.entry
 
         def check(bank, checkpoint):
-            return complete(check_gateway_checkpoint(store, [recovery], bank, checkpoint))
+            return run_without_loop(check_gateway_checkpoint(store, [recovery], bank, checkpoint))
 
         for bank, checkpoint in recovery.superseded().items():
             assert check("other", checkpoint)
             assert check(bank, checkpoint) == ""
             assert check(bank, replace(checkpoint, hash=bytes(32))).startswith(f"{bank} has a checkpoint of entry")
             assert "was truncated" in check(
-                bank, replace(checkpoint, number=complete(store.chain_head()).number + 1)
+                bank, replace(checkpoint, number=run_without_loop(store.chain_head()).number + 1)
             )
-            entry = complete(store.chain_entry(recovery.entry))
+            entry = run_without_loop(store.chain_entry(recovery.entry))
             assert check(bank, replace(checkpoint, number=entry.number, hash=entry.hash)) == ""
 
 
@@ -226,10 +227,10 @@ def test_the_recovered_database_has_a_checkpoint_of_each_banks_chain_head(cluste
     cluster.paths["gateway"].unlink()
     recover(cluster)
     with open_store(cluster.paths["gateway"]) as store:
-        numbers = {name: complete(store.newest_checkpoint(name)).number for name in BANKS}
+        numbers = {name: run_without_loop(store.newest_checkpoint(name)).number for name in BANKS}
     for name in BANKS:
         with open_store(cluster.paths[name]) as store:
-            assert numbers[name] == complete(store.chain_head()).number
+            assert numbers[name] == run_without_loop(store.chain_head()).number
 
 
 def leave_a_hold_of_epoch_9(cluster):
@@ -243,7 +244,7 @@ def test_a_hold_of_a_later_epoch_is_reason_enough_to_recover(cluster):
     leave_a_hold_of_epoch_9(cluster)
     assert recover(cluster).epoch == 9
     with open_store(cluster.paths["gateway"]) as store:
-        assert complete(store.begin_epoch()) == 10
+        assert run_without_loop(store.begin_epoch()) == 10
 
 
 def test_recovered_epochs_clear_the_warnings_that_their_absence_had_raised(cluster):
@@ -251,7 +252,7 @@ def test_recovered_epochs_clear_the_warnings_that_their_absence_had_raised(clust
     leave_a_hold_of_epoch_9(cluster)
     warnings = [Contradiction(bytes(16), "bob", epoch, f"SBI holds epoch {epoch}", "epoch 1") for epoch in (9, 10)]
     with open_store(cluster.paths["gateway"]) as store:
-        complete(store.commit(GatewayChanges(contradictions=warnings)))
+        run_without_loop(store.commit(GatewayChanges(contradictions=warnings)))
     recover(cluster)
     [left] = [found for found in findings(cluster) if found.endswith("on record: epoch 1")]
     assert "SBI holds epoch 10" in left
@@ -303,20 +304,25 @@ def test_the_swap_is_durable_before_success_is_reported(cluster, monkeypatch):
 
 def test_a_checkpoint_that_arrived_late_is_not_taken_for_the_newest(cluster):
     with open_store(cluster.paths["gateway"]) as store:
-        late = complete(store.chain_entry(1))
+        late = run_without_loop(store.chain_entry(1))
     add_checkpoint_at_hdfc(cluster, late)
     cluster.paths["gateway"].unlink()
     recover(cluster)
     with open_store(cluster.paths["gateway"]) as store:
         checkpoint = PeerCheckpoint("gateway", late.number, late.hash)
-        assert complete(check_gateway_checkpoint(store, complete(store.recoveries()), "HDFC", checkpoint)) == ""
+        assert (
+            run_without_loop(
+                check_gateway_checkpoint(store, run_without_loop(store.recoveries()), "HDFC", checkpoint)
+            )
+            == ""
+        )
 
 
 def test_checkpoints_made_after_the_recovery_are_verified_again(cluster):
     cluster.paths["gateway"].unlink()
     recover(cluster)
     with open_store(cluster.paths["gateway"]) as store:
-        [recovery] = complete(store.recoveries())
+        [recovery] = run_without_loop(store.recoveries())
     before = findings(cluster)
     add_checkpoint_at_hdfc(cluster, ChainHead(recovery.entry, 0, bytes(32)))
     message = f"its chain was rewritten: entry {recovery.entry} does not match the checkpoint at HDFC"
@@ -340,7 +346,7 @@ def test_a_heuristic_commit_without_a_decision_row_is_no_finding(cluster):
     recover(cluster)
     resolution = Resolution(cluster.lost.bytes, "alice", 1, True, "eve", "the shop has delivered", 5)
     with open_store(cluster.paths["gateway"]) as store:
-        commit_resolution(store, HashChain(complete(store.chain_head())), resolution)
+        commit_resolution(store, HashChain(run_without_loop(store.chain_head())), resolution)
     in_transit = cluster.audit().money["INR"].in_transit
     for bank, change in (("ICICI", 9), ("HDFC", 0)):
         send(cluster, bank, decisions=[DecisionMessage(*resolution.key, 1, commit=True)])
@@ -390,13 +396,16 @@ def test_the_sessions_in_an_old_copy_end_while_its_passwords_and_addresses_are_k
     with open_store(cluster.paths["gateway"]) as store:
         own = StoredPassword("another")
         stolen = Session("stolen", "alice", "stamp", "client/shell", "", 1.0, 2e9)
-        complete(store.commit(GatewayChanges(sessions=SessionChanges(created=[stolen]))))
-        complete(store.commit(GatewayChanges(registry=RegistryWrites(passwords={"alice": own}))))
-        complete(store.save_bank("HDFC", "hdfc.example:7001"))
+        run_without_loop(store.commit(GatewayChanges(sessions=SessionChanges(created=[stolen]))))
+        run_without_loop(store.commit(GatewayChanges(registry=RegistryWrites(passwords={"alice": own}))))
+        run_without_loop(store.save_bank("HDFC", "hdfc.example:7001"))
     recover(cluster)
     with open_store(cluster.paths["gateway"]) as store:
-        assert (complete(store.sessions()), complete(store.registry.read_passwords(0, 9))) == ([], {"alice": own})
-        assert complete(store.banks()) == {"HDFC": "hdfc.example:7001"}
+        assert (run_without_loop(store.sessions()), run_without_loop(store.registry.read_passwords(0, 9))) == (
+            [],
+            {"alice": own},
+        )
+        assert run_without_loop(store.banks()) == {"HDFC": "hdfc.example:7001"}
 
 
 def test_a_current_database_is_left_unchanged(cluster):
@@ -429,12 +438,12 @@ def test_an_old_copy_that_has_decided_otherwise_since_is_refused(cluster):
     """It served banks that had missed the same payments, and declined one that another bank had posted."""
     put_back_old_copy(cluster)
     with open_store(cluster.paths["gateway"]) as store:
-        [first] = complete(store.read_decisions(0, 1))
+        [first] = run_without_loop(store.read_decisions(0, 1))
         payment = replace(first.transaction, payment_id=cluster.second.bytes, amount_minor=7)
         declined = replace(first, sequence=2, transaction=payment, outcome=Outcome.DECLINED)
-        chain = HashChain(complete(store.chain_head()))
+        chain = HashChain(run_without_loop(store.chain_head()))
         chain.append([declined], 0)
-        complete(store.commit(GatewayChanges([declined], chain=chain.take_changes())))
+        run_without_loop(store.commit(GatewayChanges([declined], chain=chain.take_changes())))
     with pytest.raises(RecoveryError, match=r"contradict each other: .* the gateway recorded it as declined"):
         recover(cluster)
 

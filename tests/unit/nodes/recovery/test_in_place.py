@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from interbank import Unavailable
+from interbank.blocking import run_without_loop
 from nodes.security.hmac_keys import load_hmac_key
 from nodes.security.trust_record import encode_trust_record
 from orchestrator.cli.recovery_job import job
@@ -15,7 +16,6 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity, revoke_all
 from orchestrator.supervisor.planner import node_command
-from tests.support.in_process_cluster import complete
 from tests.support.recovery import log_location, logging_commits, open_store
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site
@@ -47,7 +47,7 @@ def start_gateway(site):
     """Start and stop the gateway's database and log, which raises an error if the database is stale."""
     key = load_hmac_key(site.folder.commit_log_key)
     with open_store(site.paths["gateway"]) as store, logging_commits(store, log_location(site.root), key) as log:
-        complete(log.require_current(store))
+        run_without_loop(log.require_current(store))
 
 
 @pytest.mark.parametrize("also_lost", [[], ["backups"]], ids=["a backup", "the log alone"])
@@ -86,7 +86,7 @@ def test_deleting_the_logs_revocations_does_not_hide_that_the_export_is_old(site
     record = encode_trust_record(load_hmac_key(folder.commit_log_key), folder.ca_certificate.read_bytes(), revoked)
     with site.running(), patch("asyncio.sleep", side_effect=EOFError), suppress(EOFError):
         site.log.trust_record = lambda: record
-        complete(site.log.run(None))
+        run_without_loop(site.log.run(None))
     site.suffer(gateway="lost")
     (site.root / "commit-log/gateway/revocations").unlink()
     assert "cluster export" in run_job(site)
@@ -131,4 +131,4 @@ def test_a_start_on_empty_volumes_does_not_outrank_the_files_that_return_later(s
     assert not run_job(site, "--accept-loss")
     start_gateway(site)
     with open_store(site.paths["gateway"]) as store:
-        assert complete(store.read_decisions(0, 99)) == site.before["gateway"]
+        assert run_without_loop(store.read_decisions(0, 99)) == site.before["gateway"]

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from interbank.blocking import run_without_loop
 from nodes.common.progress import Progress
 from nodes.core.followups import refund_of
 from nodes.recovery.manifest import open_backup
@@ -14,7 +15,7 @@ from nodes.storage.gateway_tables import TableReader
 from tests.support.backups import save_files
 from tests.support.checkout import approval, reason_of, request
 from tests.support.every_kind import new_id
-from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
 from tests.support.recovery import (
     declare_in_file,
     log_location,
@@ -93,8 +94,8 @@ def go_back(paths):
     root = paths["gateway"].parent
     backups = [open_backup(root / "backup", None, unauthenticated=True)]
     with open_store(paths["gateway"]) as store:
-        middle = complete(store.chain_head()).last_sequence // 2
-        [decision] = complete(store.read_decisions(middle - 1, middle))
+        middle = run_without_loop(store.chain_head()).last_sequence // 2
+        [decision] = run_without_loop(store.read_decisions(middle - 1, middle))
     assert recover_files(paths, log_location(root), backups=backups, to_us=decision.decided_at_us).dropped_file
 
 

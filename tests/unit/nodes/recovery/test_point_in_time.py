@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
+from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.core import mandates
 from nodes.core.api_keys import ApiKey, KeyStatus
@@ -35,7 +36,6 @@ from orchestrator.cli.backup import backup
 from orchestrator.cli.recover import restore
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, order, settle
-from tests.support.in_process_cluster import complete
 from tests.support.recovery import open_store, record_retirement
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import read_dropped
@@ -57,7 +57,7 @@ def later(site, hours=1):
 
 
 def load_user(nodes, name):
-    return complete(nodes.gateway.store.registry.load_users([name])).get(name)
+    return run_without_loop(nodes.gateway.store.registry.load_users([name])).get(name)
 
 
 def store_user(nodes, user, password=""):
@@ -65,7 +65,7 @@ def store_user(nodes, user, password=""):
     users = [stamp(load_user(nodes, user.name), user, "eve", nodes.now_us)]
     change, passwords = RegistryChange(0, "eve", "why", nodes.now_us), {user.name: StoredPassword(password)}
     state = nodes.gateway
-    complete(store_registry_change(state.store, state.chain, change, users, passwords if password else {}))
+    run_without_loop(store_registry_change(state.store, state.chain, change, users, passwords if password else {}))
 
 
 @pytest.fixture
@@ -158,7 +158,10 @@ def test_a_user_whose_access_was_withdrawn_later_is_locked_without_it(site, with
     back = site.recover(to_us=MOMENT_US).step_back
     assert (list(back.locked), back.removed) == (["alice"], ["mallory"])
     with site.running() as nodes:
-        alice, passwords = load_user(nodes, "alice"), complete(nodes.gateway.store.registry.read_passwords(0, 9))
+        alice, passwords = (
+            load_user(nodes, "alice"),
+            run_without_loop(nodes.gateway.store.registry.read_passwords(0, 9)),
+        )
         assert (alice.is_enabled, load_user(nodes, "bob"), load_user(nodes, "mallory")) == (False, bob, None)
     has_key = any(alice.status_of(key, 1) is KeyStatus.ACTIVE for key in alice.api_keys)
     assert ("alice" in passwords, has_key) == still_valid
@@ -173,7 +176,7 @@ def test_the_former_subject_of_a_relinked_customer_does_not_return(site):
         store_user(nodes, replace(load_user(nodes, "ravi"), identity=new))
     site.recover(to_us=MOMENT_US)
     with site.running() as nodes:
-        found = complete(nodes.gateway.store.registry.find_subjects("HDFC", ["thief", "owner"]))
+        found = run_without_loop(nodes.gateway.store.registry.find_subjects("HDFC", ["thief", "owner"]))
     assert [user.identity for user in found] == [new]
 
 
@@ -186,16 +189,18 @@ def test_later_revocations_and_the_second_approver_stay_but_a_later_payment_file
         files = [
             RegisteredFile("bob", str(at_us), bytes(32), registered_at_us=at_us) for at_us in (1, nodes.now_us)
         ]
-        complete(store.commit(GatewayChanges(files=files)))
+        run_without_loop(store.commit(GatewayChanges(files=files)))
         nodes.submit(mandates.revocation_of(revoked, "alice", 1)), nodes.submit(cancellation_of(asked, 1))
-        settings = replace(complete(store.registry.newest_banks()), second_approver=True, at_us=nodes.now_us)
-        complete(store_registry_change(store, nodes.gateway.chain, settings))
+        settings = replace(
+            run_without_loop(store.registry.newest_banks()), second_approver=True, at_us=nodes.now_us
+        )
+        run_without_loop(store_registry_change(store, nodes.gateway.chain, settings))
     site.recover(to_us=MOMENT_US)
     with later(site) as nodes:
         tried = charge(nodes, revoked, 1), approval(asked), charge(nodes, kept, 1)
         assert [reason_of(nodes.submit(attempt)) is Reason.NONE for attempt in tried] == [False, False, True]
-        assert complete(nodes.gateway.store.registry.newest_banks()).second_approver
-        assert complete(nodes.gateway.store.read_files(0, 9)) == files[:1]
+        assert run_without_loop(nodes.gateway.store.registry.newest_banks()).second_approver
+        assert run_without_loop(nodes.gateway.store.read_files(0, 9)) == files[:1]
 
 
 @pytest.mark.usefixtures("paid")
@@ -220,20 +225,20 @@ def test_a_retired_bank_stays_retired_unless_that_would_strand_a_debt(site):
     for options in ({"to_us": settled_at_us}, {}):
         assert site.recover(**options).recovered == ["gateway", "HDFC", "ICICI"]
         with open_store(site.paths["gateway"]) as store:
-            assert complete(store.registry.newest_banks()).retired == ("SBI",)
+            assert run_without_loop(store.registry.newest_banks()).retired == ("SBI",)
 
 
 def test_a_bank_that_joined_later_stays_a_member_with_an_empty_ledger(site):
     config = site.folder.config
     config.write_text(config.read_text().replace("\nbanks:\n", "\nbanks:\n  AXIS:\n    address: localhost:7999\n"))
     with later(site) as nodes:
-        settings = complete(nodes.gateway.store.registry.newest_banks())
+        settings = run_without_loop(nodes.gateway.store.registry.newest_banks())
         settings = replace(settings, banks=(Bank("AXIS"), *settings.banks), at_us=nodes.now_us)
-        complete(store_registry_change(nodes.gateway.store, nodes.gateway.chain, settings))
+        run_without_loop(store_registry_change(nodes.gateway.store, nodes.gateway.chain, settings))
     assert site.recover().recovered == ["AXIS"]
     assert site.recover(to_us=MOMENT_US).databases["AXIS"].source == "empty"
     with site.running() as nodes:
-        assert complete(nodes.gateway.store.registry.newest_banks()).banks == settings.banks
+        assert run_without_loop(nodes.gateway.store.registry.newest_banks()).banks == settings.banks
     assert site.recover().recovered == []
 
 

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.core.coordinator import Decided
 from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
 from nodes.core.kinds import GATEWAY_ONLY
@@ -17,7 +18,7 @@ from nodes.core.validation import format_payment_id
 from nodes.storage import database_at
 from tests.support.checkout import TERMS, approval, charge, request
 from tests.support.every_kind import DEADLINE_US, authorization, close, new_id, opening, order, payment, settle
-from tests.support.in_process_cluster import BANKS, complete
+from tests.support.in_process_cluster import BANKS
 from tests.support.recovery import log_location
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import read_dropped
@@ -93,7 +94,7 @@ class History:
         yield opening(user, self.random.choice([0, 500]), bank)
         self.accounts.append((user, bank))
         yield replace(payment(50), payee=user, payee_bank=bank)
-        [account] = complete(self.nodes.banks[bank].store.load_accounts([user]))
+        [account] = run_without_loop(self.nodes.banks[bank].store.load_accounts([user]))
         yield replace(payment(account.posted or 1), payer=user, payer_bank=bank)
         yield replace(order(Kind.CLOSE, user), payer_bank=bank, payee_bank=bank)
 

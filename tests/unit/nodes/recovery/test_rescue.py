@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from interbank import FailedPrecondition, Unavailable
+from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Transaction
 from nodes.core.validation import format_payment_id
@@ -17,7 +18,7 @@ from orchestrator.cli.recover import recover
 from tests.support.checkout import reason_of
 from tests.support.databases import alter
 from tests.support.every_kind import close, settle
-from tests.support.in_process_cluster import BANKS, complete
+from tests.support.in_process_cluster import BANKS
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import read_dropped
 from tests.support.recovery_site import site as site
@@ -63,7 +64,7 @@ def remote(site, monkeypatch):
 def test_a_lost_machine_needs_no_choice_keeps_every_password_and_reports_its_last_record(site):
     with unshipped(site, *BANKS) as nodes:
         registry = nodes.gateway.store.registry
-        access = complete(registry.read_users("", 9)), complete(registry.read_passwords(0, 9))
+        access = run_without_loop(registry.read_users("", 9)), run_without_loop(registry.read_passwords(0, 9))
         nodes.now_us = 10**12
         nodes.pay()
     result = site.recover()
@@ -71,7 +72,10 @@ def test_a_lost_machine_needs_no_choice_keeps_every_password_and_reports_its_las
     assert site.contents() == site.before
     with site.running() as nodes:
         registry = nodes.gateway.store.registry
-        assert (complete(registry.read_users("", 9)), complete(registry.read_passwords(0, 9))) == access
+        assert (
+            run_without_loop(registry.read_users("", 9)),
+            run_without_loop(registry.read_passwords(0, 9)),
+        ) == access
 
 
 @pytest.mark.parametrize(
@@ -211,7 +215,7 @@ def payment(amount, payer_bank="ICICI", payee_bank="SBI"):
 
 def forge(nodes, transaction):
     """Let SBI post a transaction in its own ledger, without the gateway."""
-    epoch = complete(nodes.gateway.store.tables.position()).epoch
+    epoch = run_without_loop(nodes.gateway.store.tables.position()).epoch
     nodes.gateway.chain.flush_checkpoints()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(type(nodes.gateway.chain), "add_checkpoint", lambda *_: None)
@@ -221,7 +225,7 @@ def forge(nodes, transaction):
 
 def committed(site):
     with site.running() as nodes:
-        decisions = complete(nodes.gateway.store.read_decisions(8, 99))
+        decisions = run_without_loop(nodes.gateway.store.read_decisions(8, 99))
     return [each.transaction.amount_minor for each in decisions if each.is_committed]
 
 

@@ -4,21 +4,22 @@ import apsw
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.core.ledger import Account
 from nodes.storage.errors import DatabaseError, TamperDetected
 from nodes.storage.sqlite import bank as bank_store
 from nodes.storage.sqlite.bank import SqliteBankStore
-from tests.support.databases import alter, flip_bit, full_table_scans, make_bank_store, overwrite_page, run_inline
+from tests.support.databases import alter, flip_bit, full_table_scans, make_bank_store, overwrite_page
 from tests.support.stored_records import DECLINED, HOLD, ID, PAID, commit_ledger, open_accounts
 
 
 def reopen(path):
-    run_inline(run_inline(SqliteBankStore.open(path, "ICICI")).close())
+    run_without_loop(run_without_loop(SqliteBankStore.open(path, "ICICI")).close())
 
 
 def test_no_query_of_a_batch_scans_a_table():
     store = make_bank_store(alice=1000)
-    run_inline(commit_ledger(store, holds=[HOLD], entries=[DECLINED]))
+    run_without_loop(commit_ledger(store, holds=[HOLD], entries=[DECLINED]))
 
     async def work():
         await commit_ledger(
@@ -36,7 +37,7 @@ def test_no_query_of_a_batch_scans_a_table():
         SqliteBankStore(store._connection)
 
     at_start = ["SELECT number, holds, checksum FROM hold_batch ORDER BY number"]
-    assert full_table_scans(store._connection, lambda: run_inline(work())) == at_start
+    assert full_table_scans(store._connection, lambda: run_without_loop(work())) == at_start
 
 
 @pytest.mark.parametrize("table", ["journal", "chain_entry", "peer_checkpoint"])

@@ -3,15 +3,16 @@
 import apsw
 import pytest
 
+from interbank.blocking import run_without_loop
 from nodes.core.models import Contradiction, Outcome
 from nodes.storage.errors import TamperDetected
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
-from tests.support.databases import alter, flip_bit, full_table_scans, make_gateway_store, run_inline
+from tests.support.databases import alter, flip_bit, full_table_scans, make_gateway_store
 from tests.support.stored_records import RESOLVED, commit_gateway, decision
 
 
 def reopen(path):
-    run_inline(run_inline(SqliteGatewayStore.open(path)).close())
+    run_without_loop(run_without_loop(SqliteGatewayStore.open(path)).close())
 
 
 @pytest.fixture
@@ -37,7 +38,7 @@ async def test_the_database_itself_refuses_to_change_a_record(store, table):
 def test_the_queries_for_mandates_and_opened_accounts_use_their_partial_indexes():
     store, statements = make_gateway_store(), []
     store._connection.exec_trace = lambda _, *statement: statements.append(statement) or True
-    run_inline(store.mandates_of("alice", 9, 3)), run_inline(store.opens_of("alice"))
+    run_without_loop(store.mandates_of("alice", 9, 3)), run_without_loop(store.opens_of("alice"))
     store._connection.exec_trace = None
     plans = str([store._execute(f"EXPLAIN QUERY PLAN {sql}", bindings).fetchall() for sql, bindings in statements])
     for index in ("mandate_by_payer", "mandate_by_payee", "decision_by_opened"):
@@ -47,7 +48,7 @@ def test_the_queries_for_mandates_and_opened_accounts_use_their_partial_indexes(
 def test_all_mandates_are_found_without_reading_other_decisions():
     store, statements = make_gateway_store(), []
     store._connection.exec_trace = lambda _, *statement: statements.append(statement) or True
-    run_inline(store.read_grants(("alice", 9), 3))
+    run_without_loop(store.read_grants(("alice", 9), 3))
     store._connection.exec_trace = None
     [(sql, bindings)] = statements
     [(*_, step)] = store._execute(f"EXPLAIN QUERY PLAN {sql}", bindings)
@@ -56,7 +57,7 @@ def test_all_mandates_are_found_without_reading_other_decisions():
 
 def test_no_query_for_a_payment_its_user_or_a_handshake_scans_a_table():
     store = make_gateway_store()
-    run_inline(commit_gateway(store, [decision(n) for n in range(1, 8)]))
+    run_without_loop(commit_gateway(store, [decision(n) for n in range(1, 8)]))
 
     async def work():
         decisions, found = [decision(8), decision(9, Outcome.DECLINED)], Contradiction(b"x" * 16, "a", 1, "b", "c")
@@ -71,7 +72,7 @@ def test_no_query_for_a_payment_its_user_or_a_handshake_scans_a_table():
         assert await store.newest_committed("HDFC")
         SqliteGatewayStore(store._connection)
 
-    assert full_table_scans(store._connection, lambda: run_inline(work())) == [
+    assert full_table_scans(store._connection, lambda: run_without_loop(work())) == [
         "UPDATE counters SET committed = committed + ?, declined = declined + ?"
     ]
 

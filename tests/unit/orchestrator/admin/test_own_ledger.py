@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from interbank import Unavailable
+from interbank.blocking import run_without_loop
 from interbank.v1.bank_pb2 import ReconcileResponse
 from nodes.bank.batch import load_state
 from nodes.bank.recover import recover_ledger
@@ -29,7 +30,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
 from tests.support.cluster_files import set_database
 from tests.support.every_kind import opening
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import declare_in_file, open_store, rebuild_gateway, recover_files
 
 OUTBOX = {"": '{"generation": "abc", "position": 2, "last_id": "x"}'}
@@ -48,14 +49,14 @@ def folder(tmp_path):
     list(ensure_certificates(load_config(folder.config)))
     folder.state.mkdir()
     cluster = InProcessCluster(folder.state)
-    complete(cluster.banks["SBI"].store.close())
+    run_without_loop(cluster.banks["SBI"].store.close())
     cluster.paths["SBI"].unlink()
     # It posts net flows, as if its ledger had allowed everything.
-    bank = cluster.banks["SBI"] = complete(
-        load_state("SBI", complete(database_at(cluster.paths["SBI"]).open_bank("SBI")))
+    bank = cluster.banks["SBI"] = run_without_loop(
+        load_state("SBI", run_without_loop(database_at(cluster.paths["SBI"]).open_bank("SBI")))
     )
     bank.participant = Participant("SBI", bank.participant.ledger, has_own_ledger=True)
-    complete(bank.store.commit(LedgerChanges(outbox=OUTBOX), ChainPage()))
+    run_without_loop(bank.store.commit(LedgerChanges(outbox=OUTBOX), ChainPage()))
     assert cluster.submit(opening("alice", 0)).decision.reason is Reason.ACCOUNT_EXISTS
     cluster.pay(300, payer_bank="SBI")
     cluster.stop()
@@ -77,7 +78,7 @@ def assert_intact(run):
 
 def is_stopped(folder):
     with open_store(folder.database("SBI")) as store:
-        return bool(Outbox(complete(store.outbox()), "new", has_journal=False).link.stopped)
+        return bool(Outbox(run_without_loop(store.outbox()), "new", has_journal=False).link.stopped)
 
 
 def test_an_audit_of_the_files_says_what_it_does_not_cover(folder, run):
@@ -111,7 +112,7 @@ def test_a_bank_that_rebuilds_itself_is_stopped_unless_its_database_was_current(
         for is_lost in (False, True):
             if is_lost:
                 path.unlink()
-            complete(
+            run_without_loop(
                 recover_ledger(database_at(path), None, BankHistory(gateway, "SBI"), True, reports=path.parent)
             )
             assert bool(is_stopped(folder)) is is_lost
@@ -122,9 +123,11 @@ def test_a_bank_that_moves_from_a_current_file_keeps_its_outbox(folder):
     with open_store(folder.database("gateway")) as gateway:
         for _ in range(2):
             history = BankHistory(gateway, "SBI")
-            assert not complete(recover_ledger(database, None, history, True, reports=folder.state, former=former))
+            assert not run_without_loop(
+                recover_ledger(database, None, history, True, reports=folder.state, former=former)
+            )
     with open_store(folder.database("SBI")) as store:
-        assert complete(store.outbox()) == OUTBOX
+        assert run_without_loop(store.outbox()) == OUTBOX
 
 
 def test_a_recovery_refuses_a_kind_of_ledger_that_the_old_copy_contradicts(folder):

@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.bank.batch import open_accounts
 from nodes.common.errors import CommandError
 from nodes.core.hash_chain import HashChain, genesis_head
@@ -31,7 +32,7 @@ from tests.support.backups import folder as folder
 from tests.support.backups import run_banks as run_banks
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, close, settle, write_history
-from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.recovery import open_store, record_retirement
 
 
@@ -149,14 +150,14 @@ def test_a_running_bank_that_lies_raises_an_alarm_but_does_not_prevent_a_backup(
         alter(folder.database("HDFC"), "UPDATE account SET posted = posted + 1 WHERE name = 'alice'")
     elif lie == "opening":  # The ledger balances, so this lie shows only in the sum of all banks' money.
         cluster = InProcessCluster(folder.state)
-        complete(open_accounts(cluster.banks["HDFC"], {"@SBI/INR": 5}, "INR", cluster.now_us))
+        run_without_loop(open_accounts(cluster.banks["HDFC"], {"@SBI/INR": 5}, "INR", cluster.now_us))
         cluster.stop()
     else:
         with open_store(folder.database("HDFC")) as store:
-            chain = HashChain(complete(store.chain_head()))
+            chain = HashChain(run_without_loop(store.chain_head()))
             chain.add_checkpoint("gateway", replace(genesis_head("gateway"), number=999))
             chain.flush_checkpoints()
-            complete(store.commit(LedgerChanges(), chain.take_changes()))
+            run_without_loop(store.commit(LedgerChanges(), chain.take_changes()))
     run_banks(list)
     tuesday = monday.with_name("tuesday")
     done = CliRunner().invoke(backup_command, [str(tuesday), f"--file={folder.config}", "-o", "json"])
@@ -167,7 +168,7 @@ def test_a_running_bank_that_lies_raises_an_alarm_but_does_not_prevent_a_backup(
 
 def test_a_bank_that_posts_a_payment_between_other_banks_is_blamed(folder):
     cluster = InProcessCluster(folder.state)
-    [decision] = complete(cluster.gateway.store.read_decisions(0, 1))
+    [decision] = run_without_loop(cluster.gateway.store.read_decisions(0, 1))
     cluster.send("SBI", [Prepare(decision.transaction, decision.epoch)], [])
     cluster.send("SBI", [], [DecisionMessage(*decision.transaction.key, decision.epoch, True)])
     cluster.stop()
@@ -186,7 +187,7 @@ def test_a_running_gateway_with_altered_records_is_not_backed_up_at_the_banks_ex
 
 def test_a_bank_that_voted_for_an_overdraft_does_not_prevent_the_backup_of_the_others(folder, run_banks):
     cluster = InProcessCluster(folder.state)
-    [account] = complete(cluster.banks["HDFC"].store.load_accounts(["alice"]))
+    [account] = run_without_loop(cluster.banks["HDFC"].store.load_accounts(["alice"]))
     cluster.banks["HDFC"].participant.ledger.accounts["alice"] = replace(account, posted=5000)
     cluster.pay(5000, payer_bank="HDFC", payee_bank="SBI")
     cluster.stop()

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import asdict
 
+from interbank.blocking import run_without_loop
 from interbank.v1.operator_pb2 import RecordBackupRequest
 from nodes.core.records import LogPosition
 from nodes.gateway.logs.commit_log import CommitLog
@@ -32,7 +33,7 @@ from tests.support.backups import folder as folder
 from tests.support.commit_logs import Logged
 from tests.support.credentials import COMMIT_LOG_KEY as KEY
 from tests.support.fsyncs import recording_fsyncs
-from tests.support.in_process_cluster import OPENING_MINOR, complete
+from tests.support.in_process_cluster import OPENING_MINOR
 from tests.support.recovery import declare_in_file, log_location
 
 pytestmark = pytest.mark.slow
@@ -217,13 +218,13 @@ def test_the_leader_and_a_follower_obey_the_horizon_of_a_backup_on_another_host(
     def announce(*horizon):
         service = OperatorService(SimpleNamespace(query=query), Mock())
         with patch("nodes.gateway.services.operator.current_caller"):
-            complete(service.RecordBackup(RecordBackupRequest(**asdict(Horizon(*horizon))), None))
+            run_without_loop(service.RecordBackup(RecordBackupRequest(**asdict(Horizon(*horizon))), None))
 
     def run_both():
         for _ in range(100):
-            complete(replica.follow(follower))
+            run_without_loop(replica.follow(follower))
             with patch("nodes.gateway.logs.commit_log.asyncio.sleep", side_effect=EOFError), suppress(EOFError):
-                complete(cluster.log.run(query))
+                run_without_loop(cluster.log.run(query))
         return [
             next(read_starts(log.folder, end.timeline, KEY))[1].head.number for log in (cluster.location, other)
         ]
@@ -233,7 +234,7 @@ def test_the_leader_and_a_follower_obey_the_horizon_of_a_backup_on_another_host(
         tables = nodes.gateway.store.tables
         follower, end = (
             SimpleNamespace(tables=tables, durable_position=tables.position),
-            complete(tables.position()),
+            run_without_loop(tables.position()),
         )
         for foreign in (end.timeline - 1, 1, 0), (end.timeline, 1000, 0):
             with pytest.raises(FailedPrecondition):
@@ -253,6 +254,6 @@ def test_a_followers_second_head_file_survives_a_power_failure(cluster, tmp_path
     with cluster.running() as nodes, closing(CommitLog(location, KEY)) as replica:
         tables = nodes.gateway.store.tables
         with recording_fsyncs(location.logs) as synced:
-            complete(replica.follow(SimpleNamespace(tables=tables, durable_position=tables.position)))
+            run_without_loop(replica.follow(SimpleNamespace(tables=tables, durable_position=tables.position)))
     [head] = location.logs.iterdir()
     assert (head.name, head.stat().st_size) in synced

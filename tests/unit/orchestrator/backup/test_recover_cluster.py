@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from interbank import Outbox, PaymentOrder, new_payment_id
+from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.common.lock import cluster_lock, file_lock
 from nodes.core.registry import Bank, RegistryChange, StoredPassword, remove
@@ -29,7 +30,7 @@ from orchestrator.config.users import read_users
 from orchestrator.pki.authority import load_trusted
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity
 from tests.support.databases import alter
-from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.recovery import log_location, logging_commits, open_store
 from tests.support.recovery_site import NODES, Site, flip
 from tests.support.recovery_site import original as original
@@ -121,11 +122,13 @@ def test_an_altered_record_that_only_a_full_audit_finds_is_repaired(site, monkey
 def test_a_password_that_was_planted_in_a_stale_database_is_not_recovered(site):
     site.suffer(gateway="late")
     with open_store(site.paths["gateway"]) as store:
-        passwords = complete(store.registry.read_passwords(0, 9))
-        complete(store.commit(GatewayChanges(registry=RegistryWrites(passwords={"bob": StoredPassword("mine")}))))
+        passwords = run_without_loop(store.registry.read_passwords(0, 9))
+        run_without_loop(
+            store.commit(GatewayChanges(registry=RegistryWrites(passwords={"bob": StoredPassword("mine")})))
+        )
     site.recover()
     with open_store(site.paths["gateway"]) as store:
-        assert complete(store.registry.read_passwords(0, 9)) == passwords
+        assert run_without_loop(store.registry.read_passwords(0, 9)) == passwords
 
 
 @pytest.mark.parametrize("name", ["backup.json", "state/gateway.db", "state/SBI.db"])
@@ -177,7 +180,7 @@ def test_a_bank_that_joined_after_the_backup_starts_from_an_empty_ledger(site):
     config.write_text(config.read_text().replace("\nbanks:\n", "\nbanks:\n  AXIS:\n    address: localhost:7999\n"))
     assert site.recover().recovered == []
     with site.running() as nodes:
-        complete(seed_registry(nodes.gateway.store, [], map(Bank, ["AXIS", *BANKS]), nodes.gateway.chain))
+        run_without_loop(seed_registry(nodes.gateway.store, [], map(Bank, ["AXIS", *BANKS]), nodes.gateway.chain))
     site.lose("state")
     result = site.recover()
     assert (result.databases["AXIS"].source, result.is_full_audit) == ("empty", False)
@@ -199,14 +202,14 @@ def move_to_new_machine(site, tmp_path):
 def test_the_backups_users_file_does_not_bring_back_a_removed_user_on_a_new_machine(site, tmp_path):
     with site.running() as nodes:
         store, change = nodes.gateway.store, RegistryChange(0, "eve", "cluster apply", 9)
-        bob = remove(complete(store.registry.load_users(["bob"]))["bob"])
-        complete(store_registry_change(store, nodes.gateway.chain, change, [bob]))
+        bob = remove(run_without_loop(store.registry.load_users(["bob"]))["bob"])
+        run_without_loop(store_registry_change(store, nodes.gateway.chain, change, [bob]))
     new, options = move_to_new_machine(site, tmp_path)
     assert new.recover(**options).decisions == 8
     assert not new.folder.restoring.exists()
     [entry] = [user for user in read_users(load_config(new.folder.config)) if user.name == "bob"]
     with new.running() as nodes:
-        bob = complete(nodes.gateway.store.registry.load_users(["bob"]))["bob"]
+        bob = run_without_loop(nodes.gateway.store.registry.load_users(["bob"]))["bob"]
     assert not plan_additions(bob, entry, "eve").is_enabled
     assert new.contents() == site.before
 
@@ -214,7 +217,7 @@ def test_the_backups_users_file_does_not_bring_back_a_removed_user_on_a_new_mach
 @pytest.mark.slow
 def test_the_backups_configuration_must_list_the_banks_that_joined_later(site, tmp_path):
     with site.running() as nodes:
-        complete(seed_registry(nodes.gateway.store, [], map(Bank, ["AXIS", *BANKS]), nodes.gateway.chain))
+        run_without_loop(seed_registry(nodes.gateway.store, [], map(Bank, ["AXIS", *BANKS]), nodes.gateway.chain))
     new, options = move_to_new_machine(site, tmp_path)
     with pytest.raises(CommandError, match="add the bank AXIS"):
         new.recover(**options, accept_loss=True)
@@ -285,7 +288,7 @@ def test_deleted_or_outdated_revocations_are_noticed_even_on_a_share_without_chm
             patch("asyncio.sleep", side_effect=EOFError),
             pytest.raises(EOFError),
         ):
-            complete(site.log.run(None))
+            run_without_loop(site.log.run(None))
     assert path.read_bytes() == record
     site.lose("state", "logs"), path.unlink()
     site.assert_refused("--accept-loss")
@@ -301,10 +304,10 @@ def test_only_a_newer_file_drops_the_second_approver_and_none_revives_a_user(sit
     config, applied = load_config(site.folder.config), (0, "eve", "cluster apply", 2_000_000)
     with site.running() as nodes:
         store, chain = nodes.gateway.store, nodes.gateway.chain
-        bob = remove(complete(store.registry.load_users(["bob"]))["bob"])
-        complete(store_registry_change(store, chain, RegistryChange(*applied), [bob]))
+        bob = remove(run_without_loop(store.registry.load_users(["bob"]))["bob"])
+        run_without_loop(store_registry_change(store, chain, RegistryChange(*applied), [bob]))
         settings = RegistryChange(*applied, banks=tuple(map(Bank, BANKS)), currency="INR", second_approver=True)
-        complete(store_registry_change(store, chain, settings))
+        run_without_loop(store_registry_change(store, chain, settings))
     site.lose("state")
     site.folder.config.write_text(site.folder.config.read_text() + "second_approver: false\n")
     for path in (config.users, site.folder.config):
@@ -315,7 +318,7 @@ def test_only_a_newer_file_drops_the_second_approver_and_none_revives_a_user(sit
     site.recover()
     [entry] = [user for user in read_users(config) if user.name == "bob"]
     with open_store(site.paths["gateway"]) as store:
-        bob = complete(store.registry.load_users(["bob"]))["bob"]
+        bob = run_without_loop(store.registry.load_users(["bob"]))["bob"]
     assert not plan_additions(bob, entry, "eve").is_enabled
 
 
@@ -329,7 +332,7 @@ def test_the_recovered_spending_counts_until_midnight_in_the_clusters_time_zone(
     site.suffer(gateway="late" if source == "own copy" else "lost")
     site.recover(accept_loss=True)
     with open_store(site.paths["gateway"]) as store:
-        totals = complete(store.totals())
+        totals = run_without_loop(store.totals())
     assert (totals.spent, totals.day_ends_at_us) == ({"alice": 32}, 18.5 * 3600 * 1e6)
 
 

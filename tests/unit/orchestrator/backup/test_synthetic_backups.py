@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.common.location import MANIFEST
 from nodes.core.followups import refund_of
@@ -45,7 +46,7 @@ from tests.support.backups import folder as folder
 from tests.support.checkout import charge, grant
 from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, close, new_id, payment, settle, write_history
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import rebuild_bank
 
 
@@ -152,7 +153,7 @@ def test_a_backup_after_the_recovery_of_a_bank_raises_no_alarm(folder, backups):
 
 def add_bank(folder):
     folder.config.write_text(f"{CONFIG}  AXIS:\n    address: localhost:7009\n")
-    complete(complete(database_at(folder.database("AXIS")).open_bank("AXIS")).close())
+    run_without_loop(run_without_loop(database_at(folder.database("AXIS")).open_bank("AXIS")).close())
 
 
 def test_a_backup_includes_a_bank_that_the_previous_backup_lacks(folder, backups):
@@ -192,7 +193,9 @@ def test_a_bank_that_repeats_an_old_abort_cannot_produce_a_backup_that_fails_to_
         repeats = [replace(abort, sequence=abort.sequence + 1 + number) for number in range(times)]
         chain.append(repeats, 1)
         with closing(apsw.Connection(str(folder.database("HDFC")))) as connection:
-            complete(SqliteBankStore(connection).commit(LedgerChanges(entries=repeats), chain.take_changes()))
+            run_without_loop(
+                SqliteBankStore(connection).commit(LedgerChanges(entries=repeats), chain.take_changes())
+            )
 
     cluster = InProcessCluster(folder.state)
     cluster.pay(10**6)

@@ -5,6 +5,7 @@ import os
 import pytest
 from click.testing import CliRunner
 
+from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.common.lock import cluster_lock
 from nodes.storage.errors import DatabaseError
@@ -19,7 +20,6 @@ from orchestrator.supervisor.preflight import (
     restrict_access,
 )
 from orchestrator.supervisor.up import prepare
-from tests.support.databases import run_inline
 from tests.support.in_process_cluster import InProcessCluster
 
 
@@ -36,7 +36,7 @@ def paid(folder):
     folder.state.mkdir()
     cluster = InProcessCluster(folder.state)
     for name in cluster.banks:
-        run_inline(cluster.gateway.store.save_bank(name, "localhost:1"))
+        run_without_loop(cluster.gateway.store.save_bank(name, "localhost:1"))
     cluster.pay(payer_bank="ICICI", payee_bank="HDFC")
     cluster.stop()
     return folder

@@ -7,6 +7,7 @@ from zlib import crc32
 import pytest
 from msgspec import json, to_builtins
 
+from interbank.blocking import run_without_loop
 from nodes.bank.batch import load_state
 from nodes.bank.roll_forward import roll_forward
 from nodes.bank_history.reader import BankHistory
@@ -32,7 +33,7 @@ from nodes.storage import database_at
 from nodes.storage.copy import current_totals
 from nodes.wire.codec import head_from_proto, head_to_proto
 from tests.support.every_kind import opening
-from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import declare_accounts
 from tests.support.registry import declare, seed_registry
 
@@ -44,7 +45,7 @@ def cluster(tmp_path):
     declare_accounts(cluster.gateway.store, dict.fromkeys(("alice", "bob"), OPENING_MINOR), cluster.gateway.chain)
     cluster.pay(100)
     cluster.pay(30, payer_bank="HDFC", payee_bank="SBI")
-    window = complete(close_window(cluster.gateway, "eve", cluster.now_us))
+    window = run_without_loop(close_window(cluster.gateway, "eve", cluster.now_us))
     orders = [debt.settlement(uuid4().bytes, "eve", "wire") for debt in window.debts()]
     for kind, payer, payee, amount_minor in (
         (Kind.DEPOSIT, THE_BANK, "bob", 50),
@@ -60,24 +61,28 @@ def cluster(tmp_path):
 
 def describe(cluster, bank="HDFC"):
     store = cluster.banks[bank].store
-    clearing = clearing_of(complete(store.own_accounts()))
-    return LedgerSummary(complete(store.chain_head()), complete(store.newest_checkpoint("gateway")), clearing, [])
+    clearing = clearing_of(run_without_loop(store.own_accounts()))
+    return LedgerSummary(
+        run_without_loop(store.chain_head()), run_without_loop(store.newest_checkpoint("gateway")), clearing, []
+    )
 
 
 def rebuild(cluster, bank="HDFC"):
     cluster.gateway.coordinator.disconnect(bank)
-    complete(cluster.banks[bank].store.close())
+    run_without_loop(cluster.banks[bank].store.close())
     cluster.paths[bank].unlink()
-    store = complete(database_at(cluster.paths[bank]).open_bank(bank))
-    complete(roll_forward(store, BankHistory(cluster.gateway.store, bank), False))
-    cluster.banks[bank] = complete(load_state(bank, store))
+    store = run_without_loop(database_at(cluster.paths[bank]).open_bank(bank))
+    run_without_loop(roll_forward(store, BankHistory(cluster.gateway.store, bank), False))
+    cluster.banks[bank] = run_without_loop(load_state(bank, store))
     return describe(cluster, bank)
 
 
 def admit(cluster, ledger, bank="HDFC"):
-    least_minor, most_minor, _ = complete(sum_openings(bank, "", cluster.gateway))
+    least_minor, most_minor, _ = run_without_loop(sum_openings(bank, "", cluster.gateway))
     opened = range(least_minor, most_minor + 1)
-    complete(readmit(cluster.gateway, bank, ledger, "eve", "lost disk", cluster.now_us, opened_minor=opened))
+    run_without_loop(
+        readmit(cluster.gateway, bank, ledger, "eve", "lost disk", cluster.now_us, opened_minor=opened)
+    )
 
 
 @pytest.mark.parametrize("bank", BANKS)
@@ -96,7 +101,7 @@ def test_a_rebuilt_ledger_is_readmitted_while_the_others_pay_and_passes_the_audi
 def test_the_new_head_is_durable_even_if_no_checkpoint_is_due(cluster):
     ledger = rebuild(cluster)
     admit(cluster, ledger)
-    assert complete(cluster.gateway.store.newest_checkpoint("HDFC")).hash == ledger.head.hash
+    assert run_without_loop(cluster.gateway.store.newest_checkpoint("HDFC")).hash == ledger.head.hash
 
 
 @pytest.mark.parametrize(
@@ -161,13 +166,13 @@ def test_two_banks_that_were_rebuilt_together_are_both_readmitted_and_pay_each_o
 def test_an_order_lasts_until_a_ledger_that_was_rebuilt_after_it_is_readmitted(cluster):
     store, former = cluster.gateway.store, rebuild(cluster)
     for actor in ("dave", "erin"):
-        complete(order_rebuild(store, "HDFC", actor, "host lost"))
-    cluster.gateway.chain.head, cluster.gateway.chain.buffered = complete(store.chain_head()), {}
+        run_without_loop(order_rebuild(store, "HDFC", actor, "host lost"))
+    cluster.gateway.chain.head, cluster.gateway.chain.buffered = run_without_loop(store.chain_head()), {}
     with pytest.raises(LedgerDiffers):
         admit(cluster, former)
-    assert {bank: order.actor for bank, order in complete(find_orders(store)).items()} == {"HDFC": "erin"}
+    assert {bank: order.actor for bank, order in run_without_loop(find_orders(store)).items()} == {"HDFC": "erin"}
     admit(cluster, rebuild(cluster))
-    assert not complete(find_orders(store))
+    assert not run_without_loop(find_orders(store))
     cluster.stop()
     assert not cluster.audit().findings
 
@@ -189,7 +194,7 @@ def test_a_bank_does_not_wait_for_the_transactions_of_other_banks(cluster):
     payment = Transaction(uuid4().bytes, "alice", "ICICI", "bob", "SBI", 1, "INR", "")
     cluster.process_batch([Begin([Request(payment, None, Consent("", 0, cluster.now_us))])])
     admit(cluster, ledger)
-    assert [recovery.node for recovery in complete(cluster.gateway.store.recoveries())] == ["HDFC"]
+    assert [recovery.node for recovery in run_without_loop(cluster.gateway.store.recoveries())] == ["HDFC"]
 
 
 def test_a_bank_waits_until_its_transactions_are_decided(cluster):
@@ -210,7 +215,7 @@ def test_a_bank_is_challenged_with_its_newest_commit_however_old_that_is(cluster
 
     cluster.pay(1, payee_bank="SBI")
     monkeypatch.setattr(type(cluster.gateway.store), "newest_committed", find_nothing_recent)
-    assert complete(DivergenceCheck().challenge(cluster.gateway, "HDFC")).committed == cluster.newest
+    assert run_without_loop(DivergenceCheck().challenge(cluster.gateway, "HDFC")).committed == cluster.newest
 
 
 def test_incomplete_totals_are_recomputed(cluster):
@@ -218,14 +223,14 @@ def test_incomplete_totals_are_recomputed(cluster):
     added = "paid_in", "settled", "newest"
     old = json.encode({name: value for name, value in to_builtins(totals).items() if name not in added})
     store._execute("UPDATE totals SET sums = ?, checksum = ?", (old.decode(), crc32(old)))
-    assert complete(current_totals(store, UTC)) == totals
+    assert run_without_loop(current_totals(store, UTC)) == totals
 
 
 @pytest.mark.slow
 def test_an_opening_balance_counts_as_undecided_only_at_a_bank_that_has_no_open_for_it(cluster):
     dan = declare("dan", accounts={"HDFC": 5, "SBI": 7})
-    complete(seed_registry(cluster.gateway.store, [dan], map(Bank, BANKS), cluster.gateway.chain))
+    run_without_loop(seed_registry(cluster.gateway.store, [dan], map(Bank, BANKS), cluster.gateway.chain))
     cluster.submit(opening("dan", 7, "SBI"))
     for bank, minor in ("HDFC", 2 * OPENING_MINOR + 5), ("SBI", 2 * OPENING_MINOR):
-        assert complete(sum_openings(bank, "", cluster.gateway)) == (minor, minor, "dan")
+        assert run_without_loop(sum_openings(bank, "", cluster.gateway)) == (minor, minor, "dan")
         admit(cluster, rebuild(cluster, bank), bank)

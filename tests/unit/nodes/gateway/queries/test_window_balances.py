@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from interbank.blocking import run_without_loop
 from nodes.bank.batch import LedgerSnapshot
 from nodes.bank.engine import snapshot_to_proto
 from nodes.core.models import Kind
@@ -12,7 +13,7 @@ from nodes.core.settlement import clearing_of
 from nodes.gateway.banks.snapshots import Snapshot
 from nodes.gateway.queries import window_balances
 from tests.support.every_kind import close, opening, order, settle
-from tests.support.in_process_cluster import InProcessCluster, complete
+from tests.support.in_process_cluster import InProcessCluster
 
 
 def read_balances(cluster, window, *, own_ledger="", absent=""):
@@ -23,7 +24,7 @@ def read_balances(cluster, window, *, own_ledger="", absent=""):
 
     ledgers = {
         name: LedgerSnapshot(
-            1, bank.chain.head, clearing_of(complete(bank.store.own_accounts())), 0, name == own_ledger
+            1, bank.chain.head, clearing_of(run_without_loop(bank.store.own_accounts())), 0, name == own_ledger
         )
         for name, bank in cluster.banks.items()
         if name != absent
@@ -33,7 +34,7 @@ def read_balances(cluster, window, *, own_ledger="", absent=""):
     engine = SimpleNamespace(
         query=query, read=query, snapshots=SimpleNamespace(take=AsyncMock(return_value=snapshot))
     )
-    rows = complete(window_balances.read_balances(engine, window))
+    rows = run_without_loop(window_balances.read_balances(engine, window))
     return {row.bank: (row.deposits_minor, row.withdrawals_minor, row.closing_minor) for row in rows}
 
 

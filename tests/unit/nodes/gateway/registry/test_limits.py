@@ -5,6 +5,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from msgspec.structs import replace
 
+from interbank.blocking import run_without_loop
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.core.coordinator import Request
 from nodes.core.followups import capture_of, refund_of
@@ -15,7 +16,7 @@ from nodes.core.roles import Role
 from nodes.gateway.batch import Begin, Voted, begin_epoch
 from nodes.gateway.registry.limits import ConfiguredLimits
 from tests.support.every_kind import authorization, close, new_id, payment, settle
-from tests.support.in_process_cluster import BANKS, InProcessCluster, complete
+from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.statuses import warning_codes
 
 CAP = 100
@@ -30,7 +31,7 @@ def cluster(tmp_path):
 
 
 def restart(cluster):
-    cluster.gateway = complete(begin_epoch(cluster.gateway.store, timeout_ms=1000))
+    cluster.gateway = run_without_loop(begin_epoch(cluster.gateway.store, timeout_ms=1000))
     cluster.gateway.coordinator.limiter.caps = {"ICICI": CAP}
     cluster.gateway.coordinator.connected = dict.fromkeys(BANKS, True)
 
@@ -156,7 +157,7 @@ def test_a_restart_counts_the_payments_of_the_local_day_from_every_page(cluster,
     for hour, amount_minor in (14, 1), (16, 2), (17, 4):  # Midnight in Tokyo is at 15:00 UTC.
         cluster.now_us = hour * 3600 * 10**6
         cluster.pay(amount_minor)
-    cluster.gateway = complete(begin_epoch(cluster.gateway.store, ZoneInfo("Asia/Tokyo"), timeout_ms=1000))
+    cluster.gateway = run_without_loop(begin_epoch(cluster.gateway.store, ZoneInfo("Asia/Tokyo"), timeout_ms=1000))
     cluster.gateway.coordinator.connected = dict.fromkeys(BANKS, True)
     for hour, used_minor in (38, 16), (39, 10), (62, 20), (63, 10):
         cluster.now_us = hour * 3600 * 10**6

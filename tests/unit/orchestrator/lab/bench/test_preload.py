@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
+from interbank.blocking import run_without_loop
 from nodes.core.models import Kind
 from nodes.gateway.logs.transaction_log import TransactionLog
 from orchestrator.admin.audit import audit_files, bank_databases
@@ -15,7 +16,6 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.lab.bench.history import DAY_US, NEEDLE_AMOUNT_MINOR, NEEDLE_DECLINE_KEY, NEEDLES_US
 from orchestrator.lab.bench.preload import main
 from tests.support.history import write_declarations
-from tests.support.in_process_cluster import complete
 from tests.support.recovery import open_store
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ def audit(folder):
 
 def read_decisions(folder):
     with open_store(folder / "state" / "gateway.db") as gateway:
-        return complete(gateway.read_decisions(0, 10 * PAYMENTS))
+        return run_without_loop(gateway.read_decisions(0, 10 * PAYMENTS))
 
 
 @pytest.fixture(scope="module")
@@ -85,10 +85,10 @@ def test_the_gateway_has_nothing_to_catch_up_at_its_first_start(folder):
     log = folder / "logs" / "transactions.json"
     lines = log.read_bytes()
     with open_store(folder / "state" / "gateway.db") as gateway, closing(TransactionLog(log)) as transactions:
-        complete(transactions.open(gateway))
+        run_without_loop(transactions.open(gateway))
         assert (
-            complete(gateway.totals()).sequence
-            == complete(gateway.chain_head()).last_sequence
+            run_without_loop(gateway.totals()).sequence
+            == run_without_loop(gateway.chain_head()).last_sequence
             == lines.count(b"\n")
         )
     assert log.read_bytes() == lines
@@ -116,6 +116,6 @@ def test_without_payments_only_the_payees_accounts_are_opened(tmp_path):
     write_declarations(tmp_path, OPENINGS)
     assert preload(tmp_path, "--payees=3").exit_code == 0
     with open_store(tmp_path / "state" / "gateway.db") as store:
-        assert complete(store.registry.read_holders("SBI", "", 9)) == ["payee-0", "payee-1", "payee-2"]
+        assert run_without_loop(store.registry.read_holders("SBI", "", 9)) == ["payee-0", "payee-1", "payee-2"]
     with open_store(tmp_path / "state" / "SBI.db") as store:
-        assert complete(store.count_customers()) == 3
+        assert run_without_loop(store.count_customers()) == 3
