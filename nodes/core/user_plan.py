@@ -3,7 +3,8 @@
 `plan_additions` is what `cluster up` does: it adds the users and accounts that the registry has never had.
 `plan_overwrite` is what `cluster apply` does: it writes every field that the entry declares, and leaves the
 omitted fields alone. `User.declared` supplies no values. It only tells an edit of the file from a change at the
-gateway, so that `is_unapplied` can report the first, and a plan can warn before it undoes the second.
+gateway, so that `is_unapplied` can report the first, and a plan can warn before it undoes the second. A password
+is written only once for each edit, because the user may have replaced it after a theft.
 """
 
 from collections.abc import Collection
@@ -71,19 +72,22 @@ def plan_overwrite(
         raise RegistryError(
             f"{user.name} already exists, and is not from this file: remove the entry, or choose another name"
         )
-    if user.is_removed and "password_digest" in edited:
+    is_same_person = entry.password_hash and (
+        "password_digest" not in edited or declared.password_digest == user.password_digest
+    )
+    if user.is_removed and not is_same_person:
         raise RegistryError(
             f"{user.name} is the name of a user who was removed from this file, and a new user with that name"
             " would inherit the old accounts: choose another name, or restore the entry with its previous"
-            " password hash"
+            f" password hash, or delete the entry and run `cluster user enable {user.name}`"
         )
-    values = {
-        name: getattr(declared, name) for name in (edited if only_edits else _LABELS) if name not in entry.omitted
-    }
+    written = set() if only_edits else _LABELS.keys() - {"password_digest", *entry.omitted}
+    # Deleting a key is an edit, which clears its value. A first entry has deleted nothing.
+    written |= edited if user.declared else edited - {*entry.omitted}
+    values = {name: getattr(declared, name) for name in written}
     new = set_role(user, values.pop("role", user.role))
-    # A passkey or a provider has replaced the password, and a promotion must not keep it (see `set_role`).
-    has_other_login = new.passkeys or (new.identity and "password_digest" not in edited)
-    if has_other_login or declared.password_digest in ("", user.password_digest):
+    # A passkey has replaced the password, and a promotion must not keep the password (see `set_role`).
+    if new.passkeys or declared.password_digest in ("", user.password_digest):
         values.pop("password_digest", None)
     if "is_disabled" in values:
         values["locked_at_us"] = 0
@@ -150,15 +154,12 @@ def list_reversals(old: User, new: User, earlier_passwords: Collection[str]) -> 
         warnings.append("enables a user who is locked or disabled")
     if "password_digest" in changed and new.password_digest and new.password_digest in earlier_passwords:
         changed.remove("password_digest")
-        warnings.append(
-            "gives back an old password, which may have been stolen; to keep the current one, write"
-            ' "password_hash": null'
-        )
+        warnings.append("gives back an old password, which may have been stolen")
     undone = changed & _differences(old, old.declared) if old.declared else changed
     return warnings + [f"undoes a change of the {_LABELS[name]} made at the gateway" for name in sorted(undone)]
 
 
-def list_values(old: User, new: User, currency: str) -> list[str]:
+def list_values(old: User | None, new: User, currency: str) -> list[str]:
     """Return a line with the old and the new value of each changed field, except the password and the status."""
 
     def amount(minor: int | None) -> str:
@@ -176,6 +177,8 @@ def list_values(old: User, new: User, currency: str) -> list[str]:
                 return f"opening balance {amount(value.opening_minor)} {value.iban}".rstrip()
         return "none"
 
+    if old is None:
+        return [f"role: {show(new.role)}", *(f"account at {each.bank}: {show(each)}" for each in new.accounts)]
     pairs = {name: (getattr(old, name), getattr(new, name)) for name in ("role", "limits", "merchant")}
     pairs |= {f"account at {each.bank}": (old.account_at(each.bank), each) for each in new.accounts}
     return [f"{name}: {show(was)} -> {show(now)}" for name, (was, now) in pairs.items() if was != now]

@@ -178,7 +178,7 @@ def _apply_users(
     request = pb.ApplyUsersRequest(actor=actor, digest=digest, mode=mode, dry_run=True)
     plan = _send_pages(gateway, request, users)
     if demo_passwords.are_forbidden(config):
-        written = {each.name for each in plan.changes if each.overwrites or not each.details}
+        written = {each.name for each in plan.changes if each.admits_declared_password}
         found = find_demo_passwords(config, users=[user for user in users if user.name in written])
         demo_passwords.refuse(config, found, are_in_file=True)
     unapplied = ""

@@ -64,10 +64,10 @@ def apply(
     The command shows how the gateway differs from the files, asks before it changes an existing user, and then
     writes what the files declare, including each bank's net debit cap and the `second_approver` setting.
 
-    A value in users.json replaces the gateway's value, even a password that the user has changed since. Every such
-    reversal is marked with WARNING. A user keeps the current `disabled`, `limits` or `merchant` if the entry omits
-    that key, and the current password if `password_hash` is null. A user who has been removed from users.json is
-    disabled, and a user who was never in it is left alone. If either file is invalid, nothing is changed.
+    A value in users.json replaces the gateway's value, and a change that undoes another is marked with WARNING. A
+    password is written only if you have edited its hash. A user keeps the current `disabled`, `limits` or
+    `merchant` if the entry has not set that key. A user who has been removed from users.json is disabled, and a
+    user who was never in it is left alone. If either file is invalid, nothing is changed.
 
     The exit code is 0 on success, 1 if the files are rejected or you do not confirm, and 7 if the gateway does not
     respond. It is safe to run the command again.
@@ -81,6 +81,7 @@ def apply(
     from interbank.errors import SnapshotExpired
     from nodes.common.process import exit_with_parent
     from orchestrator.admin.apply import Confirm, apply_declarations, wait_for_gateway
+    from orchestrator.admin.users import is_running
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.first_start import apply_first_start
 
@@ -97,7 +98,8 @@ def apply(
             confirm: Confirm | None = None if add_only or start_id else (lambda _: None) if yes else _ask
             applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id, confirm=confirm)
     except (Unavailable, OutcomeUnknown, SnapshotExpired, TlsError) as cause:  # the third: ABORTED
-        error = click.ClickException(f"{cause}; the files may not have been applied, so run `cluster apply` again")
+        message = f"{cause}; the files may not have been applied, so run `cluster apply` again"
+        error = click.ClickException(message if is_running(config) else f"{message}, after `cluster up`")
         error.exit_code = OUTCOME_UNKNOWN  # type: ignore[misc]
         raise error from cause
     if not (dry_run or start_id or config.deployment):

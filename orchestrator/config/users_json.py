@@ -157,7 +157,8 @@ class FileSchema(_Schema):
 
     The file is only an input: users live in the gateway's database, and no command writes them back. `cluster up`
     adds the users and accounts that the gateway has never had. `cluster apply` shows how the other users differ,
-    asks, and then writes what the file declares. If the file is invalid, nothing changes.
+    asks, and then writes what the file declares. Deleting a key that has been applied clears its value. If the
+    file is invalid, nothing changes.
     """
 
     users: list[object]
@@ -246,6 +247,8 @@ class UserSchema(_Schema):
     `cluster user hash-password`. The hash must use 19 to 256 MiB of memory, 2 to 16 passes and 1 to 4 lanes, and
     its salt and digest must each be at least 16 bytes long. A new hash is ignored if the user has a passkey. This
     key is required.
+
+    `cluster apply` writes the hash only if you have edited it, so it does not undo a later change of the password.
 
     Write `null` to leave the password to the user. An existing user then keeps the current password, and a new
     user has none until you run `cluster user invite`.

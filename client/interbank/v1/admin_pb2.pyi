@@ -289,7 +289,7 @@ class DeclaredUser(google.protobuf.message.Message):
     @property
     def omitted(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The fields that the file does not declare, out of `is_disabled`, `limits` and `merchant`. An existing user
-        keeps their current values.
+        keeps their current values, unless the previously applied entry had set them.
         """
 
     def __init__(
@@ -323,6 +323,7 @@ class AppliedChange(google.protobuf.message.Message):
     OVERWRITES_FIELD_NUMBER: builtins.int
     DETAILS_FIELD_NUMBER: builtins.int
     WARNINGS_FIELD_NUMBER: builtins.int
+    ADMITS_DECLARED_PASSWORD_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the user, bank or setting that changes."""
     description: builtins.str
@@ -331,6 +332,8 @@ class AppliedChange(google.protobuf.message.Message):
     """Identifies a change of a user, for `ApplyUsersRequest.confirmed`. It lapses if anybody changes the user."""
     overwrites: builtins.bool
     """True if the change does more than add a user or an account."""
+    admits_declared_password: builtins.bool
+    """True if, after the change, the user can log in with the password that the file declares."""
     @property
     def details(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The old and the new value of each changed field, as human-readable lines. They never contain a password hash."""
@@ -348,8 +351,9 @@ class AppliedChange(google.protobuf.message.Message):
         overwrites: builtins.bool = ...,
         details: collections.abc.Iterable[builtins.str] | None = ...,
         warnings: collections.abc.Iterable[builtins.str] | None = ...,
+        admits_declared_password: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["description", b"description", "details", b"details", "id", b"id", "name", b"name", "overwrites", b"overwrites", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["admits_declared_password", b"admits_declared_password", "description", b"description", "details", b"details", "id", b"id", "name", b"name", "overwrites", b"overwrites", "warnings", b"warnings"]) -> None: ...
 
 Global___AppliedChange: typing_extensions.TypeAlias = AppliedChange
 

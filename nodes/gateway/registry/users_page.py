@@ -46,7 +46,8 @@ async def plan_page(
             new = user_plan.plan_overwrite(
                 old, entry, pending.get(name, ()), actor, currency, only_edits=not request.mode
             )
-        if entry and new.password_digest == digest_password(entry.password_hash):
+        has_declared_password = bool(entry and new.password_digest == digest_password(entry.password_hash))
+        if entry and has_declared_password:
             # Also if the user is unchanged: after a recovery, only the file may have the hash.
             if hashes.get(name) != entry.password_hash:
                 plan.password_hashes[name] = entry.password_hash
@@ -56,9 +57,10 @@ async def plan_page(
             plan.changed.append((old, new))
         if text := describe_change(old, new) or ("display name set" if name in plan.display_names else ""):
             change = plan.response.changes.add(name=name, description=text, id=user_plan.identify_change(old, new))
+            change.details.extend(user_plan.list_values(old, new, currency))
+            change.admits_declared_password = has_declared_password and new.is_enabled
             if old:
                 change.overwrites = bool(describe_change(added, new))
-                change.details.extend(user_plan.list_values(old, new, currency))
                 change.warnings.extend(user_plan.list_reversals(old, new, await reader.password_digests(name)))
     await _require_allowed(reader, request, plan)
     return plan

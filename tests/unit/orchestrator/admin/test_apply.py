@@ -183,7 +183,7 @@ async def test_a_long_plan_ends_with_a_warning_for_each_reversal(apply, administ
     shown = []
     await apply(["a", "b", *NAMES], fields={"disabled": False, "limits": {}}, confirm=shown.extend)
     assert shown == apply.result.changes
-    assert [line.startswith("WARNING: user11") for line in describe_changes(shown)] == [False] * 3 + [True] * 3
+    assert [line.startswith("WARNING: user11") for line in describe_changes(shown)] == [False] * 3 + [True] * 2
 
 
 async def test_a_lock_that_is_set_while_the_operator_reads_the_plan_stops_the_whole_apply(apply, administered):
@@ -213,3 +213,36 @@ async def test_an_older_demo_user_gets_a_display_name_but_an_erased_one_stays_er
     await administered.change("bob", display_name="")
     await apply(["bob"], fields=fields)
     assert not (await administered.users())["bob"].display_name
+
+
+async def test_an_edit_of_another_field_gives_no_replaced_password_back(apply, administered):
+    await administered.change("user00", password_hash=cached_hash("her own"))
+    assert (await apply(NAMES, fields={"limits": {"per_day": 1}}))["user00"] == "limits changed"
+
+
+async def test_a_second_apply_does_not_restore_the_password_that_a_promotion_has_removed(apply):
+    await apply(NAMES, fields={"role": "operator"})
+    assert await apply(NAMES, fields={"role": "operator"}) == {}
+
+
+async def test_deleting_a_key_is_reported_as_an_edit_and_clears_its_value(apply, administered):
+    await apply(NAMES[:1], fields={"merchant": {"name": "Tea"}})
+    await apply(NAMES[:1], confirm=None)
+    assert apply.result.unapplied
+    await apply(NAMES[:1])
+    assert not (await administered.users())["user00"].HasField("merchant")
+
+
+async def test_an_entry_without_a_password_does_not_inherit_a_removed_user(apply, administered):
+    for names in NAMES, NAMES[1:]:
+        await apply(names, fields={"password_hash": None})
+    with pytest.raises(FailedPrecondition):
+        await apply(NAMES, fields={"password_hash": None})
+    await administered.change("user00", is_disabled=False)
+    assert await apply(NAMES[1:], fields={"password_hash": None}) == {}
+
+
+async def test_the_plan_shows_the_role_and_the_money_of_a_new_user(apply):
+    await apply(["a"], fields={"role": "operator", "accounts": {"HDFC": 900}}, confirm=None, dry_run=True)
+    [shown] = describe_changes(apply.result.changes)
+    assert ("operator" in shown, "900.00" in shown) == (True, True)
