@@ -290,6 +290,13 @@ async def test_an_exposed_gateway_accepts_no_demo_password_whoever_has_enabled_i
     assert (await can_log_in(gateway, "alice"), await can_log_in(gateway, "bob", NEW)) == (False, True)
 
 
+async def test_an_exposed_gateway_accepts_no_demo_password_under_another_name(gateway):
+    await gateway.change("bob", password_hash=hash_cheaply("dave123"))
+    assert await can_log_in(gateway, "bob", "dave123")
+    gateway.registry.refuses_demo_passwords = True
+    assert not await can_log_in(gateway, "bob", "dave123")
+
+
 @pytest.mark.parametrize("prefix", ["a" * 63 + "\0b", "a\0", "a" * 65, "%"])
 async def test_a_prefix_that_no_name_can_have_does_not_reach_the_database(gateway, prefix):
     with pytest.raises(InvalidArgument, match="prefix"):
