@@ -215,7 +215,11 @@ async def _lock_users(
                     changed.append(stamp(then, _withdraw(then, user, now_us), actor, now_us))
                     result.locked[user.name] = cause
             elif user.declared:  # The next start would add this user again, with the first password.
-                changed.append(user)
+                if user.name in frozen and user.is_enabled:  # The accounts are about to be opened afresh.
+                    changed.append(stamp(user, lock(user, now_us), actor, now_us))
+                    result.locked[user.name] = _explain_withdrawal(user, user, is_frozen=True)
+                else:
+                    changed.append(user)
             else:
                 result.removed.append(user.name)
         if changed:

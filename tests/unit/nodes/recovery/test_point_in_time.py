@@ -23,6 +23,7 @@ from nodes.core.registry import (
     RegistryChange,
     StoredPassword,
     digest_password,
+    import_user,
     lock,
     new_user,
     secure,
@@ -35,7 +36,7 @@ from nodes.storage.registry_change import store_registry_change
 from orchestrator.cli.backup import backup
 from orchestrator.cli.recover import restore
 from tests.support.checkout import approval, charge, grant, reason_of, request
-from tests.support.every_kind import close, order, settle
+from tests.support.every_kind import close, opening, order, settle
 from tests.support.recovery import open_store, record_retirement
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import read_dropped
@@ -249,6 +250,16 @@ def test_the_owner_of_an_account_that_was_frozen_later_is_locked_unless_it_was_u
     assert list(site.recover(to_us=MOMENT_US).step_back.locked) == ["alice"]
     with site.running() as nodes:
         assert [load_user(nodes, name).is_enabled for name in ("alice", "bob")] == [False, True]
+
+
+def test_a_user_whom_the_file_added_later_is_locked_if_her_account_was_frozen(site):
+    with later(site) as nodes:
+        store_user(nodes, import_user(declare("gina", accounts={"SBI": 9}), "dave"))
+        nodes.submit(opening("gina", 9))
+        nodes.submit(order(Kind.FREEZE, "gina"))
+    assert list(site.recover(to_us=MOMENT_US).step_back.locked) == ["gina"]
+    with site.running() as nodes:
+        assert not load_user(nodes, "gina").is_enabled
 
 
 def test_the_shells_outbox_forgets_only_the_discarded_payments(site, paid):
