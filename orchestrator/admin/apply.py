@@ -193,7 +193,7 @@ def _apply_users(
                 raise CommandError(
                     "nothing was applied, because a user has just changed: run `cluster apply` again"
                 )
-        link_new_accounts(config)
+        link_new_accounts(config, text, {*plan.unapplied} - {each.name for each in plan.changes})
         request.dry_run = False
         plan = _send_pages(gateway, request, users, plan.changes if confirm else ())
     return Applied(list(plan.changes), [], unapplied)

@@ -76,9 +76,12 @@ def _name_demo_user(user: DeclaredUser) -> DeclaredUser:
     return replace(user, display_name=_DEMO_NAMES.get(user.name, "")) if is_demo else user
 
 
-def read_example_balances(config: ClusterConfig, bank: str) -> dict[str, int]:
-    """Return the opening balances at a bank's example ledger, in minor units by user. Raises `ConfigError`."""
-    users = parse_users(read_users_file(config.users), config.currency, file=config.users.name)
+def read_example_balances(config: ClusterConfig, bank: str, text: str = "") -> dict[str, int]:
+    """Return the opening balances at a bank's example ledger, in minor units by user. Raises `ConfigError`.
+
+    ``text`` is the content of users.json, if the caller has already read it.
+    """
+    users = parse_users(text or read_users_file(config.users), config.currency, file=config.users.name)
     return {user.name: user.accounts[bank] for user in users if bank in user.accounts}
 
 

@@ -7,13 +7,15 @@ nodes' databases. `orchestrator.config.paths.ExampleLedger` lists its files.
 import json
 import secrets
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext
 from urllib.parse import quote, urlencode
 
 from interbank.names import split_address
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
+from nodes.common.waiting import TIMEOUT_S
+from nodes.control.client import wait_for_nodes
 from orchestrator.config.paths import ExampleLedger
 from orchestrator.config.ports import bind_error, reserve_port
 from orchestrator.config.topology import ClusterConfig
@@ -27,7 +29,7 @@ _ROLE = "ledger"
 
 
 def ensure_example_ledgers(config: ClusterConfig) -> Iterator[ExampleLedger]:
-    """Prepare each stopped ledger server and its accounts, and yield the servers that were newly created.
+    """Prepare each stopped ledger server, and yield the servers that were newly created.
 
     Raises `CommandError`.
     """
@@ -39,16 +41,24 @@ def ensure_example_ledgers(config: ClusterConfig) -> Iterator[ExampleLedger]:
             postgres.create_roles(ledger.data, {_ROLE: password})
             atomic_write(ledger.password, password.encode())
         _write_connection(config, ledger)
-        _link_accounts(config, bank, is_running=False)
+        if not ledger.linked.exists():  # Later accounts are linked only once the gateway has accepted them.
+            _link_accounts(config, bank, read_example_balances(config, bank), is_running=False)
         if is_new:
             yield ledger
 
 
-def link_new_accounts(config: ClusterConfig) -> None:
-    """Link and fund the accounts that are new in users.json, on the running servers. Raises `CommandError`."""
+def link_new_accounts(config: ClusterConfig, text: str, refused: Collection[str]) -> None:
+    """Link and fund the new accounts in the ``text`` of users.json, on the running servers.
+
+    The entries of the ``refused`` users are skipped, because they may describe another person than the gateway's
+    user of that name. Raises `CommandError`.
+    """
     for bank, ledger in config.example_ledgers.items():
         if ledger.linked.exists():  # Otherwise the next start creates the server.
-            _link_accounts(config, bank, is_running=True)
+            balances = read_example_balances(config, bank, text)
+            _link_accounts(
+                config, bank, {user: balances[user] for user in balances if user not in refused}, is_running=True
+            )
 
 
 def _write_connection(config: ClusterConfig, ledger: ExampleLedger) -> None:
@@ -66,13 +76,23 @@ def _write_connection(config: ClusterConfig, ledger: ExampleLedger) -> None:
     atomic_write(ledger.service_file, f"[{_ROLE}]\n{service}".encode())
 
 
-def _link_accounts(config: ClusterConfig, bank: str, *, is_running: bool) -> None:
+def _link_accounts(
+    config: ClusterConfig, bank: str, balances_minor: Mapping[str, int], *, is_running: bool
+) -> None:
     """Fund each account once, even if the institution has unlinked or deleted it since."""
     ledger = config.example_ledgers[bank]
     linked = set(json.loads(ledger.linked.read_bytes())) if ledger.linked.exists() else set()
-    new = {user: minor for user, minor in read_example_balances(config, bank).items() if user not in linked}
+    new = {user: minor for user, minor in balances_minor.items() if user not in linked}
     if ledger.linked.exists() and not new:
         return
+    if is_running:  # At a start, the gateway can be quicker than this server.
+        wait_for_nodes(
+            config.folder.control_socket,
+            lambda nodes: all(
+                node.is_ready or node.state == "FATAL" for node in nodes if node.name == ledger.name
+            ),
+            timeout_s=TIMEOUT_S,
+        )
     order = json.dumps({"dsn": json.loads(ledger.options.read_bytes())["dsn"], "balances_minor": new})
     serve, log = postgres_command(ledger.data, ledger.address), config.folder.logs / f"{ledger.name}.stderr"
     with nullcontext() if is_running else postgres.serving(serve, ledger.data, log):

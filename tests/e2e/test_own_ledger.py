@@ -185,9 +185,14 @@ def test_an_account_is_funded_once_and_only_from_the_file(on_sqlite):
     path.write_text(json.dumps(content))
     cluster.run("apply", "--yes")
     assert example_balances(cluster.folder) == before | {"charlie": 1200}
+    cluster.run("user", "add", "namesake", *BY_EVE, stdin=NEW_PASSWORD)
     cluster.run("down")
+    entry = {"role": "customer", "password_hash": None, "accounts": {"HDFC": "3"}}
+    content["users"].append({"name": "gina", **entry})
+    path.write_text(json.dumps({"users": [*content["users"], {"name": "namesake", **entry}]}))
     cluster.run("up")
-    assert example_balances(cluster.folder) == before | {"charlie": 1200}
+    path.write_text(json.dumps(content))
+    assert example_balances(cluster.folder) == before | {"charlie": 1200, "gina": 300}
     if psql := shutil.which("psql"):
         env = environment(PGSERVICEFILE=str(cluster.folder / "state" / "HDFC-ledger" / "pg_service.conf"))
         query = "SELECT balance FROM accounts WHERE user_name = 'frank'"
