@@ -27,5 +27,5 @@ console:
 # The demo lets operators kill nodes and generate payments in the console. Never enable it with real money.
 demo: true
 
-# The profile `test` lets you inject network faults, and crash a node at a chosen place in its code.
+# Change the profile to `test` to inject network faults, and to crash a node at a chosen place in its code.
 # profile: standard
