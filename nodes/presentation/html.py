@@ -11,7 +11,9 @@ STATIC_FOLDER = Path(__file__).parent / "static"
 def template_environment(*packages: str) -> jinja2.Environment:
     """Return a Jinja environment that escapes all text and loads the chart macros and the packages' templates."""
     environment = jinja2.Environment(
-        loader=jinja2.ChoiceLoader([jinja2.PackageLoader(package) for package in (*packages, "nodes.reports")]),
+        loader=jinja2.ChoiceLoader(
+            [jinja2.PackageLoader(package) for package in (*packages, "nodes.presentation")]
+        ),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,

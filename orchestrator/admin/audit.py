@@ -30,7 +30,7 @@ from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords
 from nodes.core.validation import format_payment_id, parse_payment_id
-from nodes.reports.status import is_down
+from nodes.presentation.status import is_down
 from nodes.storage import database_at
 from nodes.storage.errors import NotInChain
 from orchestrator.admin.audit_commit_log import audit_commit_logs

@@ -27,7 +27,7 @@ from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.core.process_names import GATEWAY
 from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.core.roles import Role
-from nodes.reports.status import is_down, list_warnings
+from nodes.presentation.status import is_down, list_warnings
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError

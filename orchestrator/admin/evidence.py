@@ -1,4 +1,4 @@
-"""Collects the records of a payment from the outbox, the nodes and the logs, for `nodes.reports.explain`."""
+"""Collects the records of a payment from the outbox, the nodes and the logs, for `nodes.presentation.explain`."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,7 +15,7 @@ from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
 from nodes.common.errors import CommandError
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind
 from nodes.core.process_names import GATEWAY
-from nodes.reports.explain import Evidence, TimelineEvent, parse_microseconds, read_node_events, record_events
+from nodes.presentation.explain import Evidence, TimelineEvent, parse_microseconds, read_node_events, record_events
 from nodes.telemetry.archives import list_files, list_files_near, list_logs, read_lines
 from orchestrator.admin.client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.config.topology import ClusterConfig

@@ -11,7 +11,7 @@ from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.control.node_status import NodeStatus
 from nodes.core.process_names import WEB
-from nodes.reports.status import find_warnings
+from nodes.presentation.status import find_warnings
 from nodes.telemetry.monitoring import METRICS, Sample, SampleCollector, status_samples
 from orchestrator.admin.status import describe_nodes
 from orchestrator.config.paths import ClusterFolder

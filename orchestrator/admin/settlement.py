@@ -8,7 +8,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from interbank.money import format_amount
 from interbank.v1 import settlement_pb2 as pb
 from nodes.core.settlement import check_positions
-from nodes.reports.settlement import Settlement, describe_debt, describe_state
+from nodes.presentation.settlement import Settlement, describe_debt, describe_state
 from nodes.wire.codec import positions_from_proto
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.topology import ClusterConfig

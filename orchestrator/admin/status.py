@@ -14,7 +14,7 @@ from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_nodes, is_leader
 from nodes.control.codes import ReasonCode
 from nodes.control.node_status import Health, NodeStatus
-from nodes.reports.status import (
+from nodes.presentation.status import (
     balance_check_obstacle,
     certificate_days,
     count_in_doubt,

@@ -197,7 +197,7 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
       cluster payment ls
       cluster payment ls --of alice -n 1000
     """
-    from nodes.reports.explain import WITHOUT_PAYER
+    from nodes.presentation.explain import WITHOUT_PAYER
     from orchestrator.admin.payments import fetch_latest, read_latest
     from orchestrator.config.cluster_yaml import load_config
 
@@ -273,7 +273,7 @@ def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
 def _describe_trace(trace: "PaymentTrace") -> list[str]:
     from interbank.v1.bank_pb2 import TransactionState
     from nodes.core.kinds import GATEWAY_ONLY
-    from nodes.reports.explain import describe_outcome, describe_transaction
+    from nodes.presentation.explain import describe_outcome, describe_transaction
 
     paid = trace.payment
     requested, decided = (_timestamp(each.ToMicroseconds()) for each in (paid.created_at, paid.decided_at))
@@ -310,7 +310,7 @@ def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
       cluster payment explain salary-2026-12 -o json
     """
     from interbank.models import errors_naming
-    from nodes.reports.explain import conclude, describe_transaction, make_timeline
+    from nodes.presentation.explain import conclude, describe_transaction, make_timeline
     from orchestrator.admin.evidence import gather_evidence
     from orchestrator.config.cluster_yaml import load_config
 

@@ -96,7 +96,7 @@ def ls(*, count: int, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster settlement ls -n 100
     """
-    from nodes.reports.settlement import summary_to_json
+    from nodes.presentation.settlement import summary_to_json
     from orchestrator.admin.settlement import describe_windows
 
     with _connect(folder) as gateway:
@@ -200,7 +200,7 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
     Examples:
       cluster settlement settle 7 --reference "RTGS 2026-12-18/4711"
     """
-    from nodes.reports.settlement import describe_debt
+    from nodes.presentation.settlement import describe_debt
 
     with _connect(folder) as gateway:
         response = gateway.settle_window(number, reference, actor)
@@ -223,7 +223,7 @@ def _connect(folder: ClusterFolder) -> "AdminClient":
 
 
 def _print(window: "Window", output: str, balances: "Sequence[WindowBalance]" = (), **fields: object) -> None:
-    from nodes.reports.settlement import report_to_json
+    from nodes.presentation.settlement import report_to_json
     from orchestrator.admin.settlement import describe_balances, describe_report
 
     if output == "json":

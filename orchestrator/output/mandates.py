@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from interbank import Mandate, MandateTerms
 from interbank.money import format_money
-from nodes.reports.mandates import describe_period
+from nodes.presentation.mandates import describe_period
 from orchestrator.output.console import render_table
 from orchestrator.output.local_time import format_local
 

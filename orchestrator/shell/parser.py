@@ -31,7 +31,7 @@ from interbank.names import (
     payment_id_from_key,
 )
 from interbank.sanitize import quote
-from nodes.reports.mandates import PERIODS
+from nodes.presentation.mandates import PERIODS
 from orchestrator.output.local_time import from_local
 from orchestrator.shell.help import TOPICS
 

@@ -10,7 +10,7 @@ from fastapi.staticfiles import StaticFiles
 from nodes.http_server.gateway import Gateway, PasskeyPrompt
 from nodes.http_server.problems import EXPECTED_ERRORS
 from nodes.http_server.server import WebServer
-from nodes.reports.html import STATIC_FOLDER
+from nodes.presentation.html import STATIC_FOLDER
 from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.web.customers import (
     account,

@@ -15,7 +15,7 @@ from interbank.models import Balances, lookup_request, new_payment_id, parse_nam
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S
-from nodes.reports.mandates import PERIODS
+from nodes.presentation.mandates import PERIODS
 from nodes.web.customers.amounts import read_amount
 from nodes.web.customers.pages import load_page, page, receipt, redirect
 from nodes.web.customers.problems import localize

@@ -13,7 +13,7 @@ from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, Payment
 from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.models import Kind, Reason
 from nodes.core.process_names import GATEWAY
-from nodes.reports.explain import CONTEXT_US, REPLICA_SUFFIX, Evidence, Step, TimelineEvent, record_events
+from nodes.presentation.explain import CONTEXT_US, REPLICA_SUFFIX, Evidence, Step, TimelineEvent, record_events
 
 _CLIENT = "client"
 _ENDED_BY = {

@@ -9,7 +9,7 @@ from decimal import Decimal
 from babel import dates, numbers
 
 from interbank import money
-from nodes.reports import mandates
+from nodes.presentation import mandates
 from nodes.web.customers.i18n import ENGLISH, N_, _, current_locale, pgettext
 
 TERMS = frozenset({

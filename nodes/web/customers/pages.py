@@ -21,9 +21,9 @@ from interbank.models import describe_role
 from interbank.names import transaction_id_from_key
 from interbank.v1 import checkout_pb2
 from nodes.core import kinds
-from nodes.reports.explain import describe_request_state
-from nodes.reports.html import template_environment
-from nodes.reports.mandates import PERIODS
+from nodes.presentation.explain import describe_request_state
+from nodes.presentation.html import template_environment
+from nodes.presentation.mandates import PERIODS
 from nodes.web.customers import formats, i18n
 from nodes.web.customers.amounts import amount_field
 from nodes.web.customers.problems import describe_decline, explain, localize, to_sentence

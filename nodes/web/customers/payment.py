@@ -12,7 +12,7 @@ from interbank.v1 import checkout_pb2, operator_pb2
 from nodes.core.kinds import GATEWAY_ONLY, WITHOUT_POSTING
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
-from nodes.reports.explain import WITHOUT_PAYER, Evidence, conclude, make_timeline, read_node_events
+from nodes.presentation.explain import WITHOUT_PAYER, Evidence, conclude, make_timeline, read_node_events
 from nodes.web.customers.diagram import make_diagram
 from nodes.web.customers.pages import live, page, render
 from nodes.web.customers.sessions import CurrentSession, Session

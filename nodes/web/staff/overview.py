@@ -7,7 +7,7 @@ from typing import Any
 from fastapi import APIRouter, Depends, Request, Response
 
 from interbank.v1.operator_pb2 import AuthorizeOverviewRequest
-from nodes.reports.status import count_in_doubt, describe_own_ledger, leaders, list_warnings
+from nodes.presentation.status import count_in_doubt, describe_own_ledger, leaders, list_warnings
 from nodes.web.customers.pages import live, page, render
 from nodes.web.customers.sessions import CurrentSession
 from nodes.web.staff.demo_load import DemoPayment

@@ -29,7 +29,7 @@ from interbank.v1 import operator_pb2
 from nodes.core.kinds import BALANCE_CHANGES
 from nodes.core.models import Kind, Outcome
 from nodes.http_server.problems import invalid_request
-from nodes.reports.explain import WITHOUT_PAYER, describe_request_state
+from nodes.presentation.explain import WITHOUT_PAYER, describe_request_state
 from nodes.web.customers.account import Day
 from nodes.web.customers.pages import live, page, redirect, render
 from nodes.web.customers.payment import KINDS, NAMES, OUTCOMES, REASONS

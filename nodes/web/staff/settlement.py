@@ -9,7 +9,7 @@ from interbank.deadlines import deadlines
 from interbank.v1 import operator_pb2
 from interbank.v1 import settlement_pb2 as pb
 from nodes.http_server.gateway import Proposed
-from nodes.reports.settlement import Settlement, describe_debt, report_to_json, summary_to_json
+from nodes.presentation.settlement import Settlement, describe_debt, report_to_json, summary_to_json
 from nodes.web.customers.pages import live, load_page, page, render, toast
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.staff.state import CurrentStaffConsole, StaffConsole

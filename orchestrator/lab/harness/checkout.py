@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from interbank import Client, MandateTerms, PaymentRequestView, PaymentView, Unavailable, new_payment_id
 from interbank.v1 import payment_pb2
-from nodes.reports.mandates import PERIODS
+from nodes.presentation.mandates import PERIODS
 from orchestrator.admin.client import connect_gateway
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.harness.workload import CURRENCY, CheckoutCall, History, Worker

@@ -1,7 +1,7 @@
 """Helpers for reports: percentiles, JUnit XML and HTML pages.
 
 Each page is rendered from a Jinja template in ``templates``. It embeds its styles, its data and the chart library
-(see `nodes.reports.html`), so it is a single file that works offline.
+(see `nodes.presentation.html`), so it is a single file that works offline.
 """
 
 import math
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from xml.etree import ElementTree
 
 from interbank.sanitize import escape_unprintable
-from nodes.reports.html import STATIC_FOLDER, template_environment
+from nodes.presentation.html import STATIC_FOLDER, template_environment
 from orchestrator.lab.harness.checker import Verdict
 
 

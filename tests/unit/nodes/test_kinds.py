@@ -20,7 +20,7 @@ from nodes.gateway.actions import expiry
 from nodes.gateway.codecs import checkout as checkout_codec
 from nodes.gateway.codecs.payments import payment_to_proto
 from nodes.gateway.queries import events, views
-from nodes.reports import explain
+from nodes.presentation import explain
 from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
 from nodes.web.customers.pages import load_templates
 from nodes.web.staff import accounts as account_pages
@@ -192,7 +192,7 @@ def test_the_shell_has_a_word_for_a_committed_kind(kind):
 def test_the_explanation_of_a_kind_mentions_an_amount_only_if_it_has_one(kind):
     trace = operator_pb2.PaymentTrace(payment=payment_to_proto(example(kind), BY_OPERATOR), kind=kind)
     has_amount = "₹" in explain.describe_transaction(trace)[0]
-    assert has_amount == (TRAITS[kind].amount != "zero"), "add a heading in nodes/reports/explain.py"
+    assert has_amount == (TRAITS[kind].amount != "zero"), "add a heading in nodes/presentation/explain.py"
 
 
 @for_kinds(TRAITS)

@@ -9,7 +9,7 @@ from interbank.v1 import bank_pb2
 from interbank.v1.operator_pb2 import PaymentTrace
 from nodes.core.kinds import Kind
 from nodes.core.models import Outcome, Reason
-from nodes.reports.explain import (
+from nodes.presentation.explain import (
     Evidence,
     Step,
     TimelineEvent,

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from interbank import Unavailable
 from interbank.v1 import bank_pb2, operator_pb2, settlement_pb2
 from nodes.core.settlement import Clearing
-from nodes.reports.settlement import Settlement
+from nodes.presentation.settlement import Settlement
 from orchestrator.admin.settlement import describe_positions
 from orchestrator.cli.settlement import settlement
 

@@ -14,7 +14,7 @@ from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.node_status import Health, NodeSpec
 from nodes.control.probes import _status_from_proto
-from nodes.reports.status import find_warnings, leaders, list_warnings
+from nodes.presentation.status import find_warnings, leaders, list_warnings
 from orchestrator.admin.status import (
     exit_code,
     exit_code_of_start,
@@ -37,7 +37,7 @@ class FrozenDatetime(datetime):
 
 @pytest.fixture
 def frozen_time(monkeypatch):
-    monkeypatch.setattr("nodes.reports.status.datetime", FrozenDatetime)
+    monkeypatch.setattr("nodes.presentation.status.datetime", FrozenDatetime)
 
 
 def warned(code, subject=""):

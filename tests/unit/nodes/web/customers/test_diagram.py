@@ -3,7 +3,7 @@
 import pytest
 
 from nodes.core.models import Outcome, Reason
-from nodes.reports.explain import Evidence, Step, TimelineEvent
+from nodes.presentation.explain import Evidence, Step, TimelineEvent
 from nodes.web.customers.diagram import make_diagram
 from tests.support.payment_traces import ABORTED, HELD, POSTED, bank, trace
 

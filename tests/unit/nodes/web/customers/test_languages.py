@@ -14,7 +14,7 @@ from fastapi import APIRouter, Request
 from interbank.names import PeerKind
 from interbank.v1 import access_pb2, checkout_pb2, payment_pb2
 from nodes.core.kinds import Kind
-from nodes.reports.mandates import PERIODS, describe_period
+from nodes.presentation.mandates import PERIODS, describe_period
 from nodes.web.customers import formats, sessions
 from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.customers.i18n import ENGLISH, _, current_locale, negotiate
