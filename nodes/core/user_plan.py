@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from interbank.money import format_amount
 from nodes.core.limits import UserLimits
 from nodes.core.registry import (
+    Declaration,
     DeclaredUser,
     Merchant,
     RegistryError,
@@ -67,7 +68,7 @@ def plan_overwrite(
     release 2.0, which shows no plan and must not undo a change at the gateway. Raises `RegistryError` if the entry
     conflicts with the registry.
     """
-    declared, edited = declaration_of(entry), _edited_fields(user, entry)
+    declared, edited = _next_declaration(user, entry), _edited_fields(user, entry)
     if user.declared is None and not (entry.password_hash and declared.password_digest == user.password_digest):
         raise RegistryError(
             f"{user.name} already exists, and is not from this file: remove the entry, or choose another name"
@@ -79,7 +80,7 @@ def plan_overwrite(
         raise RegistryError(
             f"{user.name} is the name of a user who was removed from this file, and a new user with that name"
             " would inherit the old accounts: choose another name, or restore the entry with its previous"
-            f" password hash, or delete the entry and run `cluster user enable {user.name}`"
+            f" password hash. If it had none, delete the entry and run `cluster user enable {user.name}`"
         )
     written = set() if only_edits else _LABELS.keys() - {"password_digest", *entry.omitted}
     # Deleting a key is an edit, which clears its value. A first entry has deleted nothing.
@@ -116,11 +117,19 @@ def _write_accounts(
     return tuple(replace(account, iban=entry.ibans.get(bank, "")) for bank, account in accounts.items())
 
 
+def _next_declaration(user: User, entry: DeclaredUser) -> Declaration:
+    """Remember the last hash while the entry has none, so that an older copy of the file is no edit."""
+    declared = declaration_of(entry)
+    if user.declared and not entry.password_hash:
+        return replace(declared, password_digest=user.declared.password_digest)
+    return declared
+
+
 def _edited_fields(user: User, entry: DeclaredUser) -> set[str]:
     """Return the fields in which ``entry`` differs from the entry that was last written to ``user``."""
     if user.declared is None:
         return set(_LABELS)
-    return _differences(user.declared, declaration_of(entry))
+    return _differences(user.declared, _next_declaration(user, entry))
 
 
 def _differences(one: object, other: object) -> set[str]:

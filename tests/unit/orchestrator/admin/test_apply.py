@@ -218,6 +218,8 @@ async def test_an_older_demo_user_gets_a_display_name_but_an_erased_one_stays_er
 async def test_an_edit_of_another_field_gives_no_replaced_password_back(apply, administered):
     await administered.change("user00", password_hash=cached_hash("her own"))
     assert (await apply(NAMES, fields={"limits": {"per_day": 1}}))["user00"] == "limits changed"
+    await apply(NAMES, fields={"password_hash": None})
+    assert await apply(NAMES) == {}
 
 
 async def test_a_second_apply_does_not_restore_the_password_that_a_promotion_has_removed(apply):
