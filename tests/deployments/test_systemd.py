@@ -155,7 +155,7 @@ def test_every_answer_that_the_client_received_is_still_true(site):
 def test_an_upgrade_keeps_every_payment_and_a_complete_commit_log(site):
     site.create_cluster(OLD, SAFEGUARDS)
     site.follow("Deliver the files")
-    site.operator.until("./cluster apply --add-only", cwd=DIRECTORY)
+    site.operator.until("./cluster apply", cwd=DIRECTORY)
     site.start_paying(payer := Payer(site.outsider, name="upgrade"))
     site.follow("Upgrade")
     for host in site.hosts:

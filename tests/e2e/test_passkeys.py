@@ -223,7 +223,7 @@ def test_a_merchant_confirms_a_new_webhook_endpoint_with_the_passkey(cluster, lo
 def test_the_password_in_the_file_does_not_take_effect_after_the_user_is_secured(cluster, open_page):
     add_first_passkey(cluster, open_page(cluster, "charlie", "/security"), "charlie")
     cluster.run("user", "secure", "charlie", "--reason", "theft")
-    cluster.run("apply", "--add-only")
+    cluster.run("apply", "--yes")
     assert "no password" in cluster.run("user", "ls", "charlie").stdout
 
 
