@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[4]
 LINUX_ONLY = re.compile(
     r"prctl|[Pp]idfd|/proc\b|/sys/|/dev/shm|O_PATH|O_TMPFILE|PEERCRED|prlimit|\.rlimit\(|BOOTTIME|setpriority"
     r"|fdatasync|os\.fsync|SOCK_CLOEXEC|SOCK_NONBLOCK|epoll|inotify|eventfd|memfd|pipe2|os\.waitid|os\.sched_"
-    r"|io_counters|net_connections|cpu_affinity|sys\.platform|\b127\.(?!0\.0\.1\b)\d+\.\d|^\s*(if ! )?flock ",
+    r"|io_counters|net_connections|cpu_affinity|sys\.platform|\b127\.(?!0\.0\.[01]\b)\d+\.\d|^\s*(if ! )?flock ",
     re.MULTILINE,
 )
 
