@@ -201,7 +201,7 @@ def test_a_ledger_moves_to_postgresql_and_is_recovered_there(folder, postgres):
 def test_a_history_of_many_pages_is_rebuilt_and_its_original_is_found_current(tmp_path, monkeypatch, write):
     write(tmp_path)
     declare_in_file(tmp_path / "gateway.db", OPENING)
-    for module in "recovery.bank_history", "recovery.history_queries", "bank.roll_forward", "bank.recover":
+    for module in "bank_history.reader", "bank_history.queries", "bank.roll_forward", "bank.recover":
         for name, size in {"RECORDS_PAGE": 5, "DECISIONS_PAGE": 2, "CHAIN_PAGE": 2, "LOOKUPS_PAGE": 1}.items():
             monkeypatch.setattr(f"nodes.{module}.{name}", size, raising=False)
     for _ in range(2):
