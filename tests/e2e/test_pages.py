@@ -1192,7 +1192,7 @@ def test_a_merchant_finds_an_order_and_only_the_merchant_sees_its_metadata(clust
     def read_totals():
         return [int(re.sub(r"\D", "", text)) for text in visit("shop").get("/account/sales").texts("strong")]
 
-    _, earlier_refunds, _ = read_totals()
+    _, earlier_refunds, earlier_paid_out, *_ = read_totals()
     request, _ = ask(cluster, end_to_end_id="A-1042", idempotency_key="cart 7/b", metadata={"SECRET": HOSTILE})
     paid, shop = cluster.alice.approve(request.url, "alice@ICICI").transaction_id, visit("shop")
     refund = cluster.shop.refund(paid, "0.20", "INR", idempotency_key="return-1").transaction_id
@@ -1203,8 +1203,10 @@ def test_a_merchant_finds_an_order_and_only_the_merchant_sees_its_metadata(clust
     assert ["SECRET" in visit(user).get(f"/payments/{paid}").text for user in ("shop", "alice")] == [True, False]
     assert visit("alice").get(f"/payments/{paid}").texts(".order strong bdi") == ["Example Shop"]
     assert shop.get(f"/payments/{paid}").follow(f".facts [href$='{refund}']").select(f"[href$='{paid}']")
-    sales, refunds, net = read_totals()
-    assert (refunds, net) == (earlier_refunds + 20, sales - refunds)
+    cluster.shop.pay("shop@HDFC", "alice@ICICI", "0.70", "INR")
+    sales, refunds, paid_out, *returned, net = read_totals()
+    assert (refunds, paid_out) == (earlier_refunds + 20, earlier_paid_out + 70)
+    assert net == abs(sales - refunds - paid_out + sum(returned))
 
 
 @pytest.mark.parametrize(("user", "path"), [("alice", "/account/api-keys"), ("dave", "/users/alice")])

@@ -538,6 +538,8 @@ class GetDailySalesResponse(google.protobuf.message.Message):
     DATE_FIELD_NUMBER: builtins.int
     SALES_FIELD_NUMBER: builtins.int
     REFUNDS_FIELD_NUMBER: builtins.int
+    PAID_OUT_FIELD_NUMBER: builtins.int
+    RETURNED_FIELD_NUMBER: builtins.int
     date: builtins.str
     """The current day in the cluster's time zone, written as `2026-04-01`."""
     @property
@@ -548,14 +550,24 @@ class GetDailySalesResponse(google.protobuf.message.Message):
     def refunds(self) -> Global___GetDailySalesResponse.Total:
         """The committed refunds that the user made on this day, including refunds of payments from earlier days."""
 
+    @property
+    def paid_out(self) -> Global___GetDailySalesResponse.Total:
+        """The committed payments, captures and charges that the user paid on this day, such as a cashier's top-ups."""
+
+    @property
+    def returned(self) -> Global___GetDailySalesResponse.Total:
+        """The committed refunds that the user received on this day, including refunds of payments from earlier days."""
+
     def __init__(
         self,
         *,
         date: builtins.str = ...,
         sales: Global___GetDailySalesResponse.Total | None = ...,
         refunds: Global___GetDailySalesResponse.Total | None = ...,
+        paid_out: Global___GetDailySalesResponse.Total | None = ...,
+        returned: Global___GetDailySalesResponse.Total | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["refunds", b"refunds", "sales", b"sales"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["date", b"date", "refunds", b"refunds", "sales", b"sales"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["date", b"date", "paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales"]) -> None: ...
 
 Global___GetDailySalesResponse: typing_extensions.TypeAlias = GetDailySalesResponse

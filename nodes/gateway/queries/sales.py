@@ -1,4 +1,4 @@
-"""The totals of a user's sales and refunds on the current day.
+"""The totals of a user's sales, outgoing payments and refunds on the current day.
 
 The search index finds the day's transactions without reading other days. The totals are then cached in memory,
 together with the sequence number up to which they are complete, so a later call reads only newer decisions.
@@ -52,6 +52,8 @@ class _Tally:
     next_sequence: int = 1
     sales: _Total = field(default_factory=_Total)
     refunds: _Total = field(default_factory=_Total)
+    paid_out: _Total = field(default_factory=_Total)
+    returned: _Total = field(default_factory=_Total)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def add(self, user: str, decisions: Iterable[Decision]) -> None:
@@ -59,10 +61,11 @@ class _Tally:
             transaction = decision.transaction
             if not decision.is_committed or transaction.payer == transaction.payee:
                 continue
-            if transaction.kind in REFUNDABLE and transaction.payee == user:
-                self.sales.add(transaction.amount_minor)
-            elif transaction.kind is Kind.REFUND and transaction.payer == user:
-                self.refunds.add(transaction.amount_minor)
+            is_refund = transaction.kind is Kind.REFUND
+            if transaction.kind in _KINDS and transaction.payee == user:
+                (self.returned if is_refund else self.sales).add(transaction.amount_minor)
+            elif transaction.kind in _KINDS and transaction.payer == user:
+                (self.refunds if is_refund else self.paid_out).add(transaction.amount_minor)
 
 
 class DailySales:
@@ -93,7 +96,11 @@ class DailySales:
                 decisions, tally.next_sequence, is_complete = await self._engine.read(step)
                 tally.add(user, decisions)
             return pb.GetDailySalesResponse(
-                date=today.isoformat(), sales=tally.sales.to_proto(), refunds=tally.refunds.to_proto()
+                date=today.isoformat(),
+                sales=tally.sales.to_proto(),
+                refunds=tally.refunds.to_proto(),
+                paid_out=tally.paid_out.to_proto(),
+                returned=tally.returned.to_proto(),
             )
 
 

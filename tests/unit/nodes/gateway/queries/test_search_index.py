@@ -256,7 +256,7 @@ async def test_a_search_by_date_finds_every_decision_although_the_clock_went_bac
 
 
 def sum_sales(log, zone, day):
-    """Return the count and the sum of the shop's sales, and those of its refunds."""
+    """Return the count and the sum of the shop's sales, refunds, outgoing payments and received refunds."""
     moved = [
         decision.transaction
         for decision in log
@@ -264,15 +264,20 @@ def sum_sales(log, zone, day):
         and decision.transaction.payer != decision.transaction.payee
         and datetime.fromtimestamp(decision.decided_at_us // SECOND_US, zone).date() == day
     ]
-    sold = [
-        it.amount_minor for it in moved if it.payee == SHOP and it.kind.name in ("PAYMENT", "CAPTURE", "CHARGE")
+    payments = [it for it in moved if it.kind.name in ("PAYMENT", "CAPTURE", "CHARGE")]
+    refunds = [it for it in moved if it.kind is Kind.REFUND]
+    groups = [
+        [it.amount_minor for it in group if getattr(it, party) == SHOP]
+        for group, party in ((payments, "payee"), (refunds, "payer"), (payments, "payer"), (refunds, "payee"))
     ]
-    refunded = [it.amount_minor for it in moved if it.payer == SHOP and it.kind is Kind.REFUND]
-    return [(len(amounts), str(sum(amounts))) for amounts in (sold, refunded)]
+    return [(len(amounts), str(sum(amounts))) for amounts in groups]
 
 
 def figures_of(totals):
-    return [(total.count, total.amount_minor) for total in (totals.sales, totals.refunds)]
+    return [
+        (total.count, total.amount_minor)
+        for total in (totals.sales, totals.refunds, totals.paid_out, totals.returned)
+    ]
 
 
 async def test_daily_sales_are_exact_across_local_midnights_and_interrupted_calls(gateway, monkeypatch):
