@@ -1,6 +1,7 @@
 """Checks each committed follow-up against its original transaction and against earlier follow-ups.
 
-    refund       The refunds of a payment, a capture or a charge add up to no more than its amount.
+    refund       The refunds of a payment, a capture or a charge add up to no more than its amount. Each is
+                 ordered by the account holder who returns the money, or by an operator.
     capture      An authorization is completed by at most one capture, void or expiry, which accounts for exactly
                  the authorized amount. A capture must come before the deadline, and an expiry must not.
     approval     A payment request is completed by at most one approval, cancellation or expiry. An approval comes
@@ -36,6 +37,7 @@ from nodes.audit.reconcile import Finding
 from nodes.common.progress import Progress
 from nodes.core.models import (
     BY_GATEWAY,
+    BY_OPERATOR,
     LOST_MEMO,
     Decision,
     IdempotencyKey,
@@ -234,6 +236,8 @@ class _History:
             return "its amount is not positive"
         if self._spent_minor[reference] > original.amount_minor:
             return _excess("the refunds add up to", self._spent_minor[reference], original.amount_minor, original)
+        if refund.initiator not in (refund.payer, BY_OPERATOR):
+            return "it was ordered by neither the payee nor an operator"
         return _compare_accounts(refund, original)
 
     def _end_authorization(self, decision: Decision, reference: IdempotencyKey) -> str | None:

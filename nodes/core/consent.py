@@ -92,7 +92,9 @@ def _may_order(transaction: Transaction) -> bool:  # noqa: PLR0911 - one return 
             return not other_initiator
         case "payee":
             return other_initiator == transaction.payee
-        case "payer or operator" | "payer or payee or operator":
+        case "payer or operator":
+            return other_initiator in ("", BY_OPERATOR)
+        case "payer or payee or operator":
             return False  # Only the gateway records these kinds.
         case "payee or operator":
             return other_initiator in (transaction.payee, BY_OPERATOR)

@@ -22,6 +22,7 @@ from interbank.sanitize import escape_unprintable
 from nodes.core.kinds import ORDERED_BY_PAYER
 from nodes.core.ledger import Entry, Hold, counterparty_bank
 from nodes.core.models import (
+    BY_OPERATOR,
     LOST_MEMO,
     THE_BANK,
     UNKNOWN_USER,
@@ -165,7 +166,7 @@ def infer_transaction(key: IdempotencyKey, records: Mapping[str, Entry | Hold]) 
     payer_bank = counterparty_bank(first.debit_account) or bank
     payee_bank = counterparty_bank(first.credit_account) or bank
     payee = _party(records[payee_bank].credit_account) if payee_bank in records else UNKNOWN_USER
-    other_initiator = "" if first.kind in ORDERED_BY_PAYER else initiator
+    other_initiator = "" if first.kind in ORDERED_BY_PAYER and initiator != BY_OPERATOR else initiator
     if not other_initiator:
         payer = initiator
     elif payer_bank in records:

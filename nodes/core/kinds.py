@@ -90,7 +90,7 @@ TRAITS = {
     ),
     # Returns money to the original payer. The payer of a refund is the payee of the original transaction.
     Kind.REFUND: Traits(
-        ordered_by="payer", effect="transfer", accounts="customer to customer",
+        ordered_by="payer or operator", effect="transfer", accounts="customer to customer",
         refers_to="transfer", amount="positive", blocked_by="freeze or closure",
         shown_as=Kind.REFUND, api_key_scope=Scope.REFUNDS, is_spending=False, is_refundable=False,
     ),
@@ -223,11 +223,11 @@ WITHOUT_POSTING = GATEWAY_ONLY | _where(lambda traits: traits.effect == "journal
 
 # -- by initiator ---------------------------------------------------------------
 
-ORDERED_BY_PAYER = _where(lambda traits: traits.ordered_by == "payer") - GATEWAY_ONLY
-"""The kinds that a bank accepts only from the payer."""
+ORDERED_BY_PAYER = _where(lambda traits: traits.ordered_by in ("payer", "payer or operator")) - GATEWAY_ONLY
+"""The kinds that a bank accepts from the payer, and from no other customer."""
 ORDERED_BY_PAYEE = _where(lambda traits: traits.ordered_by in ("payee", "payee or operator"))
 """The kinds that the payee may order, and the payer may not."""
-ORDERED_BY_OPERATOR = _where(lambda traits: traits.ordered_by in ("operator", "payee or operator"))
+ORDERED_BY_OPERATOR = _where(lambda traits: "operator" in traits.ordered_by) - GATEWAY_ONLY
 """The kinds that a bank accepts from the operator."""
 ORDERED_BY_GATEWAY = _where(lambda traits: traits.ordered_by == "gateway")
 

@@ -369,7 +369,8 @@ def _conclude_without_trace(evidence: Evidence) -> str:
 def _explain_decline(payment: payment_pb2.Payment) -> str:
     banks = _banks_of(payment)
     amount = format_money(payment.amount_minor, payment.currency)
-    orderer = payment.payer_account if Kind(payment.kind) in ORDERED_BY_PAYER else "its initiator"
+    is_by_payer = Kind(payment.kind) in ORDERED_BY_PAYER and not payment.reversed_by
+    orderer = payment.payer_account if is_by_payer else "its initiator"
     explanations: dict[int, str] = {
         Reason.BANK_UNAVAILABLE: "the gateway did not receive every bank's vote before the deadline",
         Reason.INSUFFICIENT_FUNDS: f"{banks[0]} found less than {amount} available on {payment.payer_account}",

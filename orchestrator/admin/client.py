@@ -200,6 +200,10 @@ class AdminClient(Connection):
         """Void any user's authorization, which releases the reserved money. It is safe to repeat the request."""
         return self._call(lambda: self._accounts.VoidAuthorization, request)
 
+    def reverse_payment(self, request: account_pb2.ReversePaymentRequest) -> account_pb2.ReversePaymentResponse:
+        """Refund any user's payment on behalf of its payee. It is safe to repeat the same request."""
+        return self._call(lambda: self._accounts.ReversePayment, request)
+
     def list_accounts(self, **filters: Any) -> account_pb2.ListAccountsResponse:
         """Return the accounts from all pages in one response. ``filters`` are fields of `ListAccountsRequest`."""
         request, result = account_pb2.ListAccountsRequest(**filters), account_pb2.ListAccountsResponse()

@@ -1,4 +1,4 @@
-"""`cluster account` and `cluster payment void`: the operator's changes to accounts, each made as a transaction."""
+"""`cluster account`, `payment refund` and `payment void`: the transactions that an operator orders."""
 
 import json
 import sys
@@ -105,6 +105,13 @@ def _transaction_options(command: Any, *, is_id_required: bool = False) -> Any:
     return id_option(reason_option(by_option(output_option(folder_option(command)))))
 
 
+def _parse_amount(text: str, currency: str, parameter: str) -> int:
+    try:
+        return parse_amount(text, currency)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=parameter) from None
+
+
 def _add_change(name: str, kind: Kind, summary: str, details: str, example: str) -> None:
     """Add the command ``account NAME``, which orders a transaction of ``kind``."""
 
@@ -115,10 +122,7 @@ def _add_change(name: str, kind: Kind, summary: str, details: str, example: str)
         from orchestrator.config.cluster_yaml import load_config
 
         config = load_config(folder.config)
-        try:
-            fields |= {"amount_minor": parse_amount(amount, config.currency), "currency": config.currency}
-        except ValueError as error:
-            raise click.BadParameter(str(error), param_hint="AMOUNT") from None
+        fields |= {"amount_minor": _parse_amount(amount, config.currency, "AMOUNT"), "currency": config.currency}
         request = ChangeAccountRequest(kind=TransactionKind.ValueType(kind), **fields)
         with connect_gateway(config) as gateway:
             _order(gateway.change_account, request, output)
@@ -175,6 +179,35 @@ _add_change(
     " be reopened.",
     '--reason "moved abroad"',
 )
+
+
+@click.command("refund")
+@click.argument("original_id", metavar="ID")
+@click.option("--amount", metavar="AMOUNT", help="Return only this amount, such as 12.50. It requires `--id`.")
+@_transaction_options
+def payment_refund(*, amount: str | None, output: str, folder: ClusterFolder, **fields: Any) -> None:
+    """Reverse a payment, by refunding it on behalf of its payee.
+
+    ID is the payment's transaction ID, which `cluster payment ls` shows. By default, everything that has not been
+    refunded yet is returned, so repeating the command cannot repay twice. Both parties see your name and reason.
+
+    The exit code is 0 if the refund is committed, and 3 if it is declined, for example because the payee has too
+    little money or the payment has already been refunded.
+
+    \b
+    Examples:
+      cluster payment refund txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU --reason "wrong stall"
+    """
+    from interbank.v1.account_pb2 import ReversePaymentRequest
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.config.cluster_yaml import load_config
+
+    if amount is not None and not fields["payment_id"]:
+        raise click.UsageError("--amount needs --id, so that repeating the command cannot return the amount twice")
+    config = load_config(folder.config)
+    amount_minor = None if amount is None else _parse_amount(amount, config.currency, "--amount")
+    with connect_gateway(config) as gateway:
+        _order(gateway.reverse_payment, ReversePaymentRequest(amount_minor=amount_minor, **fields), output)
 
 
 @click.command("void")
@@ -247,7 +280,10 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
     name = decided.payee_account if Kind(decided.kind) in FROM_BANK else decided.payer_account
     amount = f" of {format_money(decided.amount_minor, decided.currency)}" if decided.amount_minor else ""
     outcome = "declined" if reason else "committed"
-    details = [f"{name}: {kind}{amount} {outcome}", reason.replace("_", " "), _ADVICE.get(reason)]
+    recipient = f" to {decided.payee_account}" if decided.reversed_by else ""
+    explanation = getattr(response, "explanation", "")
+    why = [explanation] if explanation else [reason.replace("_", " "), _ADVICE.get(reason)]
+    details = [f"{name}: {kind}{amount}{recipient} {outcome}", *why]
     replay = " (the recorded outcome of this --id; nothing was done again)" if response.replayed else ""
     fields = {"payment_id": decided.payment_id, "kind": kind, "account": name, "outcome": outcome}
     fields |= {
@@ -256,5 +292,6 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
         "amount_minor": decided.amount_minor,
         "currency": decided.currency,
     }
+    fields |= {"explanation": explanation} if explanation else {}
     print_result(output, ": ".join(filter(None, details)) + replay, **fields, replayed=response.replayed)
     sys.exit(DECLINED if reason else OK)

@@ -16,7 +16,7 @@ import click
 from interbank.money import format_money
 from interbank.names import fold_node, fold_user, format_transaction_id, id_from_name, split_transaction_id
 from nodes.common.errors import CommandError
-from orchestrator.cli.accounts import payment_void
+from orchestrator.cli.accounts import payment_refund, payment_void
 from orchestrator.cli.options import (
     PAYMENT_ID,
     Group,
@@ -157,9 +157,10 @@ def audit(
 
 @click.group(cls=Group)
 def payment() -> None:
-    """List payments, investigate what happened to a payment, or void an authorization."""
+    """List payments, investigate or reverse a payment, or void an authorization."""
 
 
+payment.add_command(payment_refund)
 payment.add_command(payment_void)
 
 

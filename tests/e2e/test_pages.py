@@ -28,6 +28,7 @@ from fastapi.routing import iter_route_contexts
 from standardwebhooks import Webhook
 
 from interbank import DeadlineExceeded, MandateTerms, NotStarted, PaymentOrder
+from interbank.v1.account_pb2 import ReversePaymentRequest
 from interbank.v1.admin_pb2 import AddUserRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from nodes.http_server.statements import read_parts
@@ -210,7 +211,7 @@ ACCESS = {
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
     "(GET|POST) /account/.*|GET /to/{account}": CUSTOMER,
     "GET /(overview|payments|accounts|users|settlement|in-doubt|proposals|audit-log)(/.*)?": STAFF,
-    "(GET|POST) /(chaos|accounts|users|settlement|in-doubt|proposals)(/.*)?": OPERATOR,
+    "(GET|POST) /(chaos|reversals|accounts|users|settlement|in-doubt|proposals)(/.*)?": OPERATOR,
 }
 """The users who may call the routes that match each pattern. The first match applies."""
 
@@ -1641,6 +1642,60 @@ def test_a_proposed_deposit_is_made_once_and_only_if_another_operator_accepts_it
         assert (dropped.status, bool(dropped.select(".notice.green"))) == (404, bool(deposited_minor))
     assert waiting.form().submit().select("#receipt")
     assert balance(cluster, "bob@HDFC") == before + 500
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_reversal_needs_a_second_operator_and_the_money_and_tells_both_parties_why(
+    cluster, visit, trader, second_operator
+):
+    name, stall, browser = trader
+    paid, dave = cluster.alice.pay("alice@ICICI", f"{name}@HDFC", "35", "INR"), visit("dave")
+    stall.pay(f"{name}@HDFC", f"{name}@ICICI", "43", "INR")
+    path = f"/payments/{paid.transaction_id}"
+    assert not visit("eve").get(path).select("[href^='/reversals']")
+    waiting = dave.get(path).follow("[href^='/reversals']").form(reason=HOSTILE).submit()
+    proposal = second_operator.get(waiting.attribute("a", "href"))
+    assert {"alice@ICICI", f"{name}@HDFC", "₹35.00", HOSTILE} <= set(proposal.texts("dd"))
+    assert "₹12.00" in proposal.form("/accept").submit().follow().texts(".notice.red")[0]
+    declined = waiting.form().submit()
+    assert (declined.status, "₹12.00" in declined.text) == (402, True)
+
+    stall.pay(f"{name}@ICICI", f"{name}@HDFC", "43", "INR")
+    waiting = dave.get(path).follow("[href^='/reversals']").form(reason=HOSTILE).submit()
+    assert balance(cluster, f"{name}@HDFC") == 5500
+    second_operator.get(waiting.attribute("a", "href")).form("/accept").submit()
+    assert waiting.form().submit().select("#receipt")
+    assert stall.refund(paid.transaction_id).reason == "exceeds_refundable"
+    assert balance(cluster, f"{name}@HDFC") == 2000
+    assert not dave.get(path).select("[href^='/reversals']")
+    [refund_id] = stall.payment(paid.transaction_id).refund_transaction_ids
+    for party in (browser, visit("alice")):
+        page = party.get(f"/payments/{refund_id}")
+        assert (page.texts("#reversed-by")[0].split()[0], page.texts("#memo")) == ("dave", [HOSTILE])
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_racing_refunds_and_reversals_repay_once_and_count_as_no_deposit_or_withdrawal(cluster, trader):
+    name, stall, _ = trader
+    before = cluster.admin.get_window_with_balances(0).balances
+    paid = cluster.alice.pay("alice@ICICI", f"{name}@HDFC", "5", "INR").transaction_id
+    command = partial(cluster.run, "payment", "refund", paid, "--reason", "wrong stall")
+    command("--amount", "1", expect=2)
+    for _ in range(2):
+        command("--amount", "1", "--id", name)
+    assert stall.payment(paid).refunded_minor == 100
+
+    def refund(number):
+        request = ReversePaymentRequest(payment_id=str(uuid4()), original_id=paid, actor="dave", memo="why")
+        return cluster.admin.reverse_payment(request).payment if number % 2 else stall.refund(paid)
+
+    with ThreadPoolExecutor(8) as threads:
+        assert [result.amount_minor for result in threads.map(refund, range(8)) if not result.reason] == [400]
+    command(expect=3)
+    assert balance(cluster, f"{name}@HDFC") == 2000
+    assert cluster.admin.get_window_with_balances(0).balances == before
 
 
 def test_a_proposed_user_is_shown_with_the_opening_balance_and_without_a_password(cluster, visit, second_operator):

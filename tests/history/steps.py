@@ -165,6 +165,13 @@ def change_account(kind: Kind, account: str, amount_minor: int = 0) -> Action:
     )
 
 
+def reverse(original_id: str) -> Action:
+    fields = {"original_id": original_id, "actor": "eve", "memo": "wrong payee"}
+    return lambda clients, name: clients.operator.reverse_payment(
+        account_pb2.ReversePaymentRequest(payment_id=payment_id_from_key(name), **fields)
+    )
+
+
 def add_user(user: str, bank: str, opening_minor: int) -> Action:
     def action(clients: Clients, _: str) -> Any:
         added = admin_pb2.AddUserRequest(name=user, role=access_pb2.ROLE_CUSTOMER, actor="eve", reason="case 12")
@@ -229,6 +236,8 @@ HISTORY = [
     Step("within-bank", pay("bob@HDFC", "alice@HDFC", "60"), Kind.PAYMENT),
     Step("from-own-ledger", pay("alice@SBI", "bob@ICICI", "41"), Kind.PAYMENT),
     Step("to-own-ledger", pay("alice@HDFC", "charlie@SBI", "17"), Kind.PAYMENT),
+    Step("mistake", pay("alice@HDFC", "charlie@SBI", "3"), Kind.PAYMENT),
+    Step("reversal", reverse(by_alice("mistake")), Kind.REFUND),
     Step("by-key", pay_with_key("live-key", "8"), Kind.PAYMENT),
     Step("refund", order("bob", "refund", by_alice("rent"), "100", "INR", **_TEXTS), Kind.REFUND),
     once("order", shell("alice", "authorize bob@HDFC 50 from ICICI id order"), Kind.AUTHORIZATION),
@@ -358,6 +367,10 @@ PROBES: dict[str, tuple[Action, str]] = {
     "reach-key-limit": (pay_with_key("live-key", "2"), "committed"),
     "exceed-key-limit": (pay_with_key("live-key", "1"), "api_key_limit_exceeded"),
     "exceed-refundable": (order("bob", "refund", by_alice("rent"), "201", "INR"), "exceeds_refundable"),
+    "reverse-again": (
+        lambda clients, name: Reason(reverse(by_alice("mistake"))(clients, name).payment.reason).name.lower(),
+        "exceeds_refundable",
+    ),
     "refund-rest": (order("bob", "refund", by_alice("rent"), "200", "INR"), "committed"),
     "capture-reserved": (order("bob", "capture", by_alice("reserved")), "committed"),
     "capture-in-own-ledger": (order("bob", "capture", by_alice("reserved-in-own-ledger")), "committed"),

@@ -49,6 +49,11 @@ class AccountServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_account__pb2.VoidAuthorizationRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_account__pb2.VoidAuthorizationResponse.FromString,
                 _registered_method=True)
+        self.ReversePayment = channel.unary_unary(
+                '/interbank.v1.AccountService/ReversePayment',
+                request_serializer=interbank_dot_v1_dot_account__pb2.ReversePaymentRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_account__pb2.ReversePaymentResponse.FromString,
+                _registered_method=True)
         self.ListAccounts = channel.unary_unary(
                 '/interbank.v1.AccountService/ListAccounts',
                 request_serializer=interbank_dot_v1_dot_account__pb2.ListAccountsRequest.SerializeToString,
@@ -91,6 +96,22 @@ class AccountServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReversePayment(self, request, context):
+        """Refunds a payment of any user on behalf of its payee. This refund and the payee's own refunds together cannot
+        exceed the amount that was paid. Both parties see the `actor` and the `memo` if the refund commits.
+
+        Errors:
+
+        - `NOT_FOUND`: there is no such committed transaction.
+        - `INVALID_ARGUMENT`: a field is invalid, or `original_id` does not identify exactly one payment or capture.
+        - `FAILED_PRECONDITION`: the `payment_id` was already used for a different change, the reversal is waiting for
+        a second operator (see `ProposalService`), or it cannot be proposed because too little is left to refund.
+        - `UNAVAILABLE`: a bank is unavailable. Retry with the same `payment_id`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListAccounts(self, request, context):
         """Returns a page of accounts with their balances, ordered by bank and then by user. Each page is read
         separately, so the pages do not form a consistent snapshot.
@@ -116,6 +137,11 @@ def add_AccountServiceServicer_to_server(servicer, server):
                     servicer.VoidAuthorization,
                     request_deserializer=interbank_dot_v1_dot_account__pb2.VoidAuthorizationRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_account__pb2.VoidAuthorizationResponse.SerializeToString,
+            ),
+            'ReversePayment': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReversePayment,
+                    request_deserializer=interbank_dot_v1_dot_account__pb2.ReversePaymentRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_account__pb2.ReversePaymentResponse.SerializeToString,
             ),
             'ListAccounts': grpc.unary_unary_rpc_method_handler(
                     servicer.ListAccounts,
@@ -182,6 +208,33 @@ class AccountService(object):
             '/interbank.v1.AccountService/VoidAuthorization',
             interbank_dot_v1_dot_account__pb2.VoidAuthorizationRequest.SerializeToString,
             interbank_dot_v1_dot_account__pb2.VoidAuthorizationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReversePayment(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AccountService/ReversePayment',
+            interbank_dot_v1_dot_account__pb2.ReversePaymentRequest.SerializeToString,
+            interbank_dot_v1_dot_account__pb2.ReversePaymentResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1701,6 +1701,7 @@ class Payment(google.protobuf.message.Message):
     MANDATE_ID_FIELD_NUMBER: builtins.int
     ORIGINAL_MANDATE_ID_FIELD_NUMBER: builtins.int
     DESCRIPTION_FIELD_NUMBER: builtins.int
+    REVERSED_BY_FIELD_NUMBER: builtins.int
     REFUNDED_MINOR_FIELD_NUMBER: builtins.int
     AUTHORIZATION_STATE_FIELD_NUMBER: builtins.int
     CAPTURED_MINOR_FIELD_NUMBER: builtins.int
@@ -1778,6 +1779,10 @@ class Payment(google.protobuf.message.Message):
     """For the approval of a payment request, the description of that request. For a refund, capture, void or expiry,
     the description or memo of the original payment or authorization.
     """
+    reversed_by: builtins.str
+    """For a refund that an operator ordered on behalf of the payee, the operator's name, or `@operator` if a
+    recovery has lost the name. `memo` then contains the reason. It is empty for all other transactions.
+    """
     refunded_minor: builtins.int
     """For a payment or a capture, the total of its committed refunds so far, in minor units. It is set by
     `GetPayment` and `ListPayments`, but not in events. `GetPayment` also sets it for a captured authorization.
@@ -1853,6 +1858,7 @@ class Payment(google.protobuf.message.Message):
         mandate_id: builtins.str = ...,
         original_mandate_id: builtins.str = ...,
         description: builtins.str = ...,
+        reversed_by: builtins.str = ...,
         refunded_minor: builtins.int = ...,
         authorization_state: Global___AuthorizationState.ValueType = ...,
         captured_minor: builtins.int = ...,
@@ -1862,7 +1868,7 @@ class Payment(google.protobuf.message.Message):
         ended_by_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "description", b"description", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "ended_by_transaction_id", b"ended_by_transaction_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_mandate_id", b"original_mandate_id", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refund_transaction_ids", b"refund_transaction_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id", "request_transaction_id", b"request_transaction_id", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "description", b"description", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "ended_by_transaction_id", b"ended_by_transaction_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_mandate_id", b"original_mandate_id", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refund_transaction_ids", b"refund_transaction_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id", "request_transaction_id", b"request_transaction_id", "reversed_by", b"reversed_by", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___Payment: typing_extensions.TypeAlias = Payment
 

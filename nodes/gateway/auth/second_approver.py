@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 
 from interbank.names import fold_user, split_account
 from interbank.v1 import access_pb2
-from interbank.v1.account_pb2 import ChangeAccountRequest
+from interbank.v1.account_pb2 import ChangeAccountRequest, ReversePaymentRequest
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, RevokeUserMandateRequest, SecureUserRequest
 from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
@@ -92,6 +92,8 @@ def subject_of(request: Message) -> str:  # noqa: PLR0911 - one return for each 
             return f"the account {'@'.join(split_account(request.account) or ())}"
         case AddUserRequest() | ChangeUserRequest() | SecureUserRequest():
             return f"the user {fold_user(request.name)}"
+        case ReversePaymentRequest():
+            return f"the payment {request.original_id}"
         case RevokeUserApiKeyRequest():
             return f"the API key {request.id}"
         case RevokeUserMandateRequest():

@@ -37,7 +37,10 @@ def parse_change(request: account_pb2.ChangeAccountRequest) -> Transaction:
 
 
 def parse_order(
-    request: account_pb2.ChangeAccountRequest | account_pb2.VoidAuthorizationRequest, amount_minor: int | None
+    request: account_pb2.ChangeAccountRequest
+    | account_pb2.VoidAuthorizationRequest
+    | account_pb2.ReversePaymentRequest,
+    amount_minor: int | None,
 ) -> bytes:
     """Validate the request's actor, its reason and any amount, and return its payment ID."""
     if not is_user_name(request.actor):

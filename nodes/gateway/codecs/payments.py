@@ -37,6 +37,8 @@ from nodes.rpc.errors import (
 )
 from nodes.wire.codec import keys_from_proto
 
+_WITH_PUBLIC_REASON = FUNDING | {Kind.REFUND}
+
 
 def payment_id_from_request(text: str, field: str = "payment_id") -> bytes:
     """Return the payment ID in a request's ``field`` as 16 bytes. Raises `InvalidArgument` if it is malformed."""
@@ -84,7 +86,7 @@ def payment_to_proto(
     """
     transaction = record.transaction
     # Why an account was frozen is not for its owner to read.
-    is_secret = transaction.other_initiator == BY_OPERATOR != user and transaction.kind not in FUNDING
+    is_secret = transaction.other_initiator == BY_OPERATOR != user and transaction.kind not in _WITH_PUBLIC_REASON
     kind = transaction.kind if user == BY_OPERATOR else public_kind(transaction)
     message = payment_pb2.Payment(
         transaction_id=format_transaction_id(*transaction.key),
@@ -115,6 +117,8 @@ def payment_to_proto(
     elif transaction.reference:
         message.original_transaction_id = format_transaction_id(*transaction.reference)
         message.original_id = format_payment_id(transaction.original_id)
+        if transaction.kind is Kind.REFUND and transaction.other_initiator == BY_OPERATOR:
+            message.reversed_by = transaction.actor or BY_OPERATOR
     if origin is not None:
         _add_order(message, origin)
         if mandate := mandate_of(origin):

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from interbank.money import format_money
 from interbank.names import format_transaction_id
-from interbank.v1.account_pb2 import ChangeAccountRequest
+from interbank.v1.account_pb2 import ChangeAccountRequest, ReversePaymentRequest
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, RevokeUserMandateRequest, SecureUserRequest
 from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
@@ -23,7 +23,7 @@ from nodes.common.clock import clock
 from nodes.core.kinds import FROM_BANK
 from nodes.core.ledger import counterparty_bank
 from nodes.core.mandates import format_mandate_id
-from nodes.core.models import Kind, Transaction
+from nodes.core.models import Kind, Reason, Transaction
 from nodes.core.registry import NO_LIMITS, User
 from nodes.core.roles import Role
 from nodes.gateway.banks.connection import BankConnection, fan_out
@@ -41,6 +41,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.attempts import find_prepared
 from nodes.gateway.queries.lookup import find_window
 from nodes.gateway.queries.mandates import find_grant
+from nodes.gateway.queries.reversals import explain_decline, find_reversal, read_refundable
 from nodes.rpc.errors import FailedPrecondition, NotFound
 from nodes.wire.codec import hold_from_proto
 
@@ -81,6 +82,8 @@ async def describe_request(  # noqa: PLR0911 - one return for each type of reque
     match request:
         case ChangeAccountRequest():
             return _describe_account_change(request)
+        case ReversePaymentRequest():
+            return await _describe_reversal(request, engine)
         case AddUserRequest():
             return await _describe_new_user(request, user, engine, currency)
         case ChangeUserRequest():
@@ -109,6 +112,32 @@ def _describe_account_change(request: ChangeAccountRequest) -> Description:
     details = [("Account", account), *([("Amount", amount)] if change.amount_minor else []), ("Effect", effect)]
     details += [("Transaction", format_transaction_id(*change.key)), ("Reason", change.memo)]
     return Description(title.format(amount=amount, account=account), details)
+
+
+async def _describe_reversal(request: ReversePaymentRequest, engine: PaymentEngine) -> Description:
+    refund, original = await find_reversal(engine, request)
+    rest_minor = await read_refundable(engine, original)
+    if not rest_minor or refund.amount_minor > rest_minor:
+        raise FailedPrecondition(await explain_decline(engine, original, Reason.EXCEEDS_REFUNDABLE))
+    money = partial(format_money, currency=original.currency)
+    # The remainder can only shrink while the proposal waits.
+    amount = f"up to {money(rest_minor)}" if refund.is_remainder else money(refund.amount_minor)
+    source, target = f"{refund.payer}@{refund.payer_bank}", f"{refund.payee}@{refund.payee_bank}"
+    details = [
+        ("Taken from", source),
+        ("Returned to", target),
+        ("Amount", amount),
+        ("Payment", format_transaction_id(*original.key)),
+        ("Paid", money(original.amount_minor)),
+        ("Already refunded", money(original.amount_minor - rest_minor)),
+        (
+            "Effect",
+            "The payee is not asked, and this cannot be undone. Both parties see the proposer and the reason.",
+        ),
+        ("Transaction", format_transaction_id(*refund.key)),
+        ("Reason", refund.memo),
+    ]
+    return Description(f"Reverse a payment: return {amount} from {source} to {target}", details)
 
 
 async def find_duplicates(change: Transaction, state: GatewayState) -> set[str]:

@@ -1,4 +1,4 @@
-"""The service with which operators fund, freeze, close and list accounts."""
+"""The service with which operators fund, freeze, close and list accounts, and reverse payments."""
 
 from functools import partial
 
@@ -18,6 +18,8 @@ from nodes.gateway.codecs.payments import payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.balances import list_banks_of
 from nodes.gateway.queries.lookup import find_original, parse_id
+from nodes.gateway.queries.reversals import explain_decline, find_reversal
+from nodes.gateway.queries.views import encode_payments
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
 from nodes.rpc.scans import start_scan
@@ -70,6 +72,20 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         answer = await self._submitter.submit(replace(void_of(found, *key, request.memo), actor=request.actor))
         decided = payment_to_proto(answer.decision, BY_OPERATOR, found if found.kind in RESERVATIONS else None)
         return pb.VoidAuthorizationResponse(payment=decided, replayed=answer.replayed)
+
+    async def ReversePayment(
+        self, request: pb.ReversePaymentRequest, context: Context
+    ) -> pb.ReversePaymentResponse:
+        """Refund a payment of any user on behalf of its payee."""
+        request.actor = actor_of(current_caller(), request.actor)
+        refund, original = await find_reversal(self._engine, request)
+        answer = await self._submitter.submit(refund)
+        decision = answer.decision
+        [decided] = await self._engine.query(lambda state: encode_payments(state.store, [decision], BY_OPERATOR))
+        explanation = (
+            "" if decision.is_committed else await explain_decline(self._engine, original, decision.reason)
+        )
+        return pb.ReversePaymentResponse(payment=decided, replayed=answer.replayed, explanation=explanation)
 
     async def ListAccounts(self, request: pb.ListAccountsRequest, context: Context) -> pb.ListAccountsResponse:
         """Return a page of accounts. The page is empty only if no more accounts match or the search timed out."""

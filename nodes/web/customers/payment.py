@@ -8,8 +8,8 @@ from fastapi import APIRouter, Depends, Request, Response
 
 from interbank import NotFound
 from interbank.names import TRANSACTION_ID_RULE, is_payment_id, parse_transaction_id
-from interbank.v1 import checkout_pb2, operator_pb2
-from nodes.core.kinds import GATEWAY_ONLY, WITHOUT_POSTING
+from interbank.v1 import checkout_pb2, operator_pb2, payment_pb2
+from nodes.core.kinds import GATEWAY_ONLY, REFUNDABLE, WITHOUT_POSTING
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
 from nodes.presentation.explain import WITHOUT_PAYER, Evidence, conclude, make_timeline, read_node_events
@@ -61,6 +61,12 @@ async def watch_payment(request: Request, console: CurrentConsole, session: Curr
     return await live(request, fragment, interval_s=2)
 
 
+def reversible_minor(payment: payment_pb2.Payment) -> int:
+    """Return how much of a transaction an operator can still reverse, in minor units."""
+    is_paid = payment.outcome == payment_pb2.OUTCOME_COMMITTED and Kind(payment.kind) in REFUNDABLE
+    return payment.amount_minor - payment.refunded_minor if is_paid else 0
+
+
 async def _trace(console: Console, session: Session, name: str) -> Sequence[operator_pb2.PaymentTrace]:
     """Return the transactions with an id that the session may see, of which there is at least one."""
     request = operator_pb2.TracePaymentRequest(payment_id=name)
@@ -82,6 +88,7 @@ async def _describe(console: Console, session: Session, trace: operator_pb2.Paym
         "merchant_name": trace.merchant_name,
         "evidence": evidence,
         "payment": trace.payment,
+        "may_reverse": session.role == "operator" and reversible_minor(trace.payment) > 0,
         "has_banks": Kind(trace.kind) not in GATEWAY_ONLY,
         "has_posting": Kind(trace.kind) not in WITHOUT_POSTING,
         "settled_window": Kind(trace.kind) is Kind.SETTLEMENT and int.from_bytes(trace.reference.payment_id[:8]),

@@ -33,6 +33,7 @@ PAGES = (
     "/payments/{}",
     "/proposals",
     "/proposals/{}",
+    "/reversals/{}",
     "/security",
     "/settlement",
     "/settlement/{}",

@@ -82,15 +82,18 @@ class _Change(BaseModel):
 
     def amount_minor(self, currency: str) -> int:
         """Return the amount, which is 0 for a change of status. Raises `InvalidArgument`."""
-        if self.verb not in ("deposit", "withdraw"):
-            return 0
-        try:
-            amount_minor = parse_amount(self.amount, currency)
-        except ValueError as error:
-            raise InvalidArgument(str(error)) from error
-        if not amount_minor:
-            raise InvalidArgument("the amount must be more than 0")
-        return amount_minor
+        return parse_positive_amount(self.amount, currency) if self.verb in ("deposit", "withdraw") else 0
+
+
+def parse_positive_amount(text: str, currency: str) -> int:
+    """Return the amount in an operator's form, in minor units. Raises `InvalidArgument`."""
+    try:
+        amount_minor = parse_amount(text, currency)
+    except ValueError as error:
+        raise InvalidArgument(str(error)) from error
+    if not amount_minor:
+        raise InvalidArgument("the amount must be more than 0")
+    return amount_minor
 
 
 @router.get("/{account}")

@@ -17,6 +17,7 @@ from nodes.web.staff import (
     overview,
     payments,
     proposals,
+    reversals,
     settlement,
     users,
 )
@@ -28,7 +29,18 @@ _STAFF_SCREENS = Screens(
     "nodes.web.staff",
     [
         screen.router
-        for screen in (overview, chaos, accounts, users, settlement, payments, in_doubt, proposals, audit_log)
+        for screen in (
+            overview,
+            chaos,
+            accounts,
+            users,
+            settlement,
+            payments,
+            reversals,
+            in_doubt,
+            proposals,
+            audit_log,
+        )
     ],
     [(Proposed, proposals.respond_with_proposal)],
 )

@@ -255,7 +255,7 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
     ),
     *(
         (f"{name} calls {rpc}", call(f"AccountService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
-        for rpc in ("ChangeAccount", "VoidAuthorization", "ListAccounts")
+        for rpc in ("ChangeAccount", "VoidAuthorization", "ReversePayment", "ListAccounts")
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
     ),
     *(

@@ -106,7 +106,9 @@ class KindEvents:
 
     def _draw_refund(self) -> Transaction:
         if original := self._choose_decided(Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE):
-            return followups.refund_of(original, self._world.callers.new_id(), self._rng.choice(_PARTS_MINOR))
+            refund = followups.refund_of(original, self._world.callers.new_id(), self._rng.choice(_PARTS_MINOR))
+            is_reversal = sum(refund.payment_id) % 3 == 0
+            return replace(refund, other_initiator=BY_OPERATOR, actor="eve") if is_reversal else refund
         return self._draw_original(Kind.PAYMENT)
 
     def _draw_ending(self) -> Transaction:
@@ -235,7 +237,9 @@ class KindEvents:
             token,
             BY_GATEWAY,
         )
-        has_consent &= not (transaction.other_initiator and transaction.kind in rules.ORDERED_BY_PAYER)
+        has_consent &= (
+            transaction.other_initiator in ("", BY_OPERATOR) or transaction.kind not in rules.ORDERED_BY_PAYER
+        )
         world.trace("forge", transaction, token)
         world.observer.forged_references.add(transaction.reference)
         order = Consent(token, consent.fingerprint(transaction), now_us)

@@ -56,7 +56,7 @@ def list_authorities(transaction: Transaction) -> tuple[str, ...]:
     if transaction.kind in checkout_rules.GATEWAY_ONLY:
         return ()
     if transaction.kind in ORDERED_BY_PAYER:
-        return (transaction.payer,)
+        return (transaction.payer, "@operator") if transaction.kind is Kind.REFUND else (transaction.payer,)
     others = {
         Kind.CAPTURE: (transaction.payee,),
         Kind.VOID: (transaction.payee, "@operator"),

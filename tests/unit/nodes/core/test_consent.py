@@ -61,7 +61,7 @@ def test_a_bank_computes_the_same_fingerprint_without_the_memo():
 
 MAY_ORDER = {
     Kind.PAYMENT: {""},
-    Kind.REFUND: {""},
+    Kind.REFUND: {"", "@operator"},
     Kind.AUTHORIZATION: {""},
     Kind.CAPTURE: {"bob"},
     Kind.VOID: {"bob", "@operator"},

@@ -31,6 +31,7 @@ from nodes.gateway.services.proposals import (
 )
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from tests.support.gateway.api_keys import Keys
+from tests.support.gateway.calling import Services, payment
 from tests.support.gateway.desk import AS_DAVE, DEPOSIT, KNOWN_HASH, METHODS, path_of
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR
@@ -305,6 +306,7 @@ WITHOUT_EFFECT = {"actor", "operator_password", "idempotency_key", "is_pending"}
 """The gateway replaces the actor, drops the password, and only compares the key. It ignores the last."""
 REFUSED = object()
 MISMATCHED = {
+    "ReversePayment": {"original_id": str(uuid4())},
     "RevokeUserApiKey": {"user": "eve", "id": "key_0"},
     "RevokeUserMandate": {"user": "eve", "mandate_id": format_mandate_id((uuid4().bytes, "alice"))},
     "CloseWindow": {"number": 4},
@@ -326,6 +328,10 @@ _USER_VARIANTS = {
 }
 _USER = {"invite": True, "accounts": [{"bank": "ICICI"}], "merchant": {"name": "Shop"}, **AS_DAVE}
 EXAMPLES = {
+    "ReversePayment": (
+        {"payment_id": str(uuid4()), "memo": "why"},
+        {"payment_id": str(uuid4()), "memo": "another", "amount_minor": 1},
+    ),
     "ChangeAccount": (
         DEPOSIT,
         {
@@ -378,7 +384,13 @@ def list_fields(message, prefix=""):
 
 
 async def create_revocable(desk, method):
-    """Give alice the API key or the mandate that ``method`` revokes, and return the field that identifies it."""
+    """Create the payment, API key or mandate that ``method`` undoes, and return the field that identifies it."""
+    if method == "ReversePayment":
+        services = Services(desk.enrolling)
+        await desk.gateway.change("alice", accounts=[{"bank": "HDFC"}])
+        await services.connect()
+        services.consents = []
+        return {"original_id": (await services.order("alice", "Pay", **payment())).transaction_id}
     if method == "RevokeUserApiKey":
         return {"id": (await Keys(desk.gateway).create()).api_key.id}
     if method == "RevokeUserMandate":

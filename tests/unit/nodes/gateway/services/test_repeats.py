@@ -71,9 +71,10 @@ REFUND, CAPTURE = refund_of(PAID, new_id(), 10), capture_of(RESERVED, new_id(), 
 CAPTURE_REFUND = refund_of(CAPTURE, new_id(), 30)
 VOID, OPERATORS_VOID = void_of(VOIDED, new_id(), "bob"), void_of(STUCK, new_id(), BY_OPERATOR)
 CHARGE, DEPOSIT = charge_of(GRANT, new_id(), 20, 1), every_kind.order(Kind.DEPOSIT, "alice", 5)
+REVERSAL = replace(refund_of(PAID, new_id(), 5), other_initiator=BY_OPERATOR)
 HISTORY = [
     *(PAYMENT, AUTHORIZATION, PAID, RESERVED, VOIDED, STUCK, GRANT, REFUND, CAPTURE, CAPTURE_REFUND, VOID),
-    *(OPERATORS_VOID, CHARGE, DEPOSIT, file_payment(0), file_payment(1)),
+    *(OPERATORS_VOID, REVERSAL, CHARGE, DEPOSIT, file_payment(0), file_payment(1)),
 ]
 
 PAY = {"payer_account": "alice@SBI", "payee_account": "dan@HDFC", "amount_minor": 50, "currency": "EUR"}
@@ -109,6 +110,7 @@ ORDERS = {
         OPERATORS_VOID, "VoidAuthorization", {"original_id": id_of(STUCK_BOOKING), **WHY},
         {"original_id": id_of(BOOKING)},
     ),
+    "reversal": (REVERSAL, "ReversePayment", {"original_id": id_of(SALE), "amount_minor": 5, **WHY}, OTHER_AMOUNT),
     "deposit": (
         DEPOSIT, "ChangeAccount",
         {"kind": Kind.DEPOSIT, "account": "alice@SBI", "amount_minor": 5, "currency": "INR", **WHY}, OTHER_AMOUNT,
