@@ -137,10 +137,13 @@ class Response(Struct):
     snapshot: LedgerSnapshot | None = None
 
 
-async def load_state(bank: str, store: BankStore, generation: str = "") -> BankState:
+async def load_state(
+    bank: str, store: BankStore, generation: str = "", *, ceiling_minor: int | None = None
+) -> BankState:
     """Load the initial state of ``bank`` from its store.
 
     For a bank with its own ledger, pass a random string as ``generation`` (see `nodes.core.transfers`).
+    `Participant` describes ``ceiling_minor``.
     """
     head, holds = await store.chain_head(), await store.holds()
     held = await store.load_accounts(
@@ -149,11 +152,15 @@ async def load_state(bank: str, store: BankStore, generation: str = "") -> BankS
     ledger = Ledger([*await store.own_accounts(), *held], holds, head.last_sequence)
     proof = await store.gateway_proof()
     if not generation:
-        return BankState(Participant(bank, ledger), HashChain(head), store, proof=proof)
+        return BankState(
+            Participant(bank, ledger, ceiling_minor=ceiling_minor), HashChain(head), store, proof=proof
+        )
     # Look for accounts instead of journal entries, because a bank that has only ever declined transactions has not
     # moved any money.
     outbox = Outbox(await store.outbox(), generation, has_journal=bool(await store.read_accounts("", 1)))
-    return BankState(OwnLedgerParticipant(bank, ledger, outbox), HashChain(head), store, proof=proof)
+    return BankState(
+        OwnLedgerParticipant(bank, ledger, outbox, ceiling_minor), HashChain(head), store, proof=proof
+    )
 
 
 async def process_batch(

@@ -60,6 +60,9 @@ class LedgerStatus(Record, frozen=True):
     opened: int
     """The number of accounts that OPEN transactions have created since the engine started."""
     own_ledger: operator_pb2.OwnLedgerStatus | None = None
+    owed_minor: int = 0
+    """The amount that counts towards ``ceiling_minor`` (`nodes.core.ledger.Ledger.owed_minor`)."""
+    ceiling_minor: int | None = None
 
 
 class BankEngine:
@@ -306,6 +309,8 @@ def _status_of(state: BankState) -> LedgerStatus:
         own_balances,
         ledger.opened,
         _describe_own_ledger(state),
+        ledger.owed_minor,
+        state.participant.ceiling_minor,
     )
 
 

@@ -278,7 +278,10 @@ async def _missing_openings(state: BankState, history: BankHistory) -> dict[str,
                     " in users.json: correct the opening balance in users.json, run `cluster apply`,"
                     " then run the recovery again"
                 )
-            missing[user] = declared[user]
+            # Opening the account here would create the money that the bank's ceiling has kept out.
+            is_refused = (Reason.BALANCE_LIMIT_EXCEEDED, declared[user]) in refusals
+            if not is_refused or (Reason.ACCOUNT_EXISTS, declared[user]) in refusals:
+                missing[user] = declared[user]
     return missing
 
 

@@ -43,6 +43,7 @@ class WarningCode(StrEnum):
     LEDGER_STOPPED = auto()
     LEDGER_FAILING = auto()
     LEDGER_BEHIND = auto()
+    CEILING_NEARLY_REACHED = auto()
     # Added by the orchestrator.
     APPLY_REJECTED = auto()
     BANK_DISCONNECTED = auto()

@@ -122,6 +122,14 @@ class Hold(AttemptRecord, frozen=True):
             return 0
         return self.amount_minor
 
+    @property
+    def inflow_minor(self) -> int:
+        """How much posting the hold adds to the sum of the customers' balances. It is negative for an outflow."""
+        is_from_outside = self.debit_account[0] == "@"
+        if is_from_outside == (self.credit_account[0] == "@") or self.kind not in TRANSFERS:
+            return 0
+        return self.amount_minor if is_from_outside else -self.amount_minor
+
 
 class Entry(AttemptRecord, frozen=True):
     """A journal entry, which records the outcome of an attempt at this bank. It is written once and never changed.
@@ -222,7 +230,14 @@ class Ledger:
 
         Set it before processing a batch that contains an OPEN.
         """
+        self.owed_minor = -sum(account.posted for account in self.own_accounts.values())
+        """The most that the bank can owe its customers once all holds have ended.
+
+        An inflow counts as soon as it is held, and an outflow only when it is posted, because it may still abort.
+        All accounts sum to zero, so no customer's account has to be read.
+        """
         for hold in self.holds.values():
+            self.owed_minor += max(0, hold.inflow_minor)
             self.incoming[hold.credit_account] = self.incoming.get(hold.credit_account, 0) + hold.amount_minor
             self._index(hold, 1)
         self.last_sequence = last_sequence
@@ -242,6 +257,7 @@ class Ledger:
             name = paid_in_account(currency)
             paid_in = self.accounts.get(name) or Account(name, currency)
             paid_in.posted -= opening_minor
+            self.owed_minor += opening_minor
             self.accounts[name] = self._changed[name] = paid_in
             self.record(
                 Entry(
@@ -267,6 +283,8 @@ class Ledger:
             debit.held += hold.held_minor
             self._index(hold, 1)
         self.incoming[credit.name] = self.incoming.get(credit.name, 0) + hold.amount_minor
+        if (inflow_minor := hold.inflow_minor) > 0:
+            self.owed_minor += inflow_minor
         self.accounts[debit.name] = self._changed[debit.name] = debit
         if credit.name not in self.accounts and hold.kind is not _OPEN:
             self.accounts[credit.name] = self._changed[credit.name] = credit
@@ -276,6 +294,7 @@ class Ledger:
 
     def release(self, hold: Hold) -> None:
         """Remove a hold without moving money."""
+        self.owed_minor -= max(0, hold.inflow_minor)
         self._end_hold(hold)
 
     def post(self, hold: Hold) -> None:
@@ -285,6 +304,8 @@ class Ledger:
             self.accounts[hold.credit_account] = Account(hold.credit_account, hold.currency)
             self.currency, self.opened = hold.currency, self.opened + 1
         post_to(self.accounts[hold.debit_account], self.accounts[hold.credit_account], hold)
+        if (inflow_minor := hold.inflow_minor) < 0:
+            self.owed_minor += inflow_minor
         self._end_hold(hold)
 
     def record(self, entry: Entry) -> None:

@@ -32,7 +32,7 @@ from nodes.core.settlement import Windows
 from nodes.core.totals import Totals, api_key_spender
 
 CAP_WARNING = 0.8
-"""The fraction of a net debit cap at which the gateway's status starts to show a warning."""
+"""The fraction of a net debit cap, or of a bank's ceiling, at which the status starts to show a warning."""
 
 _AUTHORIZATION, _NO_REASON = Kind.AUTHORIZATION, Reason.NONE
 _LIMITED_TRANSFERS = NEW_DEBITS & TRANSFERS

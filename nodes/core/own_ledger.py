@@ -120,8 +120,8 @@ class OwnLedgerParticipant(Participant):
     of the ledger.
     """
 
-    def __init__(self, bank: str, ledger: Ledger, outbox: Outbox) -> None:
-        super().__init__(bank, ledger, has_own_ledger=True)
+    def __init__(self, bank: str, ledger: Ledger, outbox: Outbox, ceiling_minor: int | None = None) -> None:
+        super().__init__(bank, ledger, has_own_ledger=True, ceiling_minor=ceiling_minor)
         self.outbox = outbox
         self._waiting: dict[IdempotencyKey, _Waiting] = {}
         """The attempts that are waiting for the institution's ledger, oldest first.

@@ -91,10 +91,16 @@ class Participant:
 
     If ``has_own_ledger`` is true, the balances are in the institution's own ledger, and this class records only
     the net flow of each account. The subclass in `nodes.core.own_ledger` consults that ledger before it votes.
+
+    The bank declines every inflow, of any kind, that would take `Ledger.owed_minor` above ``ceiling_minor``. It
+    accepts other transactions even if it is already above that ceiling (docs/decisions/0068-bank-ceiling.md).
     """
 
-    def __init__(self, bank: str, ledger: Ledger, *, has_own_ledger: bool = False) -> None:
+    def __init__(
+        self, bank: str, ledger: Ledger, *, has_own_ledger: bool = False, ceiling_minor: int | None = None
+    ) -> None:
         self.bank = bank
+        self.ceiling_minor = ceiling_minor
         self._has_own_ledger = has_own_ledger
         self.ledger = ledger
         self._recorded: dict[IdempotencyKey, Entry] = {}
@@ -142,7 +148,7 @@ class Participant:
 
         `cluster recover` sets ``is_replay`` when it replays a transaction that has already committed. Only the
         funds are checked in that case, because an account may have been frozen between the original vote and the
-        decision.
+        decision, and the ceiling may have been lowered since.
         """
         key = prepare.transaction.key
         hold = self.ledger.holds.get(key)
@@ -208,6 +214,10 @@ class Participant:
             reason = self._check_reference(prepare, hold) or self._check_status(hold.kind, debit, credit)
         if reason := reason or _check_funds(hold, debit, credit, ledger.incoming.get(hold.credit_account, 0)):
             return self._vote_no(prepare, reason)
+        if self.ceiling_minor is not None and not is_replay:
+            inflow_minor = hold.inflow_minor
+            if inflow_minor > 0 and ledger.owed_minor + inflow_minor > self.ceiling_minor:
+                return self._vote_no(prepare, Reason.BALANCE_LIMIT_EXCEEDED)
         return self._place(prepare, hold, debit, credit)
 
     def _new_account(self, name: str, currency: str) -> Account | None:

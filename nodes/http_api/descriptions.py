@@ -126,8 +126,8 @@ The reason why a transaction was declined.
 - `payee_account_not_found`: The payee's account does not exist.
 - `currency_mismatch`: The currency of the transaction differs from the currency of one of the accounts.
 - `bank_unavailable`: One of the banks did not respond in time.
-- `balance_limit_exceeded`: The payee's balance, or the debt between the two banks, would exceed the largest
-  possible amount.
+- `balance_limit_exceeded`: The payee's bank would exceed its ceiling, which is the most that it may owe its
+  customers, or a balance would exceed the largest possible amount.
 - `aborted_by_bank`: A bank interrupted the transaction. The same request may succeed with a new idempotency key.
 - `not_authorized`: A bank could not verify the user's consent to the transaction.
 - `not_refundable`: The original transaction is not a committed payment or capture.

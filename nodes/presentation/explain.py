@@ -377,7 +377,7 @@ def _explain_decline(payment: payment_pb2.Payment) -> str:
         Reason.PAYER_ACCOUNT_NOT_FOUND: f"the registry or {banks[0]} has no account {payment.payer_account}",
         Reason.PAYEE_ACCOUNT_NOT_FOUND: f"the registry or {banks[-1]} has no account {payment.payee_account}",
         Reason.CURRENCY_MISMATCH: f"the currency of one of the accounts is not {payment.currency}",
-        Reason.BALANCE_LIMIT_EXCEEDED: "a balance would have exceeded the maximum",
+        Reason.BALANCE_LIMIT_EXCEEDED: f"{banks[-1]} would have exceeded its ceiling, or a balance the maximum",
         Reason.ABORTED_BY_BANK: (
             "a bank had already recorded this attempt as aborted, or another attempt was still in doubt"
         ),

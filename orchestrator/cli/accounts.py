@@ -30,6 +30,7 @@ _ADVICE = {
     "payer_account_not_found": "there is no such account",
     "payee_account_not_found": "there is no such account",
     "payee_cannot_receive": "the account is frozen or closed",
+    "balance_limit_exceeded": "the bank would exceed its ceiling, which only its own host can raise",
     "account_not_empty": "void its authorizations and withdraw its balance first",
     "managed_by_bank": "this bank has its own ledger, so the institution must make this change in that ledger",
     "bank_unavailable": "when the bank is available, try again with a new --id",

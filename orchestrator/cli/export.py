@@ -31,7 +31,7 @@ def export() -> None:
 
     An export fails if an enabled user has or would get a demo password, unless cluster.yaml contains
     `allow_demo_passwords: true`. It also fails until cluster.yaml sets `second_approver`,
-    `require_staff_passkeys` and each bank's `net_debit_cap`.
+    `require_staff_passkeys`, and each bank's `net_debit_cap` and `ceiling`.
 
     \b
     Examples:

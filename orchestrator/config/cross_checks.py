@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Mapping
+from itertools import product
 from typing import TypeVar
 
 from pydantic import (
@@ -220,12 +221,12 @@ def _check_caps(document: YamlDocument) -> None:
         currency = normalize_currency(str(document.section().get("currency", DEFAULT_CURRENCY)))
     except ValueError:
         return  # reported with its own key
-    for name in document.section("banks"):
+    for name, key in product(document.section("banks"), ("net_debit_cap", "ceiling")):
         try:
-            if isinstance(cap := document.section("banks", name).get("net_debit_cap"), str) and cap != NO_CAP:
+            if isinstance(cap := document.section("banks", name).get(key), str) and cap != NO_CAP:
                 parse_amount(cap, currency)
         except ValueError as error:
-            document.report(("banks", name, "net_debit_cap"), f"{error}; for no cap, write `{NO_CAP}`")
+            document.report(("banks", name, key), f"{error}; for no limit, write `{NO_CAP}`")
 
 
 def _check_bics(document: YamlDocument, nodes: Mapping[KeyPath, object]) -> None:

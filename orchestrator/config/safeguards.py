@@ -3,6 +3,11 @@
 from nodes.common.errors import CommandError
 from orchestrator.config.topology import ClusterConfig
 
+_BANK_SUGGESTIONS = {
+    "net_debit_cap": "50000  # the most that it may owe the others, or none",
+    "ceiling": "250000  # the most that it may owe its customers, or none",
+}
+
 
 def require_choices(config: ClusterConfig, *, is_export: bool = False) -> None:
     """Raise `CommandError`, with the lines to add, if an exposed cluster leaves a safeguard off by omission.
@@ -21,11 +26,13 @@ def require_choices(config: ClusterConfig, *, is_export: bool = False) -> None:
     }
     missing = [key for key in suggestions if key not in config.model_fields_set]
     lines = [f"{key}: {suggestions[key]}" for key in missing]
-    if banks := [name for name, bank in config.banks.items() if "net_debit_cap" not in bank.model_fields_set]:
-        missing += [f"banks.{name}.net_debit_cap" for name in banks]
-        lines.append("banks:  # add each cap to the bank's existing entry")
-        for name in banks:
-            lines += [f"  {name}:", "    net_debit_cap: 50000  # the most that it may owe the others, or none"]
+    bank_lines = []
+    for name, bank in config.banks.items():
+        if keys := [key for key in _BANK_SUGGESTIONS if key not in bank.model_fields_set]:
+            missing += [f"banks.{name}.{key}" for key in keys]
+            bank_lines += [f"  {name}:", *(f"    {key}: {_BANK_SUGGESTIONS[key]}" for key in keys)]
+    if bank_lines:
+        lines += ["banks:  # add each line to the bank's existing entry", *bank_lines]
     if missing:
         reason = f"other hosts can log in ({config.exposures[0]})" if config.exposures else "it is exported"
         raise CommandError(

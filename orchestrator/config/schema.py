@@ -323,6 +323,9 @@ class OutgoingProxyConfig(Section):
     """
 
 
+_BankLimit = Annotated[str | None, BeforeValidator(lambda text: None if text == NO_CAP else text)]
+
+
 class BankConfig(NodeConfig):
     """The settings of one bank, which holds accounts and votes on the payments that involve them."""
 
@@ -331,13 +334,23 @@ class BankConfig(NodeConfig):
     on another host, from the files that `cluster export bank NAME` writes, and that host must be able to reach
     `gateway.address`. A cluster with `profile: test` does not allow `elsewhere`. The default is `here`.
     """
-    net_debit_cap: Annotated[str | None, BeforeValidator(lambda text: None if text == NO_CAP else text)] = None
+    net_debit_cap: _BankLimit = None
     """The maximum net amount that this bank may owe the other banks before it settles. A payment, an authorization
     or a refund that would exceed the cap is declined with the reason `bank_limit_exceeded`. Write an amount of
     zero or more in the cluster's currency, such as `50,000.00`. `cluster apply` and `cluster up` apply a change
     without restarting any node. Write `none` for no cap, which is the default. A cluster that is exported or
     reachable from other hosts must set this key for every bank. The limits of individual users are not set in
     cluster.yaml.
+    """
+    ceiling: _BankLimit = None
+    """The maximum total that this bank may owe its customers. The bank declines a deposit, an opening balance or
+    money from another bank that would exceed the ceiling, with the reason `balance_limit_exceeded`. If the bank
+    has its own ledger, the ceiling limits the net amount that its customers have received through the cluster.
+    Write an amount of zero or more in the cluster's currency, such as `250,000.00`, or `none`, which is the
+    default. A cluster that is exported or reachable from other hosts must set this key for every bank.
+
+    The ceiling is a command-line option of the bank, so `cluster apply` cannot change it. Run `cluster down` and
+    `cluster up`, or install a new export on the bank's host.
     """
     bic: Annotated[str, AfterValidator(normalize_bic)] = ""
     """The Business Identifier Code (BIC) of this bank, which has 8 or 11 characters, such as `HDFCINBB`. Payment

@@ -22,8 +22,8 @@ require_staff_passkeys: false
 bank_firewall: {{allow: [10.77.0.8/32]}}
 gateway: {{address: "{GATEWAY}"}}
 banks:
-  HDFC: {{address: "h1.test:20061", net_debit_cap: "50,000.00"}}
-  ICICI: {{address: "localhost:20062", net_debit_cap: "50,000.00"}}
+  HDFC: {{address: "h1.test:20061", net_debit_cap: "50,000.00", ceiling: none}}
+  ICICI: {{address: "localhost:20062", net_debit_cap: "50,000.00", ceiling: none}}
 api: {{address: "localhost:5443"}}
 console: {{address: "localhost:5080"}}
 """

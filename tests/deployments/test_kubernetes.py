@@ -17,8 +17,8 @@ CLUSTER_YAML = """
 allow_demo_passwords: true
 gateway: {address: "localhost:50052"}
 banks:
-  HDFC: {address: "localhost:60051", net_debit_cap: "50,000.00"}
-  ICICI: {address: "localhost:60052", net_debit_cap: "50,000.00"}
+  HDFC: {address: "localhost:60051", net_debit_cap: "50,000.00", ceiling: none}
+  ICICI: {address: "localhost:60052", net_debit_cap: "50,000.00", ceiling: none}
 api: {address: "localhost:5443"}
 """
 SHORT_LIVED = """PYTHONPATH=/opt/interbank /opt/interbank/.venv/bin/python -c '

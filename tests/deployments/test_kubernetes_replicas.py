@@ -32,10 +32,12 @@ banks:
     replicas: ["localhost:61051", "localhost:61151"]
     database: postgresql://hdfc@h1.test/hdfc?sslmode=disable
     net_debit_cap: none
+    ceiling: none
   ICICI:
     replicas: ["localhost:61052", "localhost:61152"]
     database: postgresql://icici@h1.test/icici?sslmode=disable
     net_debit_cap: none
+    ceiling: none
 """
 
 

@@ -142,7 +142,7 @@ def test_a_full_disk_refuses_payments_and_still_allows_a_backup(site):
 def test_a_bank_joins_the_running_deployment(site):
     """The steps of "Add a bank" in deployment.md."""
     site.run("""
-        sed -i '/^banks:/a\\  SBI: {address: "h3.test:20063", net_debit_cap: none}' cluster.yaml
+        sed -i '/^banks:/a\\  SBI: {address: "h3.test:20063", net_debit_cap: none, ceiling: none}' cluster.yaml
         ./cluster export systemd
         scp -rp systemd/sbi h3.test:
         ssh h3.test sbi/install

@@ -11,7 +11,8 @@ def decline_safeguards(config: Path) -> None:
     text = config.read_text()
     settings = yaml.safe_load(text)
     for name, bank in settings["banks"].items():
-        if "net_debit_cap" not in bank:
-            text = re.sub(rf"(?m)^  {name}:\n", r"\g<0>    net_debit_cap: none\n", text)
+        for key in ("net_debit_cap", "ceiling"):
+            if key not in bank:
+                text = re.sub(rf"(?m)^  {name}:\n", rf"\g<0>    {key}: none\n", text)
     missing = [key for key in ("second_approver", "require_staff_passkeys") if key not in settings]
     config.write_text("".join(f"{key}: false\n" for key in missing) + text)

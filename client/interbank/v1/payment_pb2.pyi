@@ -130,8 +130,8 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     DECLINE_REASON_BANK_UNAVAILABLE: _DeclineReason.ValueType  # 5
     """One of the banks did not respond with its vote before the payment timed out."""
     DECLINE_REASON_BALANCE_LIMIT_EXCEEDED: _DeclineReason.ValueType  # 6
-    """The transaction would raise the payee's balance, or the debt of one bank to another, above the largest balance
-    that can be stored.
+    """The transaction would take the payee's bank above its ceiling, which is the most that it may owe its customers,
+    or would raise a balance above the largest amount that can be stored.
     """
     DECLINE_REASON_ABORTED_BY_BANK: _DeclineReason.ValueType  # 7
     """A bank had already recorded this attempt as aborted, or another transaction that was still awaiting its
@@ -226,8 +226,8 @@ DECLINE_REASON_CURRENCY_MISMATCH: DeclineReason.ValueType  # 4
 DECLINE_REASON_BANK_UNAVAILABLE: DeclineReason.ValueType  # 5
 """One of the banks did not respond with its vote before the payment timed out."""
 DECLINE_REASON_BALANCE_LIMIT_EXCEEDED: DeclineReason.ValueType  # 6
-"""The transaction would raise the payee's balance, or the debt of one bank to another, above the largest balance
-that can be stored.
+"""The transaction would take the payee's bank above its ceiling, which is the most that it may owe its customers,
+or would raise a balance above the largest amount that can be stored.
 """
 DECLINE_REASON_ABORTED_BY_BANK: DeclineReason.ValueType  # 7
 """A bank had already recorded this attempt as aborted, or another transaction that was still awaiting its

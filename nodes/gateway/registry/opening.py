@@ -39,7 +39,10 @@ _REFUSALS = {
     Reason.OPENING_BALANCE_DIFFERS: "it was opened with another balance; set that balance in users.json",
     Reason.MANAGED_BY_BANK: "the bank has its own ledger; set the opening balance to 0 in users.json",
     Reason.CURRENCY_MISMATCH: "the bank's ledger uses a different currency",
-    Reason.BALANCE_LIMIT_EXCEEDED: "the opening balances add up to more than a ledger can hold",
+    Reason.BALANCE_LIMIT_EXCEEDED: (
+        "the opening balance would exceed the bank's ceiling; lower the balance, or raise the ceiling and restart"
+        " the cluster"
+    ),
 }
 """The declines that another attempt would repeat."""
 _WARNINGS_MAX = 5

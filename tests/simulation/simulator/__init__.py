@@ -50,7 +50,9 @@ From seed 10,000,000 on, one bank *recovers* over real streams. It has its own l
 - an operator readmits it too early, or with wrong totals; a second process registers with a former database
 - one or two banks claim that the gateway has lost records; a snapshot stops waiting for a slow bank
 
-WHAT IS CHECKED. Invariants I1 to I14 and I17 to I36, listed in invariants.py. Each batch of a node is checked
+From seed 20,000,000 on, these ranges of seeds repeat, and every bank has a *ceiling*.
+
+WHAT IS CHECKED. Invariants I1 to I14 and I17 to I37, listed in invariants.py. Each batch of a node is checked
 before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
 may be waiting, no money may be held, no request may be open, and the banks must know of every revocation.
 

@@ -27,7 +27,8 @@ _PROGRESS_EVERY = 10_000
     "--seed",
     default=0,
     help="The random seed of the first schedule. Seeds from 9000000 upwards include banks that have their own"
-    " ledgers. From 10000000 upwards, a bank loses its database and recovers. The default is 0.",
+    " ledgers. From 10000000 upwards, a bank loses its database and recovers. Add 20000000 to give the banks"
+    " ceilings. The default is 0.",
 )
 @click.option(
     "--jobs", default=1, help="The number of processes that run schedules in parallel. The default is 1."

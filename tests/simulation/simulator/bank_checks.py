@@ -21,7 +21,15 @@ from nodes.core.models import (
 from tests.simulation.simulator import rules
 from tests.simulation.simulator.bank import TOKEN_EXPIRES_US, Bank
 from tests.simulation.simulator.network import CURRENCIES, NEW_USER
-from tests.simulation.simulator.oracle import read_accounts, read_head, read_holds, require, sum_incoming
+from tests.simulation.simulator.oracle import (
+    is_inflow,
+    read_accounts,
+    read_head,
+    read_holds,
+    read_owed,
+    require,
+    sum_incoming,
+)
 from tests.simulation.simulator.rule_checks import BankRuleChecks
 
 if TYPE_CHECKING:
@@ -83,6 +91,7 @@ class BankBatchChecks(NamedTuple):
         self._check_completeness()
         self._check_holds()
         self._check_cache()
+        self._check_ceiling()
         observer.aborted.update((name, message.attempt) for message in self.decisions if not message.commit)
 
     def _check_durable(self) -> None:
@@ -108,6 +117,15 @@ class BankBatchChecks(NamedTuple):
             held = {name for hold in holds for name in (hold.debit_account, hold.credit_account)}
             idle = [name for name, account in accounts.items() if account.is_customer and name not in held]
             require(not idle, f"I10 the account cache of {self.bank.name} is bounded", idle)
+
+    def _check_ceiling(self) -> None:
+        name, ledger = self.bank.name, self.bank.ledger
+        if (ceiling_minor := self.world.ceilings_minor.get(name)) is None:
+            return
+        owed_minor = read_owed(self.world.disks[name])
+        new = [hold for key, hold in ledger.holds.items() if is_inflow(hold) and hold != self.held.get(key)]
+        require(not new or owed_minor <= ceiling_minor, f"I37 {name} accepts no inflow above its ceiling", new)
+        require(ledger.owed_minor == owed_minor, f"I37 {name} knows what it owes", (ledger.owed_minor, owed_minor))
 
     # -- votes ------------------------------------------------------------------
 
@@ -196,9 +214,22 @@ class BankBatchChecks(NamedTuple):
             ):
                 debit = self._stored_account(transaction.payer)
                 return debit is not None and (self._has_moved_more() or debit.available < transaction.amount_minor)
-            case Reason.BALANCE_LIMIT_EXCEEDED if not self.world.is_mixed:
-                return self._has_moved_more() or self._is_past_limit(transaction)
+            case Reason.BALANCE_LIMIT_EXCEEDED:
+                return self._is_past_ceiling(transaction) or (
+                    not self.world.is_mixed and (self._has_moved_more() or self._is_past_limit(transaction))
+                )
         return False
+
+    def _is_past_ceiling(self, transaction: Transaction) -> bool:
+        """Return whether a transaction brings money to a customer here, and may not have fitted at the vote."""
+        name, amount_minor = self.bank.name, transaction.amount_minor
+        if name not in self.world.ceilings_minor or transaction.kind not in rules.MOVE_MONEY or not amount_minor:
+            return False
+        is_from_customer = transaction.payer_bank == name and transaction.payer
+        if is_from_customer or transaction.payee_bank != name or not transaction.payee:
+            return False
+        room_minor = self.world.ceilings_minor[name] - read_owed(self.world.disks[name])
+        return self._has_moved_more() or amount_minor > room_minor
 
     def _has_moved_more(self) -> bool:
         """Return whether balances may have changed since the vote. Earlier decisions are already included."""

@@ -63,6 +63,10 @@ claims.py and store_checks.py:
     I35  the other banks pay during a recovery; a snapshot leaves out only absent banks, and names them
     I36  a false claim stops only its bank; any bank that has posted what the gateway has lost stops the gateway
 
+This one is about a bank's ceiling, and is checked in bank_checks.py:
+
+    I37  a bank accepts no inflow that could take the sum of its customers' balances above its ceiling
+
 Approvals and charges are follow-ups, so the checks of I19 on each start and each vote apply I25 and I26 too.
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is

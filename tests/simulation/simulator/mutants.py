@@ -850,5 +850,18 @@ MUTANTS = [
     Mutant("stops for the claims of two banks", handshake.DivergenceCheck, "check", "self._reporters.add(bank)", "self._reporters.add(bank); len(self._reporters) > 1 and self._stop_gateway(evidence)"),
     Mutant("ignores a proof of lost records", handshake.DivergenceCheck, "check", "response.proof", "b''"),
     Mutant("does not store the gateway's proof", bank_batch, "commit", "replace(changes, proof=state.proof)", "changes"),
+    # -- a bank's ceiling
+    Mutant("ignores its ceiling", Participant, "_vote_first", "self.ceiling_minor is not None", "False"),
+    Mutant("declines an inflow that reaches the ceiling exactly", Participant, "_vote_first", "> self.ceiling_minor", ">= self.ceiling_minor"),
+    Mutant("lets racing inflows pass the ceiling", Ledger, "place_hold", "self.owed_minor += inflow_minor", "pass"),
+    Mutant("forgets the held inflows at startup", Ledger, "__init__", "max(0, hold.inflow_minor)", "0"),
+    Mutant("keeps the room of an aborted inflow", Ledger, "release", "max(0, hold.inflow_minor)", "0"),
+    Mutant("makes room before an outflow commits", Ledger, "place_hold", "inflow_minor) > 0", "inflow_minor) != 0"),
+    Mutant("makes no room when an outflow commits", Ledger, "post", "self.owed_minor += inflow_minor", "pass"),
+    Mutant("exempts a refund from the ceiling", Participant, "_vote_first", "inflow_minor > 0", "hold.kind is not Kind.REFUND and inflow_minor > 0"),
+    Mutant("exempts a capture from the ceiling", Participant, "_vote_first", "inflow_minor > 0", "hold.kind is not Kind.CAPTURE and inflow_minor > 0"),
+    Mutant("exempts an opening balance from the ceiling", Participant, "_vote_first", "inflow_minor > 0", "hold.kind is not Kind.OPEN and inflow_minor > 0"),
+    Mutant("declines everything above its ceiling", Participant, "_vote_first", "inflow_minor > 0 and ", ""),
+    Mutant("has no ceiling with its own ledger", bank_batch, "load_state", "outbox, ceiling_minor", "outbox"),
 ]
 # fmt: on

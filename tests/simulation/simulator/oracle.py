@@ -114,6 +114,18 @@ def read_accounts(disk: Disk) -> dict[str, Account]:
     return {row[0]: replace(Account(*row), status=AccountStatus(row[5])) for row in rows}
 
 
+def is_inflow(hold: Hold) -> bool:
+    """Return whether a hold brings money from outside to a customer."""
+    sides = hold.debit_account.startswith("@"), hold.credit_account.startswith("@")
+    return sides == (True, False) and hold.kind in MOVE_MONEY and hold.amount_minor > 0
+
+
+def read_owed(disk: Disk) -> int:
+    """Return the sum of the customers' balances, if all held inflows commit and all other holds abort."""
+    posted_minor = sum(account.posted for account in read_accounts(disk).values() if account.is_customer)
+    return posted_minor + sum(hold.amount_minor for hold in read_holds(disk) if is_inflow(hold))
+
+
 def read_ledger(disk: Disk) -> LedgerRows:
     """Return a bank's records."""
     accounts = disk.rows("SELECT name, posted, held, reserved, status FROM account")

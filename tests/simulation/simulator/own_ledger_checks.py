@@ -345,6 +345,8 @@ class OwnLedgerBatchChecks(BankBatchChecks):
         match vote.reason:
             case Reason.MANAGED_BY_BANK:
                 return transaction.kind in _MANAGED
+            case Reason.BALANCE_LIMIT_EXCEEDED:
+                return self._is_past_ceiling(transaction)
             case Reason.CURRENCY_MISMATCH:
                 return transaction.currency != "INR"
             case Reason.BANK_UNAVAILABLE:

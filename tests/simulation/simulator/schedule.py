@@ -43,6 +43,8 @@ OWN_LEDGER_SEEDS = 9_000_000
 """From this seed on, one or more banks have their own ledger."""
 RECOVERY_SEEDS = 10_000_000
 """From this seed on, a bank loses its database and banks lie. Only some of these schedules have an own ledger."""
+CEILING_SEEDS = 20_000_000
+"""From this seed on, the ranges of seeds above repeat, and every bank has a ceiling."""
 _RECOVERED_OWN_LEDGER_EVERY = 7
 PLAIN_EVERY = 3
 """One schedule in this many has only payments, which is the fastest way to a bug of two-phase commit."""
@@ -88,8 +90,10 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
     is_mixed = seed % PLAIN_EVERY > 0
     number = seed if is_mixed else seed // PLAIN_EVERY
     is_replicated = number % _REPLICATED_EVERY == 2
-    has_recoveries = seed >= RECOVERY_SEEDS
-    has_own_ledgers = seed % _RECOVERED_OWN_LEDGER_EVERY == 0 if has_recoveries else seed >= OWN_LEDGER_SEEDS
+    has_recoveries = seed % CEILING_SEEDS >= RECOVERY_SEEDS
+    has_own_ledgers = (
+        seed % _RECOVERED_OWN_LEDGER_EVERY == 0 if has_recoveries else seed % CEILING_SEEDS >= OWN_LEDGER_SEEDS
+    )
     has_opens = is_mixed and not has_own_ledgers and number % _OPENS_EVERY == 12
     world = World(
         RandomStreams(seed),
@@ -102,6 +106,7 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
         has_own_ledgers=has_own_ledgers,
         has_wrong_clocks=seed % _WRONG_CLOCKS_EVERY == 16 and not has_recoveries,
         has_recoveries=has_recoveries,
+        has_ceilings=seed >= CEILING_SEEDS,
     )
     violation, noticed = "", 0
     world.is_copied = number % _COPIED_EVERY == 0 and not (has_own_ledgers or has_recoveries)

@@ -8,7 +8,13 @@ import sys
 import pytest
 
 from tests.simulation.simulator.coverage import ROWS
-from tests.simulation.simulator.schedule import OWN_LEDGER_SEEDS, PLAIN_EVERY, RECOVERY_SEEDS, run_schedule
+from tests.simulation.simulator.schedule import (
+    CEILING_SEEDS,
+    OWN_LEDGER_SEEDS,
+    PLAIN_EVERY,
+    RECOVERY_SEEDS,
+    run_schedule,
+)
 from tests.simulation.simulator.scripts import ALL_SCRIPTS
 
 # Seconds of work, on a core that others may need as well.
@@ -18,6 +24,7 @@ _SEEDS = [
     *range(360),
     *range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + 40),
     *range(RECOVERY_SEEDS, RECOVERY_SEEDS + 40),
+    *(CEILING_SEEDS + first + number for first in (0, OWN_LEDGER_SEEDS, RECOVERY_SEEDS) for number in range(10)),
 ]
 """The short simulation, which CI runs."""
 _FURTHER_SEEDS = [seed for seed in range(360, 6000) if seed < 750 or seed % PLAIN_EVERY == 0]

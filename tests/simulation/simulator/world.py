@@ -51,7 +51,7 @@ from tests.simulation.simulator.network import (
     Network,
 )
 from tests.simulation.simulator.observer import Observer
-from tests.simulation.simulator.oracle import read_head, require
+from tests.simulation.simulator.oracle import read_head, read_owed, require
 from tests.simulation.simulator.own_ledger_bank import OwnLedgerBank, vary_constants
 from tests.simulation.simulator.process import Process, SuspendingStore, finish, open_store
 from tests.simulation.simulator.replicas import ReplicaSet
@@ -63,6 +63,8 @@ OPENING_MINOR = 300
 _OPENING_MINOR = dict.fromkeys(USERS, OPENING_MINOR)
 _LOW_BALANCE_MAX = 350
 """The maximum balance in some worlds: one of the smaller payments fits, two do not."""
+_ROOM_MINOR = 50, 200, 0, -100
+"""How far below its ceiling a bank starts."""
 _SPLIT_EVERY = 7
 """In one world of this many, a request of a real stream holds only one prepare and one decision."""
 _GRACE_EVERY = 11
@@ -139,6 +141,7 @@ class World:
         has_own_ledgers: bool = False,
         has_wrong_clocks: bool = False,
         has_recoveries: bool = False,
+        has_ceilings: bool = False,
     ) -> None:
         self.rngs = rngs
         """The random stream of each source of faults and of each setting, by name (randomness.py)."""
@@ -194,6 +197,11 @@ class World:
             self.disks[name].restore(EMPTY_IMAGES[name])
         if has_recoveries:
             self.disks[GATEWAY].restore(_make_registry_image(0 if own else OPENING_MINOR))
+        self.ceilings_minor = {
+            name: max(0, read_owed(self.disks[name]) + rngs["room"].choice(_ROOM_MINOR))
+            for name in BANKS
+            if has_ceilings
+        }
         self.is_copied = False
         self.copies: dict[str, bytes] = {}
         """The nodes' disks in the middle of the safety phase, if ``is_copied``."""
@@ -504,11 +512,14 @@ class World:
     async def boot(self, node: str, store: Any) -> Any:
         """Load the state of a node, and return its process."""
         suspending: Any = SuspendingStore(store, self)
+        ceiling_minor = self.ceilings_minor.get(node)
         if node in self.institutions:
-            state = await bank_batch.load_state(node, suspending, reconciliation.new_generation())
+            state = await bank_batch.load_state(
+                node, suspending, reconciliation.new_generation(), ceiling_minor=ceiling_minor
+            )
             return OwnLedgerBank(state, store, self)
         if node != GATEWAY:
-            return Bank(await bank_batch.load_state(node, suspending), store, self)
+            return Bank(await bank_batch.load_state(node, suspending, ceiling_minor=ceiling_minor), store, self)
         limits = {"timeout_ms": TIMEOUT_MS, "capacity": self.capacity, "bank_capacity": self.bank_capacity}
         time_zone = timezone(timedelta(seconds=-self.midnight_s))
         return Gateway(await gateway_batch.begin_epoch(suspending, time_zone, **limits), store, self)

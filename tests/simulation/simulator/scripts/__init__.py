@@ -6,6 +6,7 @@ contains the bugs that have really occurred. The other scripts reach what random
 """
 
 from tests.simulation.simulator.scripts import (
+    ceilings,
     clocks,
     kinds,
     outboxes,
@@ -20,7 +21,18 @@ from tests.simulation.simulator.scripts.cluster import Script
 
 ALL_SCRIPTS = [
     script
-    for module in (regressions, payments, streams, replicas, outboxes, kinds, own_ledgers, clocks, recoveries)
+    for module in (
+        regressions,
+        payments,
+        streams,
+        replicas,
+        outboxes,
+        kinds,
+        own_ledgers,
+        clocks,
+        recoveries,
+        ceilings,
+    )
     for script in vars(module).values()
     if isinstance(script, Script)
 ]

@@ -52,6 +52,19 @@ async def test_the_status_counts_a_customer_once_the_open_has_committed(engine):
     assert (status.bank.customers, status.bank.in_doubt) == (3, 1)
 
 
+@pytest.mark.parametrize(("percent", "codes"), [(79, []), (80, ["ceiling_nearly_reached"])])
+async def test_the_status_warns_at_four_fifths_of_the_ceiling(engine, percent, codes):
+    async def fill(state):
+        state.participant.ceiling_minor = 100 * 10**9
+        inflow = opening("carol", percent * 10**9 - state.participant.ledger.owed_minor, "HDFC")
+        await process_batch(state, [Received([Prepare(inflow, 1)], [True], [], None)], 1, Mock())
+
+    await engine.query(fill)
+    status = GetStatusResponse()
+    main_module.Bank._describe_ledger(Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(), status)
+    assert [warning.code for warning in status.coded_warnings] == codes
+
+
 @pytest.mark.slow
 async def test_the_status_has_the_net_debt_to_all_banks_and_the_age_of_the_oldest_hold(engine, monkeypatch):
     paid = [make_prepare(payer_bank="HDFC", payee_bank="SBI", amount_minor=30), make_prepare(amount_minor=7)]

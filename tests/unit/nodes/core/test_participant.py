@@ -335,3 +335,25 @@ def test_a_full_account_cache_keeps_only_the_banks_own_accounts_and_those_with_h
     assert set(bank.ledger.accounts) == {"@ICICI/INR"}
     assert bank.process(prepare(payment_id=b"z" * 16, amount_minor=801)).reason is NO_FUNDS
     assert [bank.sums(name) for name in ("alice", "bob", "@ICICI/INR")] == [(800, 0, 0), (100, 0, 0), (100, 0, 0)]
+
+
+INCOMING = {"payer_bank": "ICICI", "payee_bank": "HDFC"}
+
+
+@pytest.mark.parametrize(("amount_minor", "reason"), [(100, Reason.NONE), (101, Reason.BALANCE_LIMIT_EXCEEDED)])
+@pytest.mark.parametrize("direction", [{}, INCOMING])
+@pytest.mark.parametrize("decisions", [[], [commit()]])
+def test_a_forged_settlement_neither_makes_nor_takes_room_under_the_ceiling(
+    decisions, direction, amount_minor, reason
+):
+    bank = Bank()
+    bank.participant.ceiling_minor = 100
+    settlement = prepare(1, 500, kind=Kind.SETTLEMENT, payer="", payee="", other_initiator="alice", **direction)
+    assert bank.process(settlement) == vote(YES)
+    bank.process(*decisions)
+    assert bank.process(prepare(1, amount_minor, payment_id=bytes(16), **INCOMING)).reason is reason
+
+
+def test_a_replay_accepts_a_committed_payment_above_the_ceiling():
+    participant = Participant("HDFC", Ledger([Account("bob", "INR")]), ceiling_minor=0)
+    assert participant.prepare(prepare(**INCOMING), has_consent=True, is_replay=True) == vote(YES)

@@ -625,6 +625,20 @@ def test_decisions_are_replayed_in_order_across_batches(cluster, monkeypatch):
     assert read_accounts(cluster) == before
 
 
+def test_a_recovery_does_not_open_an_account_that_the_ceiling_kept_out(tmp_path):
+    cluster = InProcessCluster(tmp_path)
+    cluster.banks["HDFC"].participant.ceiling_minor = 2 * OPENING_MINOR
+    opening = Transaction(
+        uuid4().bytes, THE_BANK, "HDFC", "carol", "HDFC", 1, "INR", "", Kind.OPEN, None, BY_OPERATOR
+    )
+    assert cluster.submit(opening).decision.reason is Reason.BALANCE_LIMIT_EXCEEDED
+    cluster.stop()
+    before = read_accounts(cluster)
+    lose(cluster)
+    recover(cluster, opening={**OPENING, "carol": 1})
+    assert read_accounts(cluster) == before
+
+
 def test_an_opening_balance_that_the_lost_ledger_had_refused_is_not_recovered(tmp_path):
     cluster, declared = InProcessCluster(tmp_path), 10 * OPENING_MINOR
     opening = Transaction(

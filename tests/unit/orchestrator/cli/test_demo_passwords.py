@@ -18,9 +18,9 @@ SETTINGS = """
 second_approver: false
 require_staff_passkeys: false
 banks:
-  HDFC: {address: 'localhost:1', net_debit_cap: none}
-  ICICI: {address: 'localhost:2', net_debit_cap: none}
-  SBI: {address: 'localhost:3', net_debit_cap: none}"""
+  HDFC: {address: 'localhost:1', net_debit_cap: none, ceiling: none}
+  ICICI: {address: 'localhost:2', net_debit_cap: none, ceiling: none}
+  SBI: {address: 'localhost:3', net_debit_cap: none, ceiling: none}"""
 PUBLIC = "console: {listen: 0.0.0.0}"
 REFUSAL = "demo passwords for alice, bob, charlie, dave, eve, shop"
 

@@ -29,10 +29,11 @@ gateway:
   database: postgresql://gateway@db.example/gateway?sslrootcert=db.crt
   require_standby: true
 banks:
-  HDFC: {address: localhost:1002, net_debit_cap: 500}
+  HDFC: {address: localhost:1002, net_debit_cap: 500, ceiling: none}
   SBI:
     address: localhost:1003
     net_debit_cap: none
+    ceiling: none
     ledger: {url: 'https://ledger.example', ca: ledger-ca.crt, certificate: ledger.crt, key: ledger.secret}
 api: {}
 console: {}

@@ -1,4 +1,6 @@
-"""An exposed cluster needs an explicit choice for the second approver, staff passkeys and every net debit cap."""
+"""An exposed cluster needs an explicit choice for the second approver, staff passkeys and each bank's limits."""
+
+import re
 
 import pytest
 import yaml
@@ -51,7 +53,7 @@ def test_the_suggested_lines_turn_on_every_safeguard_that_can_work(run, config, 
     assert run("up", "--dry-run")[0] == 0
     chosen = load_config(config)
     assert (chosen.second_approver, chosen.require_staff_passkeys) == (True, bool(console))
-    assert all(bank.net_debit_cap for bank in chosen.banks.values())
+    assert all(bank.net_debit_cap and bank.ceiling for bank in chosen.banks.values())
 
 
 def test_declining_is_a_choice_but_not_for_a_bank_that_is_added_to_a_deployment(run, config):
@@ -69,3 +71,11 @@ def test_the_value_that_a_recovery_writes_is_a_choice_that_turns_nothing_off(run
     decline_safeguards(config)
     assert run("up", "--dry-run")[0] == 0
     assert load_config(config).second_approver is None
+
+
+def test_a_ceiling_is_an_option_of_its_bank_alone_even_if_it_is_zero(run, config):
+    add(config, {"banks": {"HDFC": {"ceiling": "1,000.50"}, "ICICI": {"ceiling": "none"}, "SBI": {"ceiling": 0}}})
+    options = re.findall(r"(?m)^(\w+) .*--ceiling-minor[ =](\d+)", run("up", "--dry-run")[1])
+    assert options == [("HDFC", "100050"), ("SBI", "0")]
+    add(config, {"banks": {"SBI": {"ceiling": "plenty"}}})
+    assert "banks.SBI.ceiling" in run("up", "--dry-run")[2]
