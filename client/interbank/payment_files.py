@@ -21,11 +21,12 @@ from typing import NamedTuple
 from uuid import UUID
 
 from interbank import pain
+from interbank.csv_writer import CsvWriter
 from interbank.errors import ClientError, IdempotencyConflict, InvalidArgument, PermissionDenied, Rejected
 from interbank.models import PaymentResult, describe_reason
 from interbank.money import PAYMENT_MAX, format_amount, format_money, normalize_currency, parse_amount
 from interbank.names import normalize_account, normalize_bic, normalize_iban, normalize_user
-from interbank.sanitize import MEMO_MAX, escape_formula, quote, validate_memo
+from interbank.sanitize import MEMO_MAX, quote, validate_memo
 from interbank.spreadsheets import (
     EncodingError,
     blank_if_marker,
@@ -538,8 +539,8 @@ class FileResult:
         if self.file.format != "csv":
             group = f"<OrgnlNbOfTxs>{self.file.count}</OrgnlNbOfTxs><GrpSts>{_summary(self.outcomes)}</GrpSts>"
             return pain.status_report(self.file.name, self.file.format, group, self._batches())
-        writer = csv.writer(text := io.StringIO())
-        writer.writerow(
+        text = io.StringIO()
+        writer = CsvWriter(
             (
                 "line",
                 *_COLUMNS,
@@ -554,11 +555,13 @@ class FileResult:
         for each, outcome in zip(self.file.instructions, self.outcomes, strict=True):
             status, code, reason = _status(outcome)
             payment = each.line, each.payer, each.payee, _decimal(each), each.currency
-            texts = escape_formula(each.memo), escape_formula(each.end_to_end_id)
-            last = escape_formula(reason), escape_formula(each.creditor_reference)
+            texts = each.memo, each.end_to_end_id
+            last = reason, each.creditor_reference
             transaction_id = outcome.transaction_id if isinstance(outcome, PaymentResult) else ""
-            writer.writerow((*payment, *texts, outcome.payment_id, status, code, *last, transaction_id))
-        return text.getvalue().encode()
+            text.write(
+                writer.format_row((*payment, *texts, outcome.payment_id, status, code, *last, transaction_id))
+            )
+        return (text.getvalue() + writer.finish()).encode()
 
     def _batches(self) -> Iterator[str]:
         reason = lru_cache(pain.reason)

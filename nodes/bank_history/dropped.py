@@ -1,6 +1,5 @@
 """Lists the postings that a recovery drops, in a CSV file from which staff can inform or compensate customers."""
 
-import csv
 import os
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
@@ -8,9 +7,9 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from interbank.money import format_amount
+from interbank.csv_writer import Amount, CsvWriter, Row
 from interbank.names import format_transaction_id
-from interbank.sanitize import escape_formula, escape_unprintable
+from interbank.sanitize import escape_unprintable
 from nodes.common.platform import fsync, fsync_directory
 from nodes.core.kinds import GATEWAY_ONLY, TRANSFERS
 from nodes.core.ledger import Entry, counterparty_bank
@@ -99,10 +98,9 @@ def write_dropped(path: Path, postings: Iterable[DroppedPosting]) -> int:
     try:
         temporary.touch(0o600, exist_ok=False)
         with temporary.open("w", encoding="utf-8", newline="") as file:
-            writer = csv.writer(file)
-            writer.writerow(_COLUMNS)
+            writer = CsvWriter(_COLUMNS)
             for posting in chain([first], remaining):
-                writer.writerow(_format_row(posting))
+                file.write(writer.format_row(_format_row(posting)))
                 count += 1
             file.flush()
             fsync(file.fileno())
@@ -113,7 +111,7 @@ def write_dropped(path: Path, postings: Iterable[DroppedPosting]) -> int:
     return count
 
 
-def _format_row(posting: DroppedPosting) -> tuple[str, ...]:
+def _format_row(posting: DroppedPosting) -> Row:
     """Format any values, because they can come from the ledger of a compromised bank."""
     payment_id, initiator = posting.key
     try:
@@ -121,9 +119,9 @@ def _format_row(posting: DroppedPosting) -> tuple[str, ...]:
     except OverflowError:
         time = ""
     bank, account, currency, counterparty = (
-        escape_formula(escape_unprintable(text))
+        escape_unprintable(text)
         for text in (posting.bank, posting.account, posting.currency, posting.counterparty)
     )
-    amount = format_amount(posting.amount_minor, posting.currency).replace(",", "")
+    amount = Amount(posting.amount_minor, posting.currency)
     ids = (format_payment_id(payment_id), format_transaction_id(payment_id, initiator)) if payment_id else ("", "")
     return bank, account, amount, currency, time, *ids, posting.kind.name.lower(), counterparty

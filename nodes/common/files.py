@@ -3,6 +3,7 @@
 import errno
 import os
 import stat
+from collections.abc import Iterable
 from pathlib import Path
 
 from nodes.common.errors import errors_with_path
@@ -23,7 +24,7 @@ def open_regular(path: Path | str, flags: int) -> int:
     return descriptor
 
 
-def atomic_write(path: Path, content: bytes, *, mode: int | None = 0o600) -> None:
+def atomic_write(path: Path, content: bytes | Iterable[bytes], *, mode: int | None = 0o600) -> None:
     """Write a file durably, so that a crash leaves either the old content or the new.
 
     For a file without secrets that may be on a share that refuses chmod, pass None as the ``mode``. Raises
@@ -39,7 +40,7 @@ def atomic_write(path: Path, content: bytes, *, mode: int | None = 0o600) -> Non
             with os.fdopen(descriptor, "wb") as file:
                 if mode is not None:
                     os.fchmod(descriptor, mode)
-                file.write(content)
+                file.writelines([content] if isinstance(content, bytes) else content)
                 file.flush()
                 failpoint("up.file.before-fsync")
                 fsync(descriptor)

@@ -1,13 +1,40 @@
-"""Describes the banks' positions and the settlement windows, mostly as JSON documents."""
+"""Describes the banks' positions and the settlement windows, as JSON documents and as rows of spreadsheets."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from datetime import tzinfo
 from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from interbank.csv_writer import Amount, Row
 from interbank.money import format_money
 from interbank.v1 import settlement_pb2 as pb
 from nodes.core.settlement import Positions
+
+ACCOUNT_COLUMNS = (
+    "window",
+    "account",
+    "bank",
+    "merchant",
+    "opening_balance",
+    "in",
+    "out",
+    "closing_balance",
+    "currency",
+    "note",
+)
+WINDOW_COLUMNS = (
+    "window",
+    "state",
+    "transfers",
+    "opened_at",
+    "closed_at",
+    "settled_at",
+    "closed_by",
+    "settled_by",
+    "reference",
+    "note",
+)
 
 
 class Settlement(NamedTuple):
@@ -74,3 +101,22 @@ def _row_to_json(row: pb.WindowPosition | pb.WindowBalance | pb.Debt) -> dict[st
 def describe_state(window: pb.Window) -> str:
     """Return the state of a window in one word, such as ``closed``."""
     return pb.WindowState.Name(window.state).removeprefix("WINDOW_STATE_").lower()
+
+
+def accounts_to_rows(number: int, page: pb.ListWindowAccountsResponse) -> Iterator[Row]:
+    """Yield the `ACCOUNT_COLUMNS` of each account on a page of the window ``number``."""
+    for row in page.accounts:
+        figures = row.opening_minor, row.in_minor, row.out_minor, row.closing_minor
+        amounts = [Amount(int(minor) if minor else None, page.currency) for minor in figures]
+        note = "retired_bank" if row.is_bank_retired else "own_ledger" if row.has_own_ledger else ""
+        yield number, row.account, row.account.partition("@")[2], row.merchant_name, *amounts, page.currency, note
+
+
+def summary_to_row(window: pb.Window, zone: tzinfo) -> Row:
+    """Return the `WINDOW_COLUMNS` of a window, with its times in ``zone``."""
+    times = [
+        at.ToDatetime(zone) if at.seconds else None
+        for at in (window.opened_at, window.closed_at, window.settled_at)
+    ]
+    texts = window.closed_by, window.settled_by, window.reference, "recovered" if window.is_recovered else ""
+    return window.number, describe_state(window), window.transfers, *times, *texts

@@ -156,6 +156,33 @@ def turnover_query(is_in: str) -> str:
     """  # noqa: S608
 
 
+def window_turnover_query(is_in: str, collation: str) -> str:
+    """Like `turnover_query`, for `GatewayStore.window_turnover`. ``collation`` must order text by code point."""
+    # The concatenation keeps PostgreSQL from walking a user's whole history in an index.
+    party = f"({{party}} || '') COLLATE {collation}"
+    return f"""
+    WITH RECURSIVE days (day) AS (
+        SELECT min(day) FROM turnover
+        UNION ALL SELECT (SELECT min(day) FROM turnover WHERE turnover.day > days.day) FROM days
+        WHERE day IS NOT NULL
+    )
+    SELECT "user", min(day), bank, is_credit, sum(count), sum(billions), sum(rest),
+        min(first_sequence), max(last_sequence)
+    FROM (
+        SELECT {_STORED} FROM turnover WHERE day {is_in.format("SELECT day FROM days")}
+            AND "user" > $1 AND "user" <= $2 AND first_sequence <= $4
+        UNION ALL
+        {_select_movements(f"sequence > {_PROGRESS} AND sequence <= $4 AND {party} > $1 AND {party} <= $2")}
+    ) AS movements GROUP BY "user", bank, is_credit,
+        CASE WHEN last_sequence <= $3 THEN -2 WHEN first_sequence > $3 AND last_sequence <= $4 THEN -1 ELSE day END
+    """  # noqa: S608
+
+
+def window_turnover_from_rows(rows: Sequence[Row]) -> list[tuple[str, Turnover]]:
+    """Convert the result of `window_turnover_query`."""
+    return list(zip((row[0] for row in rows), turnover_from_rows(row[1:] for row in rows), strict=True))
+
+
 def turnover_from_rows(rows: Iterable[Row]) -> list[Turnover]:
     """Convert the result of `turnover_query`."""
     return [

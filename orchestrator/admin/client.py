@@ -10,6 +10,7 @@ from interbank import ApiKey, ClientError, Mandate, OutcomeUnknown, Unavailable
 from interbank.connection import Connection
 from interbank.deadlines import deadlines
 from interbank.errors import Internal
+from interbank.feed import STATEMENT_TIMEOUT_S
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import (
@@ -235,6 +236,16 @@ class AdminClient(Connection):
         while windows := self._call(lambda: self._settlement.ListWindows, request).windows:
             yield from windows
             request.before = windows[-1].number
+
+    def list_window_accounts(self, number: int) -> Iterator[settlement_pb2.ListWindowAccountsResponse]:
+        """Yield the pages of the accounts' balances, credits and debits in a settlement window."""
+        request = settlement_pb2.ListWindowAccountsRequest(number=number)
+        while True:
+            page = self._call(lambda: self._settlement.ListWindowAccounts, request, timeout=STATEMENT_TIMEOUT_S)
+            yield page
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
 
     def get_window_with_balances(self, number: int) -> settlement_pb2.GetWindowResponse:
         """Like `get_window`, but also return each bank's deposits, withdrawals and closing balance."""

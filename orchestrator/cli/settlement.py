@@ -2,12 +2,14 @@
 
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, get_args
 
 import click
 
+from interbank.csv_writer import CsvWriter, Dialect
 from nodes.common.errors import CommandError
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
@@ -123,6 +125,47 @@ def show(*, number: int | None, output: str, folder: ClusterFolder) -> None:
     with _connect(folder) as gateway:
         report = gateway.get_window_with_balances(number or 0)
     _print(report.window, output, report.balances)
+
+
+@settlement.command()
+@click.argument("number", metavar="WINDOW", type=_NUMBER)
+@click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
+@click.option(
+    "--dialect",
+    type=click.Choice(get_args(Dialect)),
+    default="standard",
+    show_default=True,
+    help="The format of the file. `de` has semicolons and decimal commas, for a German spreadsheet program.",
+)
+@folder_option
+def export(*, number: int, path: Path, dialect: Dialect, folder: ClusterFolder) -> None:
+    """Write a CSV file with a row for each account in a settlement window.
+
+    A row contains the account's opening balance, the money that came in and went out, and its closing balance.
+    WINDOW is the number of the window, as shown by `cluster settlement ls`. The name of FILE must end in `.csv`.
+    The file is created or replaced only when it is complete, and only its owner can read it.
+
+    \b
+    Examples:
+      cluster settlement export 7 january.csv --dialect de
+    """
+    from nodes.common.files import atomic_write
+    from nodes.presentation.settlement import ACCOUNT_COLUMNS, accounts_to_rows
+
+    if path.suffix.lower() != ".csv":  # The rename would also replace cluster.yaml or /dev/stdout.
+        raise click.BadParameter(f"must end in .csv, such as window-{number}.csv", param_hint="FILE")
+
+    def encode(gateway: "AdminClient") -> Iterator[bytes]:
+        writer = CsvWriter(ACCOUNT_COLUMNS, dialect, with_bom=True)
+        for page in gateway.list_window_accounts(number):
+            yield "".join(writer.encode(accounts_to_rows(number, page))).encode()
+        yield writer.finish().encode()
+
+    with _connect(folder) as gateway:
+        if not gateway.get_window(number).HasField("closed_at"):
+            click.echo(f"Window {number} is still open, so its figures can change.", err=True)
+        atomic_write(path, encode(gateway))
+    click.echo(f"Wrote the accounts of window {number} to {path}.")
 
 
 @settlement.command()

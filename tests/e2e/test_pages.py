@@ -1067,8 +1067,6 @@ def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster
     assert [(row["payer"], row["payee"], row["amount"], row["memo"]) for row in rows] == [
         ("alice@ICICI", account, "1.00", memo) for memo in exported
     ]
-    monkeypatch.setattr("nodes.web.staff.payments._EXPORT_PAGES_MAX", 2)
-    assert "-truncated.csv" in page.follow("[href*=export]").headers["content-disposition"]
 
     days = {"first": rows[0]["time"][:10], "last": rows[-1]["time"][:10]}
     page = owner.get("/account", counterparty="alice", **days)
@@ -1613,6 +1611,44 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     assert dave.get("/settlement").texts("tbody .badge") == ["open", "settled", "settled"]
     for path in ("/settlement", "/settlement/live"):
         assert dave.get(path, before=2).texts("tbody .badge") == ["settled"]
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_an_auditors_spreadsheets_agree_with_the_banks_and_suit_her_browser(cluster, visit):
+    def download(path):
+        return read_csv(eve.get(path).follow(".button[href*=export]"))
+
+    def minor(text):
+        return int(re.sub(r"\D", "", text))
+
+    eve = visit("eve")
+    cluster.alice.pay("alice@ICICI", "bob@HDFC", "4", "INR")
+    cluster.alice.balances()  # This returns only after the banks have received the decision.
+    windows = [row["window"] for row in download("/settlement")]
+    assert windows == [str(number) for number in range(len(windows), 0, -1)]
+    rows = download(window := f"/settlement/{windows[0]}")
+    with cluster.gateway.intercepting("accounts.ListAccounts", page_size=2):
+        posted = {row["account"]: row["posted"] for row in download("/accounts")}
+    assert {row["account"]: row["closing_balance"] for row in rows} == posted
+    page = eve.get(window)
+    *_, sent, _, received, within = map(minor, page.texts("[aria-label=Banks] td")[:6])
+    deposits, withdrawals, closing = map(minor, page.texts("[aria-label^=Customers] td")[:3])
+    sums = [
+        sum(minor(row[name]) for row in rows if row["bank"] == "HDFC") for name in ("in", "out", "closing_balance")
+    ]
+    assert sums == [received + within + deposits, sent + within + withdrawals, closing]
+
+    german = {"Accept-Language": "de-DE"}
+    for path in (window, "/settlement", "/accounts", "/payments"):
+        text = eve.request("GET", path, headers=german).follow(".button[href*=export]").text
+        assert re.match(r"\ufeff\w+;", text), path
+    assert '"-4,00"' in visit("alice").get("/account/statement", output="csv", dialect="de").text
+    assert eve.request("GET", "/payments/export", headers=german).text.startswith("\ufefftime,")
+    with cluster.gateway.intercepting(
+        "accounts.ListAccounts", edit=lambda listed: listed.unavailable_banks.append("SBI")
+    ):
+        assert eve.get("/accounts/export").status == 503
 
 
 @pytest.fixture

@@ -209,6 +209,20 @@ def windows(clients):
 
 
 @observation
+def window_accounts(clients):
+    """Also check that the windows continue each other, and end with the balances that the banks report."""
+    found, closing = {}, {}
+    for number in sorted(window.number for window in clients.operator.list_windows()):
+        rows = [row for page in clients.operator.list_window_accounts(number) for row in page.accounts]
+        assert closing.items() <= {row.account: row.opening_minor for row in rows}.items()
+        closing = {row.account: row.closing_minor for row in rows}
+        found[number] = {row.account: row for row in rows}
+    for balance in clients.operator.list_accounts().accounts:
+        assert balance.account.endswith("@SBI") or closing[balance.account] == str(balance.posted_minor)
+    return found
+
+
+@observation
 def bank_totals(clients):
     return clients.operator.collect_totals()
 

@@ -376,6 +376,104 @@ class WindowBalance(google.protobuf.message.Message):
 Global___WindowBalance: typing_extensions.TypeAlias = WindowBalance
 
 @typing.final
+class ListWindowAccountsRequest(google.protobuf.message.Message):
+    """The request message of `ListWindowAccounts`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    number: builtins.int
+    """The number of the window. Required."""
+    page_token: builtins.str
+    """The `next_page_token` of the previous page. Leave it empty to request the first page."""
+    def __init__(
+        self,
+        *,
+        number: builtins.int = ...,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["number", b"number", "page_token", b"page_token"]) -> None: ...
+
+Global___ListWindowAccountsRequest: typing_extensions.TypeAlias = ListWindowAccountsRequest
+
+@typing.final
+class ListWindowAccountsResponse(google.protobuf.message.Message):
+    """The response message of `ListWindowAccounts`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACCOUNTS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """The value to pass as `page_token` to request the next page. It is empty on the last page."""
+    currency: builtins.str
+    """The currency of all amounts, as an ISO 4217 code such as `INR`."""
+    @property
+    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___WindowAccount]:
+        """The accounts on this page, ordered by user and bank. A page can be empty although more pages follow."""
+
+    def __init__(
+        self,
+        *,
+        accounts: collections.abc.Iterable[Global___WindowAccount] | None = ...,
+        next_page_token: builtins.str = ...,
+        currency: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "currency", b"currency", "next_page_token", b"next_page_token"]) -> None: ...
+
+Global___ListWindowAccountsResponse: typing_extensions.TypeAlias = ListWindowAccountsResponse
+
+@typing.final
+class WindowAccount(google.protobuf.message.Message):
+    """The figures of one account in a settlement window. Amounts are decimal strings in minor units."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    MERCHANT_NAME_FIELD_NUMBER: builtins.int
+    OPENING_MINOR_FIELD_NUMBER: builtins.int
+    IN_MINOR_FIELD_NUMBER: builtins.int
+    OUT_MINOR_FIELD_NUMBER: builtins.int
+    CLOSING_MINOR_FIELD_NUMBER: builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
+    IS_BANK_RETIRED_FIELD_NUMBER: builtins.int
+    account: builtins.str
+    """The account, written as `user@BANK`."""
+    merchant_name: builtins.str
+    """The current name of the owner's business, if the owner is a merchant."""
+    opening_minor: builtins.str
+    """The posted balance at the start of the window. It is empty if the bank keeps its own ledger, or if the bank is
+    retired and the gateway has no record of opening the account.
+    """
+    in_minor: builtins.str
+    """The total of all credits, including deposits and the initial balance of an account opened in this window."""
+    out_minor: builtins.str
+    """The total of all debits, including withdrawals."""
+    closing_minor: builtins.str
+    """The posted balance at the end of the window. It is empty if `opening_minor` is empty."""
+    has_own_ledger: builtins.bool
+    """True if the account's bank keeps its own ledger, and has not been retired."""
+    is_bank_retired: builtins.bool
+    """True if the account's bank has left the cluster by now."""
+    def __init__(
+        self,
+        *,
+        account: builtins.str = ...,
+        merchant_name: builtins.str = ...,
+        opening_minor: builtins.str = ...,
+        in_minor: builtins.str = ...,
+        out_minor: builtins.str = ...,
+        closing_minor: builtins.str = ...,
+        has_own_ledger: builtins.bool = ...,
+        is_bank_retired: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "closing_minor", b"closing_minor", "has_own_ledger", b"has_own_ledger", "in_minor", b"in_minor", "is_bank_retired", b"is_bank_retired", "merchant_name", b"merchant_name", "opening_minor", b"opening_minor", "out_minor", b"out_minor"]) -> None: ...
+
+Global___WindowAccount: typing_extensions.TypeAlias = WindowAccount
+
+@typing.final
 class CloseWindowRequest(google.protobuf.message.Message):
     """The request message of `CloseWindow`."""
 

@@ -45,6 +45,11 @@ class SettlementServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_settlement__pb2.GetWindowRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_settlement__pb2.GetWindowResponse.FromString,
                 _registered_method=True)
+        self.ListWindowAccounts = channel.unary_unary(
+                '/interbank.v1.SettlementService/ListWindowAccounts',
+                request_serializer=interbank_dot_v1_dot_settlement__pb2.ListWindowAccountsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_settlement__pb2.ListWindowAccountsResponse.FromString,
+                _registered_method=True)
         self.CloseWindow = channel.unary_unary(
                 '/interbank.v1.SettlementService/CloseWindow',
                 request_serializer=interbank_dot_v1_dot_settlement__pb2.CloseWindowRequest.SerializeToString,
@@ -73,6 +78,20 @@ class SettlementServiceServicer(object):
         """Returns a settlement window with its report, which consists of each bank's position and the debts between the
         banks. The report of a closed window never changes. The call fails with `NOT_FOUND` if the window does not
         exist yet.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListWindowAccounts(self, request, context):
+        """Returns a page of the accounts that existed at the end of a settlement window, each with its balances and the
+        money that it received and paid in that window. All pages of the open window describe the moment at which the
+        first page was requested. A page that contains a very busy account can take minutes.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet.
+        - `UNAVAILABLE`: a bank is unavailable, and the gateway has no record of opening one of its accounts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -119,6 +138,11 @@ def add_SettlementServiceServicer_to_server(servicer, server):
                     servicer.GetWindow,
                     request_deserializer=interbank_dot_v1_dot_settlement__pb2.GetWindowRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_settlement__pb2.GetWindowResponse.SerializeToString,
+            ),
+            'ListWindowAccounts': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListWindowAccounts,
+                    request_deserializer=interbank_dot_v1_dot_settlement__pb2.ListWindowAccountsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_settlement__pb2.ListWindowAccountsResponse.SerializeToString,
             ),
             'CloseWindow': grpc.unary_unary_rpc_method_handler(
                     servicer.CloseWindow,
@@ -186,6 +210,33 @@ class SettlementService(object):
             '/interbank.v1.SettlementService/GetWindow',
             interbank_dot_v1_dot_settlement__pb2.GetWindowRequest.SerializeToString,
             interbank_dot_v1_dot_settlement__pb2.GetWindowResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListWindowAccounts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.SettlementService/ListWindowAccounts',
+            interbank_dot_v1_dot_settlement__pb2.ListWindowAccountsRequest.SerializeToString,
+            interbank_dot_v1_dot_settlement__pb2.ListWindowAccountsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -64,6 +64,22 @@ _SettlementServiceGetWindowType = typing_extensions.TypeVar(
     ],
 )
 
+_SettlementServiceListWindowAccountsType = typing_extensions.TypeVar(
+    '_SettlementServiceListWindowAccountsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.ListWindowAccountsRequest,
+        interbank.v1.settlement_pb2.ListWindowAccountsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.ListWindowAccountsRequest,
+        interbank.v1.settlement_pb2.ListWindowAccountsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.ListWindowAccountsRequest,
+        interbank.v1.settlement_pb2.ListWindowAccountsResponse,
+    ],
+)
+
 _SettlementServiceCloseWindowType = typing_extensions.TypeVar(
     '_SettlementServiceCloseWindowType',
     grpc.UnaryUnaryMultiCallable[
@@ -96,7 +112,7 @@ _SettlementServiceSettleWindowType = typing_extensions.TypeVar(
     ],
 )
 
-class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _SettlementServiceGetWindowType, _SettlementServiceCloseWindowType, _SettlementServiceSettleWindowType]):
+class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _SettlementServiceGetWindowType, _SettlementServiceListWindowAccountsType, _SettlementServiceCloseWindowType, _SettlementServiceSettleWindowType]):
     """Lets operators view, close and settle settlement windows. The gateway serves it."""
 
     @typing.overload
@@ -108,6 +124,10 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.settlement_pb2.GetWindowRequest,
             interbank.v1.settlement_pb2.GetWindowResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.settlement_pb2.ListWindowAccountsRequest,
+            interbank.v1.settlement_pb2.ListWindowAccountsResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.settlement_pb2.CloseWindowRequest,
@@ -130,6 +150,10 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
             interbank.v1.settlement_pb2.GetWindowResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.settlement_pb2.ListWindowAccountsRequest,
+            interbank.v1.settlement_pb2.ListWindowAccountsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.settlement_pb2.CloseWindowRequest,
             interbank.v1.settlement_pb2.CloseWindowResponse,
         ],
@@ -148,6 +172,17 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
     """Returns a settlement window with its report, which consists of each bank's position and the debts between the
     banks. The report of a closed window never changes. The call fails with `NOT_FOUND` if the window does not
     exist yet.
+    """
+
+    ListWindowAccounts: _SettlementServiceListWindowAccountsType
+    """Returns a page of the accounts that existed at the end of a settlement window, each with its balances and the
+    money that it received and paid in that window. All pages of the open window describe the moment at which the
+    first page was requested. A page that contains a very busy account can take minutes.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet.
+    - `UNAVAILABLE`: a bank is unavailable, and the gateway has no record of opening one of its accounts.
     """
 
     CloseWindow: _SettlementServiceCloseWindowType
@@ -183,6 +218,10 @@ SettlementServiceAsyncStub: typing_extensions.TypeAlias = SettlementServiceStub[
         interbank.v1.settlement_pb2.GetWindowResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.ListWindowAccountsRequest,
+        interbank.v1.settlement_pb2.ListWindowAccountsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.settlement_pb2.CloseWindowRequest,
         interbank.v1.settlement_pb2.CloseWindowResponse,
     ],
@@ -214,6 +253,22 @@ class SettlementServiceServicer(metaclass=abc.ABCMeta):
         """Returns a settlement window with its report, which consists of each bank's position and the debts between the
         banks. The report of a closed window never changes. The call fails with `NOT_FOUND` if the window does not
         exist yet.
+        """
+
+    @abc.abstractmethod
+    def ListWindowAccounts(
+        self,
+        request: interbank.v1.settlement_pb2.ListWindowAccountsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.settlement_pb2.ListWindowAccountsResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.ListWindowAccountsResponse]]:
+        """Returns a page of the accounts that existed at the end of a settlement window, each with its balances and the
+        money that it received and paid in that window. All pages of the open window describe the moment at which the
+        first page was requested. A page that contains a very busy account can take minutes.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet.
+        - `UNAVAILABLE`: a bank is unavailable, and the gateway has no record of opening one of its accounts.
         """
 
     @abc.abstractmethod

@@ -5,7 +5,7 @@ views          builds the messages that callers see, with the fields that a foll
 balances       asks the banks for a user's balances
 history        lists and filters a user's payments, as `search` does for operators
 events         derives a user's events and their cursors
-statements     computes account statements and their balances
+statements     computes account statements and their balances, as `window_accounts` does for a settlement window
 sales          totals a merchant's day
 payees         tells a payer who owns an account
 proposal_text  describes a proposed change for the second approver

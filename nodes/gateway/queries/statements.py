@@ -149,7 +149,7 @@ class Statements:
         """Add the movements of a UTC day in which the period starts or ends."""
         while sequences:
             decisions, sequences = await self._engine.read(partial(self._read_page, sequences))
-            for decision, bank, change_minor in _changes(self._user, decisions):
+            for decision, bank, change_minor in balance_changes(self._user, decisions):
                 at_us, sequence = decision.decided_at_us, decision.sequence
                 if at_us // DAY_US == day and (account := accounts.get(f"{self._user}@{bank}")):
                     turnover = Turnover(day, bank, change_minor > 0, 1, abs(change_minor), sequence, sequence)
@@ -184,7 +184,7 @@ class Statements:
         decisions, remaining = await self._read_page(sequences, state)
         changes = [
             (decision, change_minor)
-            for decision, bank, change_minor in _changes(self._user, decisions)
+            for decision, bank, change_minor in balance_changes(self._user, decisions)
             if f"{self._user}@{bank}" == account.name and self._period.contains(decision.decided_at_us)
         ]
         payments = await encode_payments(state.store, [decision for decision, _ in changes], self._user)
@@ -233,7 +233,7 @@ def _extend(sequences: range, turnover: Turnover) -> range:
     return range(min(start, sequences.start), max(stop, sequences.stop)) if sequences else range(start, stop)
 
 
-def _changes(user: str, decisions: Iterable[Decision]) -> Iterator[tuple[Decision, str, int]]:
+def balance_changes(user: str, decisions: Iterable[Decision]) -> Iterator[tuple[Decision, str, int]]:
     """Yield each change to the posted balance of one of the user's accounts, with the account's bank."""
     for decision in decisions:
         transaction = decision.transaction

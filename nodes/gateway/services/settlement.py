@@ -20,6 +20,7 @@ from nodes.gateway.codecs.operator import validate_number_and_actor, validate_se
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.queries.lookup import find_window
+from nodes.gateway.queries.window_accounts import list_window_accounts
 from nodes.gateway.queries.window_balances import read_balances
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, RpcError, Unavailable
@@ -55,6 +56,12 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         window, report = await self._engine.query(read)
         balances = await read_balances(self._engine, window) if request.include_balances else []
         return pb.GetWindowResponse(window=report, balances=balances)
+
+    async def ListWindowAccounts(
+        self, request: pb.ListWindowAccountsRequest, context: Context
+    ) -> pb.ListWindowAccountsResponse:
+        """Return one page of the accounts' balances, credits and debits in a settlement window."""
+        return await list_window_accounts(self._engine, request)
 
     async def CloseWindow(self, request: pb.CloseWindowRequest, context: Context) -> pb.CloseWindowResponse:
         """Close a settlement window if it is still open."""

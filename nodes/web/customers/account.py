@@ -26,6 +26,7 @@ from interbank import (
     Unavailable,
 )
 from interbank.camt053 import Camt053Encoder, Version
+from interbank.csv_writer import Dialect
 from interbank.deadlines import deadlines
 from interbank.feed import CsvEncoder, Movement, StatementSummary, statements_request
 from interbank.models import (
@@ -264,6 +265,7 @@ class _Period(BaseModel):
     bank: str = ""
     output: Literal["html", "csv", "xml"] = "html"
     version: Version = "02"
+    dialect: Dialect | None = None
 
 
 @router.get("/statement")
@@ -278,10 +280,12 @@ async def statement(
     parts = read_parts(console.gateway.connect, query, session.metadata)
     name = "-".join(filter(None, ("statement", period.bank, first, last)))
     headers = {"Content-Disposition": f'attachment; filename="{name}.{period.output}"'}
-    context: dict[str, Any] = {"first": first, "last": last, "user": period.user}
+    context: dict[str, Any] = {"first": first, "last": last, "user": period.user, "dialect": period.dialect}
     try:
         if period.output == "csv":
-            return await download(parts, CsvEncoder(with_bom=True), "text/csv", headers)
+            return await download(
+                parts, CsvEncoder(period.dialect or "standard", with_bom=True), "text/csv", headers
+            )
         if period.output == "xml":
             return await download(parts, Camt053Encoder(period.version), "application/xml", headers)
         shown: dict[StatementSummary, tuple[Movement, ...]] = {}

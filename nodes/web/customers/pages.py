@@ -26,6 +26,7 @@ from nodes.presentation.html import template_environment
 from nodes.presentation.mandates import PERIODS
 from nodes.web.customers import formats, i18n
 from nodes.web.customers.amounts import amount_field
+from nodes.web.customers.i18n import negotiate
 from nodes.web.customers.problems import describe_decline, explain, localize, to_sentence
 from nodes.web.customers.targets import allowed_target
 
@@ -112,10 +113,11 @@ def render(request: Request, template: str, **context: object) -> str:
     """Render a template to a string.
 
     In addition to ``context``, the template can use ``config``, ``waiting_proposals``, ``path``,
-    ``session`` and ``cookie``.
+    ``session``, ``cookie`` and ``browser_language``, which can differ from the language of a page for staff.
     """
     console, session = request.app.state.console, getattr(request.state, "session", None)
     context["cookie"] = getattr(request.state, "cookie", None)
+    context["browser_language"] = negotiate(request.headers.get("accept-language", "")).language
     context.setdefault("waiting_proposals", console.waiting_proposals)
     templates: jinja2.Environment = request.app.state.templates
     return templates.get_template(template).render(

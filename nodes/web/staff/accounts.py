@@ -19,6 +19,7 @@ from interbank import (
     Unauthenticated,
     Unavailable,
 )
+from interbank.csv_writer import Amount, Dialect, Row
 from interbank.deadlines import deadlines
 from interbank.models import Balance, new_payment_id
 from interbank.money import parse_amount
@@ -26,11 +27,13 @@ from interbank.names import fold_bank, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1.payment_pb2 import AccountStatus, TransactionKind
 from nodes.http_server.problems import to_problem
+from nodes.http_server.statements import RowPages, download_csv
 from nodes.web.customers.pages import page, receipt
 from nodes.web.customers.sessions import CurrentSession, requires_role_for
 from nodes.web.customers.state import CurrentConsole
 
 _PAGE_SIZE = 50
+_COLUMNS = "account", "bank", "status", "posted", "held", "reserved", "available", "currency"
 
 router = APIRouter(prefix="/accounts")
 
@@ -43,21 +46,25 @@ class _Search(BaseModel):
     status: Literal["", "active", "frozen", "closed"] = ""
     after: str = ""
 
+    def to_request(self) -> pb.ListAccountsRequest:
+        """Return the request for the largest possible page."""
+        user, bank = split_account(self.q) or (self.q, self.bank)
+        status = AccountStatus.Value(f"ACCOUNT_STATUS_{self.status.upper() or 'UNSPECIFIED'}")
+        return pb.ListAccountsRequest(user=user, bank=bank, status=status, page_token=self.after)
+
+
+class _Export(_Search):
+    dialect: Dialect = "standard"
+
 
 @router.get("")
 async def list_accounts(
     request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_Search, Query()]
 ) -> Response:
     """Show a page of accounts."""
-    user, bank = split_account(search.q) or (search.q, search.bank)
-    query = pb.ListAccountsRequest(
-        user=user,
-        bank=bank,
-        status=AccountStatus.Value(f"ACCOUNT_STATUS_{search.status.upper() or 'UNSPECIFIED'}"),
-        # The size counts the accounts examined, of which few may have the status.
-        page_size=0 if search.status else _PAGE_SIZE,
-        page_token=search.after,
-    )
+    query = search.to_request()
+    if not search.status:  # The size counts the accounts examined, of which few may have the status.
+        query.page_size = _PAGE_SIZE
     try:
         listed = await session.call(
             console, lambda gateway: gateway.accounts.ListAccounts, query, deadlines.slow_call_s
@@ -72,6 +79,36 @@ async def list_accounts(
         unavailable_banks=listed.unavailable_banks,
         next_query=listed.next_page_token and urlencode(search.model_dump() | {"after": listed.next_page_token}),
     )
+
+
+@router.get("/export")
+async def export_accounts(
+    console: CurrentConsole, session: CurrentSession, search: Annotated[_Export, Query()]
+) -> Response:
+    """Download all matching accounts with their current balances. The download fails if a bank is unavailable."""
+
+    async def pages() -> RowPages:
+        query = search.to_request()
+        while True:
+            listed = await session.call(
+                console, lambda gateway: gateway.accounts.ListAccounts, query, deadlines.slow_call_s
+            )
+            if listed.unavailable_banks:
+                raise Unavailable(
+                    f"{listed.unavailable_banks[0]} is unavailable; retry later, or select another bank"
+                )
+            yield (_to_row(Balance.from_proto(each)) for each in listed.accounts)
+            if not listed.next_page_token:
+                return
+            query.page_token = listed.next_page_token
+
+    return await download_csv("accounts", _COLUMNS, pages(), search.dialect)
+
+
+def _to_row(balance: Balance) -> Row:
+    figures = balance.posted_minor, balance.held_minor, balance.reserved_minor, balance.available_minor
+    amounts = [Amount(minor, balance.currency) for minor in figures]
+    return balance.account, balance.account.partition("@")[2], balance.status, *amounts, balance.currency
 
 
 class _Change(BaseModel):

@@ -1,11 +1,7 @@
 """The Payments screen, on which operators and auditors search all payments and export the results."""
 
-import asyncio
-import csv
-import io
-from collections.abc import Iterable
 from contextlib import suppress
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
@@ -14,7 +10,8 @@ from fastapi import APIRouter, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field
 
 from interbank import OutcomeUnknown, Unavailable
-from interbank.money import format_amount, parse_amount
+from interbank.csv_writer import Amount, Dialect, Row
+from interbank.money import parse_amount
 from interbank.names import (
     fold_bank,
     fold_user,
@@ -24,11 +21,11 @@ from interbank.names import (
     parse_transaction_id,
     split_account,
 )
-from interbank.sanitize import escape_formula
 from interbank.v1 import operator_pb2
 from nodes.core.kinds import BALANCE_CHANGES
 from nodes.core.models import Kind, Outcome
 from nodes.http_server.problems import invalid_request
+from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation.explain import WITHOUT_PAYER, describe_request_state
 from nodes.web.customers.account import Day
 from nodes.web.customers.pages import live, page, redirect, render
@@ -37,7 +34,7 @@ from nodes.web.customers.sessions import CurrentSession, Session
 from nodes.web.customers.state import Console, CurrentConsole
 
 _PAGE_SIZE = 25
-_EXPORT_PAGE_SIZE, _EXPORT_PAGES_MAX = 500, 20
+_EXPORT_PAGE_SIZE = 500
 _CSV_HEADER = "time payment_id initiator kind outcome reason payer payee amount currency end_to_end_id memo"
 _CSV_HEADER += " transaction_id original_transaction_id request_id mandate_id request_state stated_amount"
 _Number = Annotated[int, BeforeValidator(lambda text: text or 0), Field(ge=0, lt=2**63)]
@@ -98,51 +95,42 @@ async def watch_payments(
     return await live(request, fragment)
 
 
+class Export(Search):
+    """The query of a download."""
+
+    dialect: Dialect = "standard"
+
+
 @router.get("/export")
 async def export_payments(
-    console: CurrentConsole, session: CurrentSession, search: Annotated[Search, Query()]
+    console: CurrentConsole, session: CurrentSession, search: Annotated[Export, Query()]
 ) -> Response:
-    """Download the search results as CSV. If they are truncated, the file's name and its last row say so."""
-    rows: list[operator_pb2.FoundPayment] = []
-    for _ in range(_EXPORT_PAGES_MAX):
-        found = await _search(console, session, search, _EXPORT_PAGE_SIZE)
-        search = search.model_copy(update={"before": found["next_before"]})
-        # An older match by key is left to the page on which it belongs.
-        rows += [each for each in found["rows"] if each.sequence >= search.before]
-        if not search.before:
-            break
-    rest = f"/payments/export?{search.query()}" if search.before else ""
-    text = await asyncio.to_thread(_to_csv, rows, ZoneInfo(console.config.time_zone), rest)
-    headers = {"Content-Disposition": f'attachment; filename="payments{"-truncated" if rest else ""}.csv"'}
-    return Response(text.encode("utf-8-sig"), headers=headers, media_type="text/csv")  # Excel needs the BOM
+    """Download all search results as CSV, newest first."""
+
+    async def pages() -> RowPages:
+        zone = ZoneInfo(console.config.time_zone)
+        while True:
+            found = await _search(console, session, search, _EXPORT_PAGE_SIZE)
+            search.before = found["next_before"]
+            # An older match by key is left to the page on which it belongs.
+            yield (_to_row(each, zone) for each in found["rows"] if each.sequence >= search.before)
+            if not search.before:
+                return
+
+    return await download_csv("payments", _CSV_HEADER.split(), pages(), search.dialect)
 
 
-def _to_csv(rows: Iterable[operator_pb2.FoundPayment], zone: ZoneInfo, rest: str) -> str:
-    """Return decisions as CSV (RFC 4180). ``rest`` is the path of the export that continues it, if any.
-
-    People sum the column ``amount``, so it contains only money that moved. ``stated_amount`` is set in every row.
-    """
-    writer = csv.writer(text := io.StringIO())
-    writer.writerow(_CSV_HEADER.split())
-    for row in rows:
-        it = row.payment
-        at = it.decided_at.ToDatetime(UTC).astimezone(zone).isoformat(timespec="seconds")
-        state = KINDS[it.kind], OUTCOMES[it.outcome], REASONS[it.reason] if it.reason else ""
-        has_moved = int(it.outcome) == Outcome.COMMITTED and int(it.kind) in BALANCE_CHANGES
-        moved, stated = (
-            format_amount(minor, it.currency).replace(",", "")
-            for minor in (it.amount_minor if has_moved else 0, it.amount_minor)
-        )
-        payer = "" if KINDS[it.kind] in WITHOUT_PAYER else it.payer_account
-        cells = at, it.payment_id, row.initiator, *state, payer, it.payee_account, moved, it.currency
-        ids = it.transaction_id, it.original_transaction_id, it.request_id, it.mandate_id or it.original_mandate_id
-        request_state = describe_request_state(row.payment_request) if row.HasField("payment_request") else ""
-        writer.writerow(
-            map(escape_formula, (*cells, it.end_to_end_id, it.memo or it.description, *ids, request_state, stated))
-        )
-    if rest:
-        writer.writerow([f"Truncated: older payments may match. Continue at {rest}"])
-    return text.getvalue()
+def _to_row(found: operator_pb2.FoundPayment, zone: ZoneInfo) -> Row:
+    """People sum the column ``amount``, so it contains only money that moved. ``stated_amount`` is always set."""
+    it = found.payment
+    state = KINDS[it.kind], OUTCOMES[it.outcome], REASONS[it.reason] if it.reason else ""
+    has_moved = int(it.outcome) == Outcome.COMMITTED and int(it.kind) in BALANCE_CHANGES
+    moved, stated = Amount(it.amount_minor if has_moved else 0, it.currency), Amount(it.amount_minor, it.currency)
+    payer = "" if KINDS[it.kind] in WITHOUT_PAYER else it.payer_account
+    cells = it.decided_at.ToDatetime(zone), it.payment_id, found.initiator, *state, payer, it.payee_account, moved
+    ids = it.transaction_id, it.original_transaction_id, it.request_id, it.mandate_id or it.original_mandate_id
+    request_state = describe_request_state(found.payment_request) if found.HasField("payment_request") else ""
+    return *cells, it.currency, it.end_to_end_id, it.memo or it.description, *ids, request_state, stated
 
 
 def _filters(console: Console, search: Search) -> dict[str, Any]:

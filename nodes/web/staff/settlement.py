@@ -1,21 +1,35 @@
 """The Settlement screen: positions, net debit caps, and the windows that an operator closes and settles."""
 
 from typing import Annotated, Any
+from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Form, Path, Query, Request, Response
 
 from interbank import ClientError
+from interbank.csv_writer import Dialect
 from interbank.deadlines import deadlines
+from interbank.feed import STATEMENT_TIMEOUT_S
 from interbank.v1 import operator_pb2
 from interbank.v1 import settlement_pb2 as pb
 from nodes.http_server.gateway import Proposed
-from nodes.presentation.settlement import Settlement, describe_debt, report_to_json, summary_to_json
+from nodes.http_server.statements import RowPages, download_csv
+from nodes.presentation.settlement import (
+    ACCOUNT_COLUMNS,
+    WINDOW_COLUMNS,
+    Settlement,
+    accounts_to_rows,
+    describe_debt,
+    report_to_json,
+    summary_to_json,
+    summary_to_row,
+)
 from nodes.web.customers.pages import live, load_page, page, render, toast
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 from nodes.wire.codec import positions_from_proto
 
 _INTERVAL_S = 2.0
+_EXPORT_PAGE_SIZE = 500
 
 Number = Annotated[int, Path(ge=1, lt=2**63)]
 Before = Annotated[int, Query(ge=0, lt=2**63)]
@@ -71,6 +85,47 @@ async def _read_positions(console: StaffConsole, session: Session) -> dict[str, 
         "positions": Settlement("", snapshot.head.last_sequence, positions).to_json(),
         "absent": sorted(snapshot.absent_banks),
     }
+
+
+@router.get("/export")
+async def export_windows(
+    console: CurrentStaffConsole, session: CurrentSession, dialect: Dialect = "standard"
+) -> Response:
+    """Download the list of all windows, newest first."""
+
+    async def pages() -> RowPages:
+        query, zone = pb.ListWindowsRequest(page_size=_EXPORT_PAGE_SIZE), ZoneInfo(console.config.time_zone)
+        while windows := (
+            await session.call(console, lambda gateway: gateway.settlement.ListWindows, query)
+        ).windows:
+            yield (summary_to_row(each, zone) for each in windows)
+            query.before = windows[-1].number
+
+    return await download_csv("windows", WINDOW_COLUMNS, pages(), dialect)
+
+
+@router.get("/{number}/export")
+async def export_window(
+    console: CurrentStaffConsole, session: CurrentSession, number: Number, dialect: Dialect = "standard"
+) -> Response:
+    """Download each account's opening balance, credits, debits and closing balance in a window."""
+
+    async def pages() -> RowPages:
+        query = pb.ListWindowAccountsRequest(number=number)
+        while True:
+            listed = await session.call(
+                console, lambda gateway: gateway.settlement.ListWindowAccounts, query, STATEMENT_TIMEOUT_S
+            )
+            yield accounts_to_rows(number, listed)
+            if not listed.next_page_token:
+                return
+            query.page_token = listed.next_page_token
+
+    found = await session.call(
+        console, lambda gateway: gateway.settlement.GetWindow, pb.GetWindowRequest(number=number)
+    )
+    suffix = "-so-far" if found.window.state == pb.WINDOW_STATE_OPEN else ""
+    return await download_csv(f"window-{number}{suffix}", ACCOUNT_COLUMNS, pages(), dialect)
 
 
 @router.get("/{number}")

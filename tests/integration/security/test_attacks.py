@@ -260,7 +260,7 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
     ),
     *(
         (f"{name} calls {rpc}", call(f"SettlementService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
-        for rpc in ("ListWindows", "GetWindow", "CloseWindow", "SettleWindow")
+        for rpc in ("ListWindows", "GetWindow", "ListWindowAccounts", "CloseWindow", "SettleWindow")
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
     ),
     *(

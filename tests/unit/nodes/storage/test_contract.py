@@ -899,7 +899,27 @@ def spread_over_days(count):
     return decisions
 
 
+async def assert_window_turnover(store, decisions):
+    after, until = len(decisions) // 3, len(decisions)
+    found = await store.window_turnover("alice", "bob", after, until)
+    assert {user for user, _ in found} <= {"bob"}
+    received = [made for made in decisions if made.is_committed and made.transaction.payee == "bob"]
+    rows = [row for _, row in found if row.is_credit]
+    divided = [row for row in rows if row.first_sequence <= after < row.last_sequence]
+    expected = {False: 0, True: 0}
+    for made in received:
+        if not any(
+            row.day == made.decided_at_us // DAY_US and made.sequence <= row.last_sequence for row in divided
+        ):
+            expected[made.sequence > after] += made.transaction.amount_minor
+    assert {False: 0, True: 0} | {
+        row.last_sequence > after: row.sum_minor for row in rows if row not in divided
+    } == expected
+    assert sum(row.sum_minor for row in rows) == sum(made.transaction.amount_minor for made in received)
+
+
 async def assert_turnover(store, decisions):
+    await assert_window_turnover(store, decisions)
     for first_day, last_day in (0, 99), (4, 6), (5, 5), (8, 8), (50, 60), (0, 1):
         expected = defaultdict(list)
         for made in decisions:

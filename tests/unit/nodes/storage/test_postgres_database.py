@@ -362,6 +362,7 @@ async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgre
             for user in ("a1", "b", "nobody"):
                 await store.history(user, 2**63 - 1, 5), await store.history_after(user, 50, 5)
                 await store.mandates_of(user, 2**63 - 1, 5), await store.opens_of(user)
+            await store.window_turnover("", "c", 10, 20)
             await store.read_followups((ID, "a"), 5), await store.due_decisions(9000, ["A", "B"], 5)
             await store.commit(GatewayChanges([decision(next(sequences), kind=Kind.VOID, reference=(ID, "a"))]))
         else:

@@ -112,3 +112,21 @@ def test_a_window_that_is_settled_in_part_fails_and_shows_who_has_yet_to_pay(run
     assert (code, stdout.splitlines()[1:]) == (1, ["A paid HDFC €0.05", "B pays HDFC €0.05"])
     report = json.loads(run(*command, "-o", "json").stdout.splitlines()[0])
     assert report["settled_debts"] == [paid | {"amount_minor": 5}]
+
+
+def test_an_export_replaces_its_file_only_when_it_is_complete(tmp_path, monkeypatch):
+    def list_pages(number):
+        row = {"account": "cafe@UNI", "in_minor": "350", "out_minor": "0", "has_own_ledger": True}
+        yield settlement_pb2.ListWindowAccountsResponse(accounts=[row], currency="EUR")
+        if number == 2:
+            raise Unavailable("the gateway has stopped")
+
+    gateway, config = Mock(list_window_accounts=list_pages), tmp_path / "cluster.yaml"
+    monkeypatch.setattr("orchestrator.cli.settlement._connect", lambda _: nullcontext(gateway))
+    config.write_text("banks: {HDFC: {address: localhost:1}}")
+    path = tmp_path / "books/month.csv"
+    for number, target, exit_code in ("1", path, 0), ("2", path, 1), ("1", config, 2):
+        arguments = ["export", number, str(target), "--dialect=de", "--file", str(config)]
+        assert CliRunner().invoke(settlement, arguments).exit_code == exit_code
+    assert list(path.parent.iterdir()) == [path]
+    assert path.read_text().replace('"', "").splitlines()[1:] == ["1;cafe@UNI;UNI;;;3,50;0,00;;EUR;own_ledger"]

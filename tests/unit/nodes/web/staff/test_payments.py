@@ -1,32 +1,41 @@
-"""The export of a search is bounded, says where it ends, and counts each movement of money once."""
+"""The export of a search has no limit, never hides an interruption, and counts each movement of money once."""
 
 import csv
+from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 
+from interbank import Unavailable
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.models import Kind, Outcome, Reason
+from nodes.http_server.problems import ResponseAborted
 from nodes.web.staff import payments
 
 CONSOLE = SimpleNamespace(config=SimpleNamespace(banks=[], currency="INR", time_zone="UTC"))
 
 
-async def find_one_per_page(console, select, request):
-    sequence = (request.before or 100) - 1
-    found = pb.FoundPayment(payment={"kind": Kind.PAYMENT, "outcome": Outcome.COMMITTED}, sequence=sequence)
-    return pb.SearchPaymentsResponse(payments=[found], next_before=sequence if sequence > 1 else 0)
+@pytest.mark.slow
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_long_export_is_streamed_and_is_either_complete_or_fails(fails):
+    pages, text = [], ""
 
+    async def find(console, select, request):
+        pages.append(first := request.before - 500)
+        if fails and first == 1:
+            raise Unavailable("the gateway has stopped")
+        payment = {"kind": Kind.PAYMENT, "outcome": Outcome.COMMITTED}
+        found = [{"payment": payment, "sequence": sequence} for sequence in range(first, request.before)]
+        return pb.SearchPaymentsResponse(payments=found, next_before=first if first > 1 else 0)
 
-@pytest.mark.parametrize(("before", "is_truncated"), [(21, False), (22, True)])
-async def test_an_export_that_is_cut_short_says_so_and_how_to_continue(before, is_truncated):
-    session = SimpleNamespace(call=find_one_per_page)
-    response = await payments.export_payments(CONSOLE, session, payments.Search(before=before))
-    lines = response.body.decode().splitlines()
-    assert sum("committed" in line for line in lines) == 20
-    assert lines[-1].endswith("Continue at /payments/export?before=2") == is_truncated
-    assert ("truncated" in response.headers["content-disposition"]) == is_truncated
+    response = await payments.export_payments(CONSOLE, SimpleNamespace(call=find), payments.Export(before=10_501))
+    assert len(pages) < 10
+    with pytest.raises(ResponseAborted) if fails else nullcontext():
+        async for chunk in response.body_iterator:
+            text += chunk
+    assert text.splitlines()[-1].startswith("Incomplete:") == fails
+    assert fails or text.count("committed") == 10_500
 
 
 async def test_only_the_rows_that_moved_money_add_to_the_sum_of_the_amounts():
@@ -36,7 +45,7 @@ async def test_only_the_rows_that_moved_money_add_to_the_sum_of_the_amounts():
             payment = {"kind": kind, "outcome": outcome, "amount_minor": 280, "currency": "INR"}
             found.payments.add(payment=payment, sequence=len(found.payments) + 1)
     session = SimpleNamespace(call=AsyncMock(return_value=found))
-    response = await payments.export_payments(CONSOLE, session, payments.Search())
+    response = await payments.export_payments(CONSOLE, session, payments.Export())
     rows = [*csv.DictReader(response.body.decode().splitlines())]
     assert {(row["kind"], row["outcome"], row["amount"]) for row in rows if float(row["amount"])} == {
         (kind, "committed", "2.80")
@@ -55,7 +64,7 @@ async def test_an_export_links_a_refund_to_its_payment_request_and_mandate():
     request = {"kind": Kind.REQUEST, "outcome": Outcome.COMMITTED, "payer_account": "shop@HDFC"}
     found.payments.add(payment=request, payment_request={"status": "PAYMENT_REQUEST_STATUS_EXPIRED"}, sequence=1)
     session = SimpleNamespace(call=AsyncMock(return_value=found))
-    response = await payments.export_payments(CONSOLE, session, payments.Search())
+    response = await payments.export_payments(CONSOLE, session, payments.Export())
     first, second = csv.DictReader(response.body.decode().splitlines())
     derived = {"initiator": "shop", "reason": "account_frozen", "memo": "Tea", "mandate_id": "f"}
     assert first.items() >= (same | derived | {"stated_amount": "1234.50"}).items()
@@ -72,5 +81,5 @@ async def test_a_text_that_is_both_a_user_and_a_key_exports_each_match_once_and_
             found.payments.add(payment=payment, sequence=sequence)
         return found
 
-    response = await payments.export_payments(CONSOLE, SimpleNamespace(call=find), payments.Search(q="rent"))
+    response = await payments.export_payments(CONSOLE, SimpleNamespace(call=find), payments.Export(q="rent"))
     assert [row["memo"] for row in csv.DictReader(response.body.decode().splitlines())] == list("54321")
