@@ -8,6 +8,7 @@ To add a key to cluster.yaml, declare it in `schema`, and run ``make references`
 - `topology` has `ClusterConfig`, which derives the processes, addresses and databases from the settings. `links`
   describes the connections that pass through the fault proxy in a test cluster.
 - `users_json` is the schema of users.json, and `users` checks that file against cluster.yaml.
+- `installation` writes both files for a real installation, from the options of `cluster init`.
 - `paths` names the files in a cluster's directory, and `files` checks their permissions.
 - `ports` finds out whether a port is free, and `passkey_hosts` remembers the console's host names.
 """

@@ -35,11 +35,17 @@ def load_config(path: Path) -> ClusterConfig:
     """Read and validate cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`."""
     path = path.absolute()
     try:
-        document = YamlDocument(decode_text(path.read_bytes()))
+        text = decode_text(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     except UnicodeError as error:
         raise ConfigError(f"{path}: {error}") from error
+    return parse_config(text, path)
+
+
+def parse_config(text: str, path: Path) -> ClusterConfig:
+    """Like `load_config`, for the text of a file at the absolute ``path``, which need not exist yet."""
+    document = YamlDocument(text)
     if document.content is not None:
         check_sections(document)
         try:

@@ -441,15 +441,23 @@ def init_folder(
     False, the API and the console are omitted. If ``has_own_ledger`` is True, the first bank is given
     ``ledger: example``. If either file already exists, this function raises `CommandError` and writes nothing.
     """
-    paths = [root / name for name in _TEMPLATES]
+    texts = {}
+    for name in _TEMPLATES:
+        template = _read_template(name, is_replicated=is_replicated)
+        texts[name] = _adapt_template(template, has_web=has_web, has_own_ledger=has_own_ledger)
+    return create_files(root, texts)
+
+
+def create_files(root: Path, texts: dict[str, str]) -> list[Path]:
+    """Write private files by name, and return their paths. Raises `CommandError` first if any of them exists."""
+    paths = [root / name for name in texts]
     for path in paths:
         if path.exists():
             raise CommandError(f"{path} already exists; nothing was written")
     root.mkdir(parents=True, exist_ok=True)
     for path in paths:
         path.touch(mode=0o600, exist_ok=False)  # others could attack the password hashes offline
-        text = _read_template(path.name, is_replicated=is_replicated)
-        path.write_text(_adapt_template(text, has_web=has_web, has_own_ledger=has_own_ledger), encoding="utf-8")
+        path.write_text(texts[path.name], encoding="utf-8")
     return paths
 
 

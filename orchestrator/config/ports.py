@@ -14,7 +14,8 @@ from interbank.names import split_address
 from interbank.sanitize import escape_unprintable
 from nodes.common.platform import listening_pid
 
-_TEMPLATE_ADDRESS = re.compile(r"localhost:[0-9]+")
+_TEMPLATE_ADDRESS = re.compile(r"(?<!//)localhost:[0-9]+")
+"""A node's address. The port in a URL belongs to another program, such as a reverse proxy."""
 _RESERVABLE_PORTS = range(12_000, 30_000)
 """This range lies below the node ports of Kubernetes and the default ephemeral ports of Linux and macOS."""
 _RESERVE_ATTEMPTS = 1000

@@ -1,15 +1,20 @@
 """The check that an exposed cluster has every safeguard, unless its operator has explicitly declined it."""
 
-from nodes.common.errors import CommandError
-from orchestrator.config.topology import ClusterConfig
+from typing import TYPE_CHECKING
 
+from nodes.common.errors import CommandError
+
+if TYPE_CHECKING:  # The options of `cluster init` need the constants below, and must load quickly.
+    from orchestrator.config.topology import ClusterConfig
+
+SUGGESTED_CAP, SUGGESTED_CEILING = "50000", "250000"
 _BANK_SUGGESTIONS = {
-    "net_debit_cap": "50000  # the most that it may owe the others, or none",
-    "ceiling": "250000  # the most that it may owe its customers, or none",
+    "net_debit_cap": f"{SUGGESTED_CAP}  # the most that it may owe the others, or none",
+    "ceiling": f"{SUGGESTED_CEILING}  # the most that it may owe its customers, or none",
 }
 
 
-def require_choices(config: ClusterConfig, *, is_export: bool = False) -> None:
+def require_choices(config: "ClusterConfig", *, is_export: bool = False) -> None:
     """Raise `CommandError`, with the lines to add, if an exposed cluster leaves a safeguard off by omission.
 
     The first line of the message is complete by itself, because `status` and `doctor` show only that line.

@@ -146,3 +146,55 @@ def test_wipe_with_yes_removes_only_the_cluster_of_this_folder(run, tmp_path):
     )
     assert run("down", "--wipe", "--yes").code == 0
     assert not (tmp_path / "state").exists()
+
+
+REAL = ["init", "campus", "--name=Café: #1", "--currency=eur", "--time-zone=Europe/Berlin", "--bank=uni"]
+
+
+@pytest.mark.parametrize("url", ["https://pay.campus.example", "https://localhost:8443"])
+def test_init_writes_an_installation_that_starts_with_every_safeguard_and_no_user(run, tmp_path, url):
+    assert (
+        run(*REAL, "--bank=NO", f"--public-url={url}", "--ceiling=900", "--commit-log=disk", "--free-ports")[0]
+        == 0
+    )
+    assert run("up", "--dry-run", folder=tmp_path / "campus")[0] == 0
+    config = load_config(tmp_path / "campus/cluster.yaml")
+    assert (config.operator_name, config.currency, config.time_zone) == ("Café: #1", "EUR", "Europe/Berlin")
+    assert (config.second_approver, config.require_staff_passkeys, config.demo) == (True, True, False)
+    limits = {name: (bank.ceiling, bank.net_debit_cap) for name, bank in config.banks.items()}
+    assert limits == dict.fromkeys(["UNI", "NO"], ("900", "50000"))
+    assert config.gateway.commit_log == tmp_path / "disk"
+    assert config.console
+    assert (config.console.checkout_url, config.console.audience_of("console-1")) == (url, "customers")
+    assert config.console.staff_url.startswith("http://localhost:")
+    assert not read_users(config)
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "--name=",
+        "--currency=EURO",
+        "--time-zone=Berlin",
+        "--public-url=http://pay.example",
+        "--public-url=",
+        "--bank=uni",
+        "--bank=UNI",
+        "--bank=A,B",
+        "--bank=gateway",
+        "--ceiling=plenty",
+        "--net-debit-cap=-1",
+        "--help-url=javascript:0",
+        "--replicated",
+    ],
+)
+def test_init_names_a_wrong_option_and_writes_nothing(run, tmp_path, mistake):
+    code, _, stderr = run(*REAL, mistake)
+    assert code
+    assert mistake.partition("=")[0] in stderr
+    assert not (tmp_path / "campus").exists()
+
+
+def test_init_does_not_fall_back_to_the_demo_if_an_installation_is_incomplete(run, tmp_path):
+    assert "--currency" in run("init", "campus", "--ceiling=5")[2]
+    assert not (tmp_path / "campus").exists()

@@ -1,0 +1,85 @@
+"""The files that `cluster init` writes for a real installation, which has every safeguard and no demo users."""
+
+from dataclasses import dataclass, fields
+from pathlib import Path
+
+import yaml
+
+from nodes.common.errors import CommandError, ConfigError
+from orchestrator.config.cluster_yaml import parse_config
+from orchestrator.config.paths import CONFIG_NAME, create_files
+from orchestrator.config.schema import ApiConfig, ConsoleConfig, GatewayConfig
+
+_FIRST_BANK_PORT = 60051
+_STAFF_ADDRESS = "localhost:5081"
+_HEADER = """\
+# `cluster up` reads this file. docs/reference/cluster-yaml.md describes every key.
+# The console's first replica is for customers. The second is for staff, so keep it off the internet.
+
+"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Installation:
+    """The operator's choices, as they were typed.
+
+    Each field has the name of its key in cluster.yaml. A field that is None is left out of the file.
+    """
+
+    name: str
+    currency: str
+    time_zone: str
+    banks: tuple[str, ...]
+    ceiling: str
+    net_debit_cap: str
+    public_url: str | None
+    commit_log: str | None
+    help_url: str | None
+    imprint_url: str | None
+    privacy_url: str | None
+
+    def write(self, root: Path) -> list[Path]:
+        """Write cluster.yaml and an empty users.json into ``root``, and return their paths.
+
+        Raises `CommandError` and writes nothing if a choice is invalid, or if either file exists.
+        """
+        text = _HEADER + yaml.safe_dump(self._settings(), sort_keys=False, allow_unicode=True)
+        problems = [f"--bank: {bank!r} is given twice" for bank in self.banks if self.banks.count(bank) > 1]
+        try:
+            parse_config(text, root.absolute() / CONFIG_NAME)
+        except ConfigError as error:
+            problems += [f"{_option_for(issue.key)}: {issue.message}" for issue in error.issues]
+        if problems:
+            raise CommandError("\n".join([*dict.fromkeys(problems), "nothing was written"]))
+        return create_files(root, {CONFIG_NAME: text, "users.json": '{"users": []}\n'})
+
+    def _settings(self) -> dict[str, object]:
+        return {
+            "operator": self._given("name", "help_url", "imprint_url", "privacy_url"),
+            **self._given("currency", "time_zone"),
+            "second_approver": True,
+            "require_staff_passkeys": True,
+            "gateway": {"address": GatewayConfig().address, **self._given("commit_log")},
+            "banks": {
+                bank: {"address": f"localhost:{port}", **self._given("ceiling", "net_debit_cap")}
+                for port, bank in enumerate(self.banks, _FIRST_BANK_PORT)
+            },
+            "api": {"address": ApiConfig().address},
+            "console": {
+                **self._given("public_url"),
+                "trusted_proxies": ["127.0.0.1/32", "::1/128"] if self.public_url else [],
+                "replicas": [
+                    {"address": ConsoleConfig().address, "audience": "customers"},
+                    {"address": _STAFF_ADDRESS, "audience": "everyone"},
+                ],
+            },
+        }
+
+    def _given(self, *keys: str) -> dict[str, str]:
+        return {key: value.strip() for key in keys if (value := getattr(self, key)) is not None}
+
+
+def _option_for(key: str) -> str:
+    """Return the option that supplied a key such as ``banks.UNI.ceiling``. Only banks' names become keys."""
+    name = key.rpartition(".")[2]
+    return f"--{name.replace('_', '-')}" if name in {field.name for field in fields(Installation)} else "--bank"
