@@ -12,8 +12,12 @@ from interbank.v1 import api_key_pb2 as pb
 
 _STATUSES = EnumNames(pb.ApiKeyStatus.items(), "API_KEY_STATUS_", unspecified="unspecified")
 _SCOPE_NAMES = EnumNames(access_pb2.Scope.items(), "SCOPE_", unspecified="unspecified")
-SCOPES = {name: access_pb2.Scope.ValueType(number) for number, name in _SCOPE_NAMES.items() if number}
-"""Maps the name of each scope, such as ``read``, to its value in the protobuf enum ``interbank.v1.Scope``."""
+SCOPES = {
+    name: access_pb2.Scope.ValueType(number)
+    for number, name in _SCOPE_NAMES.items()
+    if number not in (access_pb2.SCOPE_UNSPECIFIED, access_pb2.SCOPE_TILL, access_pb2.SCOPE_PAIRING)
+}
+"""Maps each scope that a program's key can have, such as ``read``, to its value in ``interbank.v1.Scope``."""
 SCOPES_RULE = f"must be one or more of {', '.join(SCOPES)}"
 
 

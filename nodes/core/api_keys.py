@@ -4,6 +4,9 @@ A key is active until it is revoked, expires or is invalidated. All three change
 
 Like a session, a key is invalidated when its user's password, role or status changes, and when the user adds their
 first passkey. The exception is `nodes.core.registry.lock`, which suspends the key until the user is enabled.
+
+A stall's till is a key with the scope `Scope.TILL`. It replaces its pairing code, which is a short-lived key with
+the scope `Scope.PAIRING`.
 """
 
 from collections.abc import Sequence
@@ -13,6 +16,7 @@ from nodes.core.models import Record
 from nodes.core.roles import Scope
 
 LIFETIME_S_MAX = 3650 * 24 * 3600
+PAIRING_LIFETIME_S_MAX = 600
 ACTIVE_KEYS_MAX = 20
 _KEYS_MAX = 30
 """The maximum number of keys that are stored for a user, including inactive keys.

@@ -20,3 +20,5 @@ class Scope(IntEnum):
     CHARGE = 4
     WEBHOOKS = 5
     PAY = 6
+    TILL = 7
+    PAIRING = 8

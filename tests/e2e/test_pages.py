@@ -200,6 +200,7 @@ def read_csv(page):
 CUSTOMER, AUDITOR, OPERATOR = {"alice"}, {"eve"}, {"dave"}
 STAFF, PUBLIC = AUDITOR | OPERATOR, None
 ACCESS = {
+    "(GET|HEAD|POST) /till(/.*)?": PUBLIC,  # A till has a key instead of a session.
     "(GET|HEAD|POST) /activate(/password|/passkey)?": PUBLIC,
     "(GET|HEAD|POST) /login|POST /login/passkey|GET /login/{provider}(/callback)?": PUBLIC,
     "(GET|HEAD) /pay/{link}(/status|/qr.svg)?|POST /pay/{link}/login": PUBLIC,
@@ -435,6 +436,61 @@ def test_a_stall_lists_a_capture_but_neither_a_declined_payment_nor_a_refund(clu
     page = log_in(cluster, newcomer).get("/account/receive")
     assert len(page.texts(".received li")) == 1
     assert page.attribute(".received a", "href") == f"/payments/{captured.transaction_id}"
+
+
+def pairing_code(name, stall):
+    return (
+        stall.get("/account/tills")
+        .form(name=HOSTILE, password=f"{name}123")
+        .submit()
+        .texts(".secret")[0]
+        .split("#")[1]
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_pairing_link_needs_a_confirmation_and_replaces_neither_a_login_nor_a_till(cluster, trader):
+    name, _, stall = trader
+    member, first, second = log_in(cluster, "bob"), pairing_code(name, stall), pairing_code(name, stall)
+    assert member.post("/till/pair", token=first).status == 200
+    assert member.get("/till").status == 401
+    screen = member.post("/till/pair", token=first, is_confirmed="true").follow()
+    assert member.get("/").location == "/account"
+    assert member.post("/till/pair", token=second, is_confirmed="true").status == 409
+    for token, status in (first, 404), ("é", 404), (second, 200):
+        assert Visitor(cluster.url).post("/till/pair", token=token).status == status
+    for path in ("/till", "/till/shift", "/till/leave"):
+        assert_refused(member.post(path), 403, "csrf")
+    with cluster.gateway.down():
+        page = member.get("/till", HTML)
+    assert (page.status, "refresh" in page.headers, "gateway.internal" in page.text) == (503, True, False)
+    screen.form("/till/leave").submit()
+    assert (member.get("/till").status, is_logged_in(member)) == (401, True)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_till_opens_no_other_page_and_reads_nothing_from_the_http_api(cluster, trader, routes):
+    name, _, stall = trader
+    phone = Visitor(cluster.url)
+    phone.post("/till/pair", token=pairing_code(name, stall), is_confirmed="true")
+    for method, path, users in routes:
+        if users and path != "/":
+            assert_refused(send(phone, method, path), 401, "unauthenticated")
+    [cookie] = phone.cookies.values()
+    api, bearer = Visitor(cluster.api_url).http, {"Authorization": f"Bearer {cookie.partition('.')[2]}"}
+    del api.headers["Origin"]
+    for path in (
+        "balances",
+        "payments",
+        "events",
+        "payment_requests",
+        "mandates",
+        "webhook_endpoints",
+        "api_keys/current",
+    ):
+        assert api.get(f"/v1/{path}", headers=bearer).json()["code"] == "permission_denied", path
 
 
 # -- sessions -------------------------------------------------------------------

@@ -153,6 +153,59 @@ def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall)
     check_step(stall, "12-stall-requests")
 
 
+def test_a_helpers_phone_is_a_till_across_restarts_until_the_owner_unpairs_it(cluster, open_page, stall):
+    check_step(stall, "till-0-owner")
+    stall.get_by_role("link", name="Kassen").click()
+    stall.locator("[name=name]").fill("Lenas Handy")
+    stall.locator("[name=password]").fill("shop123")
+    button(stall, "Code zeigen").click()
+    assert_shows_code(stall, link := stall.locator(".secret").inner_text())
+    check_step(stall, "till-1-code")
+    phone = open_page(cluster, "", link, **PHONE)
+    expect(confirm := button(phone, "Dieses Handy als Kasse nutzen")).to_be_visible()
+    check_step(phone, "till-2-confirmation")
+    confirm.click()
+    phone.wait_for_url("**/till")
+
+    lasting = [cookie for cookie in phone.context.cookies() if cookie["expires"] > 0]
+    phone.close()
+    cluster.run("restart", "console")
+    till = open_page(cluster, "", "/", storage_state={"cookies": lasting}, **PHONE)
+    till.locator("[name=amount]").fill("4,20")
+    button(till, "Code zeigen").click()
+    expect(till.locator(".qr-code")).to_be_in_viewport(ratio=1)
+    check_step(till, "till-3-sale")
+    with cluster.client("shop") as shop, cluster.client("alice") as alice:
+        assert_shows_code(till, link := next(iter(shop.payment_requests())).url)
+        alice.approve(link, "alice@HDFC")
+        alice.pay("alice@HDFC", "shop@HDFC", "1", "EUR", memo="Tee")
+    expect(till.locator("#shift strong")).to_have_text("5,20 €")
+    expect(till.locator(".received li")).to_have_count(2)
+    check_step(till, "till-4-paid")
+    assert_accessible(till)
+    for page in (till, stall):
+        page.on("dialog", lambda dialog: dialog.accept())
+    button(till, "Neue Schicht beginnen").click()
+    expect(till.locator("#shift strong")).to_have_text("0,00 €")
+
+    replicas = [node.pid for node in cluster.nodes().values() if node.node == "HDFC"]
+    try:
+        for pid in replicas:
+            os.kill(pid, signal.SIGSTOP)
+        expect(till.locator("#down-HDFC")).to_be_in_viewport()
+        check_step(till, "till-5-bank-down")
+    finally:
+        for pid in replicas:
+            os.kill(pid, signal.SIGCONT)
+    expect(till.locator("#down-HDFC")).to_have_count(0)
+
+    stall.goto("/account/tills")
+    check_step(stall, "till-6-list")
+    button(stall, "Entkoppeln").click()
+    expect(till.locator("#unpaired")).to_be_visible()
+    check_step(till, "till-7-unpaired")
+
+
 def test_the_screen_warns_while_the_gateway_hangs_and_continues_after_the_failover(cluster, stall):
     def pay(memo):
         with cluster.client("alice") as alice:

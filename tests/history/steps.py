@@ -10,9 +10,9 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from interbank import ClientError, MandateTerms
+from interbank import ClientError, MandateTerms, NewApiKey
 from interbank.names import payment_id_from_key, transaction_id_from_key
-from interbank.v1 import access_pb2, account_pb2, admin_pb2, payment_pb2
+from interbank.v1 import access_pb2, account_pb2, admin_pb2, api_key_pb2, payment_pb2
 from nodes.core.models import Kind, Reason
 from nodes.security.passwords import hash_password
 from tests.history.cluster import Clients
@@ -110,6 +110,19 @@ def pay_file(key: str, *amounts: str) -> Action:
 
 def create_key(*scopes: str, **options: Any) -> Action:
     return lambda clients, name: clients.alice.create_api_key(name, scopes, password="alice123", **options)
+
+
+def create_pairing_code(clients: Clients, name: str) -> NewApiKey:
+    order = api_key_pb2.CreateApiKeyRequest(name=name, password="shop123", scopes=["SCOPE_PAIRING"])
+    order.expires_in.FromSeconds(600)
+    return NewApiKey.from_proto(clients.shop._query(lambda: clients.shop._stubs.api_keys.CreateApiKey, order))
+
+
+def pair_till(clients: Clients, _: str) -> NewApiKey:
+    """Return a till. When its key is observed, it is denied the balances, whereas the used code is unknown."""
+    phone = clients.with_key("pairing-code")
+    paired = phone._query(lambda: phone._stubs.api_keys.PairTill, api_key_pb2.PairTillRequest())
+    return NewApiKey(key=clients.shop.api_keys()[0], secret=paired.secret)
 
 
 def revoke_key(step: str) -> Action:
@@ -219,6 +232,8 @@ HISTORY = [
     once("enrol-judy", enrol("judy"), Kind.OPEN),
     once("live-key", create_key("read", "pay", daily_limit_minor=1000, expires_in=timedelta(days=9))),
     once("revoked-key", create_key("read")),
+    once("pairing-code", create_pairing_code),
+    once("till", pair_till),
     once("late-key", create_key("read")),
     Step("revoke-key", revoke_key("revoked-key")),
     once("live-session", open_session),

@@ -97,6 +97,7 @@ def test_only_the_credentials_that_were_not_withdrawn_work(sqlite):
     accepted = {
         name: result for name, result in sqlite.original["credentials"].items() if result != "Unauthenticated"
     }
+    assert accepted.pop("till") == "PermissionDenied"  # The key is accepted, but may not read balances.
     assert accepted == dict.fromkeys(("frank", "charlie-new", "dave-new", "live-key", "live-session"), "works")
 
 

@@ -120,6 +120,14 @@ class _ScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumType
     """Allows managing webhook endpoints, and reading the events that those endpoints would receive."""
     SCOPE_PAY: _Scope.ValueType  # 6
     """Allows looking up payees, and sending payments and creating authorizations, up to the key's daily limit."""
+    SCOPE_TILL: _Scope.ValueType  # 7
+    """Makes the key a till, which can only ask for an amount and call `FeedService.WatchTill`. Only
+    `ApiKeyService.PairTill` creates a key with this scope.
+    """
+    SCOPE_PAIRING: _Scope.ValueType  # 8
+    """Makes the key a pairing code, which can only call `ApiKeyService.PairTill`. Only a merchant can create such a
+    key. It must have no other scope, and must expire within ten minutes.
+    """
 
 class Scope(_Scope, metaclass=_ScopeEnumTypeWrapper):
     """A permission that can be granted to an API key. Scopes restrict only API keys: a customer's session has every
@@ -139,6 +147,14 @@ SCOPE_WEBHOOKS: Scope.ValueType  # 5
 """Allows managing webhook endpoints, and reading the events that those endpoints would receive."""
 SCOPE_PAY: Scope.ValueType  # 6
 """Allows looking up payees, and sending payments and creating authorizations, up to the key's daily limit."""
+SCOPE_TILL: Scope.ValueType  # 7
+"""Makes the key a till, which can only ask for an amount and call `FeedService.WatchTill`. Only
+`ApiKeyService.PairTill` creates a key with this scope.
+"""
+SCOPE_PAIRING: Scope.ValueType  # 8
+"""Makes the key a pairing code, which can only call `ApiKeyService.PairTill`. Only a merchant can create such a
+key. It must have no other scope, and must expire within ten minutes.
+"""
 Global___Scope: typing_extensions.TypeAlias = Scope
 
 @typing.final

@@ -28,7 +28,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import admin_pb2 as interbank_dot_v1_dot_admin__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/api_key.proto\x12\x0cinterbank.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x18interbank/v1/admin.proto\"\xe2\x02\n\x06\x41piKey\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x06scopes\x18\x03 \x03(\x0e\x32\x13.interbank.v1.Scope\x12*\n\x06status\x18\x04 \x01(\x0e\x32\x1a.interbank.v1.ApiKeyStatus\x12\x19\n\x11\x64\x61ily_limit_minor\x18\x05 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x06 \x01(\t\x12.\n\ncreated_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nrevoked_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x30\n\x0clast_used_at\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\xaa\x01\n\x13\x43reateApiKeyRequest\x12\x16\n\x08password\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x06scopes\x18\x03 \x03(\x0e\x32\x13.interbank.v1.Scope\x12\x19\n\x11\x64\x61ily_limit_minor\x18\x04 \x01(\x03\x12-\n\nexpires_in\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\"S\n\x14\x43reateApiKeyResponse\x12%\n\x07\x61pi_key\x18\x01 \x01(\x0b\x32\x14.interbank.v1.ApiKey\x12\x14\n\x06secret\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"\x14\n\x12ListApiKeysRequest\"=\n\x13ListApiKeysResponse\x12&\n\x08\x61pi_keys\x18\x01 \x03(\x0b\x32\x14.interbank.v1.ApiKey\"!\n\x13RevokeApiKeyRequest\x12\n\n\x02id\x18\x01 \x01(\t\"=\n\x14RevokeApiKeyResponse\x12%\n\x07\x61pi_key\x18\x01 \x01(\x0b\x32\x14.interbank.v1.ApiKey\"\x19\n\x17GetCurrentApiKeyRequest\"\x8b\x01\n\x18GetCurrentApiKeyResponse\x12%\n\x07\x61pi_key\x18\x01 \x01(\x0b\x32\x14.interbank.v1.ApiKey\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x10\n\x08\x61\x63\x63ounts\x18\x03 \x03(\t\x12(\n\x08merchant\x18\x04 \x01(\x0b\x32\x16.interbank.v1.Merchant\"7\n\x11\x43heckScopeRequest\x12\"\n\x05scope\x18\x01 \x01(\x0e\x32\x13.interbank.v1.Scope\"b\n\x12\x43heckScopeResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12#\n\x16\x64\x61ily_limit_left_minor\x18_ \x01(\x03H\x00\x88\x01\x01\x42\x19\n\x17_daily_limit_left_minor\"&\n\x16ListUserApiKeysRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"A\n\x17ListUserApiKeysResponse\x12&\n\x08\x61pi_keys\x18\x01 \x03(\x0b\x32\x14.interbank.v1.ApiKey\"R\n\x17RevokeUserApiKeyRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"A\n\x18RevokeUserApiKeyResponse\x12%\n\x07\x61pi_key\x18\x01 \x01(\x0b\x32\x14.interbank.v1.ApiKey*\xa1\x01\n\x0c\x41piKeyStatus\x12\x1e\n\x1a\x41PI_KEY_STATUS_UNSPECIFIED\x10\x00\x12\x19\n\x15\x41PI_KEY_STATUS_ACTIVE\x10\x01\x12\x1a\n\x16\x41PI_KEY_STATUS_REVOKED\x10\x02\x12\x1a\n\x16\x41PI_KEY_STATUS_EXPIRED\x10\x03\x12\x1e\n\x1a\x41PI_KEY_STATUS_INVALIDATED\x10\x04\x32\xa2\x04\n\rApiKeyService\x12\x62\n\x0c\x43reateApiKey\x12!.interbank.v1.CreateApiKeyRequest\x1a\".interbank.v1.CreateApiKeyResponse\"\x0b\xaa\xbb\x18\x07\n\x02\x01\x02\x12\x01\x01\x12\x62\n\x0bListApiKeys\x12 .interbank.v1.ListApiKeysRequest\x1a!.interbank.v1.ListApiKeysResponse\"\x0e\x90\x02\x01\xaa\xbb\x18\x07\n\x02\x01\x02\x12\x01\x01\x12\x65\n\x0cRevokeApiKey\x12!.interbank.v1.RevokeApiKeyRequest\x1a\".interbank.v1.RevokeApiKeyResponse\"\x0e\x90\x02\x02\xaa\xbb\x18\x07\n\x02\x01\x02\x12\x01\x01\x12y\n\x10GetCurrentApiKey\x12%.interbank.v1.GetCurrentApiKeyRequest\x1a&.interbank.v1.GetCurrentApiKeyResponse\"\x16\x90\x02\x01\xaa\xbb\x18\x0f\n\x02\x01\x02\x12\x01\x01\"\x06\x01\x02\x03\x04\x05\x06\x12g\n\nCheckScope\x12\x1f.interbank.v1.CheckScopeRequest\x1a .interbank.v1.CheckScopeResponse\"\x16\x90\x02\x01\xaa\xbb\x18\x0f\n\x02\x01\x02\x12\x01\x01\"\x06\x01\x02\x03\x04\x05\x06\x32\xfa\x01\n\x12\x41piKeyAdminService\x12p\n\x0fListUserApiKeys\x12$.interbank.v1.ListUserApiKeysRequest\x1a%.interbank.v1.ListUserApiKeysResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12r\n\x10RevokeUserApiKey\x12%.interbank.v1.RevokeUserApiKeyRequest\x1a&.interbank.v1.RevokeUserApiKeyResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/api_key.proto\x12\x0cinterbank.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x18interbank/v1/admin.proto\"\xe2\x02\n\x06\x41piKey\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x06scopes\x18\x03 \x03(\x0e\x32\x13.interbank.v1.Scope\x12*\n\x06status\x18\x04 \x01(\x0e\x32\x1a.interbank.v1.ApiKeyStatus\x12\x19\n\x11\x64\x61ily_limit_minor\x18\x05 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x06 \x01(\t\x12.\n\ncreated_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nrevoked_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x30\n\x0clast_used_at\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\xaa\x01\n\x13\x43reateApiKeyRequest\x12\x16\n\x08password\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x06scopes\x18\x03 \x03(\x0e\x32\x13.interbank.v1.Scope\x12\x19\n\x11\x64\x61ily_limit_minor\x18\x04 \x01(\x03\x12-\n\nexpires_in\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\"S\n\x14\x43reateApiKeyResponse\x12%\n\x07\x61pi_key\x18\x01 \x01(\x0b\x32\x14.interbank.v1.ApiKey\x12\x14\n\x06secret\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"\x14\n\x12ListApiKeysRequest\"=\n\x13ListApiKeysResponse\x12&\n\x08\x61pi_keys\x18\x01 \x03(\x0b\x32\x14.interbank.v1.ApiKey\"!\n\x13RevokeApiKeyRequest\x12\n\n\x02id\x18\x01 \x01(\t\"=\n\x14RevokeApiKeyResponse\x12%\n\x07\x61pi_key\x18\x01 \x01(\x0b\x32\x14.interbank.v1.ApiKey\"\x19\n\x17GetCurrentApiKeyRequest\"\x8b\x01\n\x18GetCurrentApiKeyResponse\x12%\n\x07\x61pi_key\x18\x01 \x01(\x0b\x32\x14.interbank.v1.ApiKey\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x10\n\x08\x61\x63\x63ounts\x18\x03 \x03(\t\x12(\n\x08merchant\x18\x04 \x01(\x0b\x32\x16.interbank.v1.Merchant\"7\n\x11\x43heckScopeRequest\x12\"\n\x05scope\x18\x01 \x01(\x0e\x32\x13.interbank.v1.Scope\"b\n\x12\x43heckScopeResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12#\n\x16\x64\x61ily_limit_left_minor\x18_ \x01(\x03H\x00\x88\x01\x01\x42\x19\n\x17_daily_limit_left_minor\"(\n\x0fPairTillRequest\x12\x15\n\rvalidate_only\x18\x01 \x01(\x08\"?\n\x10PairTillResponse\x12\x15\n\rmerchant_name\x18\x01 \x01(\t\x12\x14\n\x06secret\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"&\n\x16ListUserApiKeysRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"A\n\x17ListUserApiKeysResponse\x12&\n\x08\x61pi_keys\x18\x01 \x03(\x0b\x32\x14.interbank.v1.ApiKey\"R\n\x17RevokeUserApiKeyRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"A\n\x18RevokeUserApiKeyResponse\x12%\n\x07\x61pi_key\x18\x01 \x01(\x0b\x32\x14.interbank.v1.ApiKey*\xa1\x01\n\x0c\x41piKeyStatus\x12\x1e\n\x1a\x41PI_KEY_STATUS_UNSPECIFIED\x10\x00\x12\x19\n\x15\x41PI_KEY_STATUS_ACTIVE\x10\x01\x12\x1a\n\x16\x41PI_KEY_STATUS_REVOKED\x10\x02\x12\x1a\n\x16\x41PI_KEY_STATUS_EXPIRED\x10\x03\x12\x1e\n\x1a\x41PI_KEY_STATUS_INVALIDATED\x10\x04\x32\xfc\x04\n\rApiKeyService\x12\x62\n\x0c\x43reateApiKey\x12!.interbank.v1.CreateApiKeyRequest\x1a\".interbank.v1.CreateApiKeyResponse\"\x0b\xaa\xbb\x18\x07\n\x02\x01\x02\x12\x01\x01\x12\x62\n\x0bListApiKeys\x12 .interbank.v1.ListApiKeysRequest\x1a!.interbank.v1.ListApiKeysResponse\"\x0e\x90\x02\x01\xaa\xbb\x18\x07\n\x02\x01\x02\x12\x01\x01\x12\x65\n\x0cRevokeApiKey\x12!.interbank.v1.RevokeApiKeyRequest\x1a\".interbank.v1.RevokeApiKeyResponse\"\x0e\x90\x02\x02\xaa\xbb\x18\x07\n\x02\x01\x02\x12\x01\x01\x12y\n\x10GetCurrentApiKey\x12%.interbank.v1.GetCurrentApiKeyRequest\x1a&.interbank.v1.GetCurrentApiKeyResponse\"\x16\x90\x02\x01\xaa\xbb\x18\x0f\n\x02\x01\x02\x12\x01\x01\"\x06\x01\x02\x03\x04\x05\x06\x12g\n\nCheckScope\x12\x1f.interbank.v1.CheckScopeRequest\x1a .interbank.v1.CheckScopeResponse\"\x16\x90\x02\x01\xaa\xbb\x18\x0f\n\x02\x01\x02\x12\x01\x01\"\x06\x01\x02\x03\x04\x05\x06\x12X\n\x08PairTill\x12\x1d.interbank.v1.PairTillRequest\x1a\x1e.interbank.v1.PairTillResponse\"\r\xaa\xbb\x18\t\n\x01\x01\x12\x01\x01\"\x01\x08\x32\xfa\x01\n\x12\x41piKeyAdminService\x12p\n\x0fListUserApiKeys\x12$.interbank.v1.ListUserApiKeysRequest\x1a%.interbank.v1.ListUserApiKeysResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12r\n\x10RevokeUserApiKey\x12%.interbank.v1.RevokeUserApiKeyRequest\x1a&.interbank.v1.RevokeUserApiKeyResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,6 +40,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CREATEAPIKEYREQUEST'].fields_by_name['password']._serialized_options = b'\260\273\030\001'
   _globals['_CREATEAPIKEYRESPONSE'].fields_by_name['secret']._loaded_options = None
   _globals['_CREATEAPIKEYRESPONSE'].fields_by_name['secret']._serialized_options = b'\260\273\030\001'
+  _globals['_PAIRTILLRESPONSE'].fields_by_name['secret']._loaded_options = None
+  _globals['_PAIRTILLRESPONSE'].fields_by_name['secret']._serialized_options = b'\260\273\030\001'
   _globals['_APIKEYSERVICE'].methods_by_name['CreateApiKey']._loaded_options = None
   _globals['_APIKEYSERVICE'].methods_by_name['CreateApiKey']._serialized_options = b'\252\273\030\007\n\002\001\002\022\001\001'
   _globals['_APIKEYSERVICE'].methods_by_name['ListApiKeys']._loaded_options = None
@@ -50,12 +52,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_APIKEYSERVICE'].methods_by_name['GetCurrentApiKey']._serialized_options = b'\220\002\001\252\273\030\017\n\002\001\002\022\001\001\"\006\001\002\003\004\005\006'
   _globals['_APIKEYSERVICE'].methods_by_name['CheckScope']._loaded_options = None
   _globals['_APIKEYSERVICE'].methods_by_name['CheckScope']._serialized_options = b'\220\002\001\252\273\030\017\n\002\001\002\022\001\001\"\006\001\002\003\004\005\006'
+  _globals['_APIKEYSERVICE'].methods_by_name['PairTill']._loaded_options = None
+  _globals['_APIKEYSERVICE'].methods_by_name['PairTill']._serialized_options = b'\252\273\030\t\n\001\001\022\001\001\"\001\010'
   _globals['_APIKEYADMINSERVICE'].methods_by_name['ListUserApiKeys']._loaded_options = None
   _globals['_APIKEYADMINSERVICE'].methods_by_name['ListUserApiKeys']._serialized_options = b'\220\002\001\252\273\030\t\n\001\002\032\004\n\002\002\003'
   _globals['_APIKEYADMINSERVICE'].methods_by_name['RevokeUserApiKey']._loaded_options = None
   _globals['_APIKEYADMINSERVICE'].methods_by_name['RevokeUserApiKey']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
-  _globals['_APIKEYSTATUS']._serialized_start=1545
-  _globals['_APIKEYSTATUS']._serialized_end=1706
+  _globals['_APIKEYSTATUS']._serialized_start=1652
+  _globals['_APIKEYSTATUS']._serialized_end=1813
   _globals['_APIKEY']._serialized_start=163
   _globals['_APIKEY']._serialized_end=517
   _globals['_CREATEAPIKEYREQUEST']._serialized_start=520
@@ -78,16 +82,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHECKSCOPEREQUEST']._serialized_end=1184
   _globals['_CHECKSCOPERESPONSE']._serialized_start=1186
   _globals['_CHECKSCOPERESPONSE']._serialized_end=1284
-  _globals['_LISTUSERAPIKEYSREQUEST']._serialized_start=1286
-  _globals['_LISTUSERAPIKEYSREQUEST']._serialized_end=1324
-  _globals['_LISTUSERAPIKEYSRESPONSE']._serialized_start=1326
-  _globals['_LISTUSERAPIKEYSRESPONSE']._serialized_end=1391
-  _globals['_REVOKEUSERAPIKEYREQUEST']._serialized_start=1393
-  _globals['_REVOKEUSERAPIKEYREQUEST']._serialized_end=1475
-  _globals['_REVOKEUSERAPIKEYRESPONSE']._serialized_start=1477
-  _globals['_REVOKEUSERAPIKEYRESPONSE']._serialized_end=1542
-  _globals['_APIKEYSERVICE']._serialized_start=1709
-  _globals['_APIKEYSERVICE']._serialized_end=2255
-  _globals['_APIKEYADMINSERVICE']._serialized_start=2258
-  _globals['_APIKEYADMINSERVICE']._serialized_end=2508
+  _globals['_PAIRTILLREQUEST']._serialized_start=1286
+  _globals['_PAIRTILLREQUEST']._serialized_end=1326
+  _globals['_PAIRTILLRESPONSE']._serialized_start=1328
+  _globals['_PAIRTILLRESPONSE']._serialized_end=1391
+  _globals['_LISTUSERAPIKEYSREQUEST']._serialized_start=1393
+  _globals['_LISTUSERAPIKEYSREQUEST']._serialized_end=1431
+  _globals['_LISTUSERAPIKEYSRESPONSE']._serialized_start=1433
+  _globals['_LISTUSERAPIKEYSRESPONSE']._serialized_end=1498
+  _globals['_REVOKEUSERAPIKEYREQUEST']._serialized_start=1500
+  _globals['_REVOKEUSERAPIKEYREQUEST']._serialized_end=1582
+  _globals['_REVOKEUSERAPIKEYRESPONSE']._serialized_start=1584
+  _globals['_REVOKEUSERAPIKEYRESPONSE']._serialized_end=1649
+  _globals['_APIKEYSERVICE']._serialized_start=1816
+  _globals['_APIKEYSERVICE']._serialized_end=2452
+  _globals['_APIKEYADMINSERVICE']._serialized_start=2455
+  _globals['_APIKEYADMINSERVICE']._serialized_end=2705
 # @@protoc_insertion_point(module_scope)

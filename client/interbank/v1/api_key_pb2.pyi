@@ -364,6 +364,46 @@ class CheckScopeResponse(google.protobuf.message.Message):
 Global___CheckScopeResponse: typing_extensions.TypeAlias = CheckScopeResponse
 
 @typing.final
+class PairTillRequest(google.protobuf.message.Message):
+    """The request message of `PairTill`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VALIDATE_ONLY_FIELD_NUMBER: builtins.int
+    validate_only: builtins.bool
+    """If true, the code is only checked, and can still be used afterwards."""
+    def __init__(
+        self,
+        *,
+        validate_only: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["validate_only", b"validate_only"]) -> None: ...
+
+Global___PairTillRequest: typing_extensions.TypeAlias = PairTillRequest
+
+@typing.final
+class PairTillResponse(google.protobuf.message.Message):
+    """The response message of `PairTill`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MERCHANT_NAME_FIELD_NUMBER: builtins.int
+    SECRET_FIELD_NUMBER: builtins.int
+    merchant_name: builtins.str
+    """The registered name of the merchant who receives the till's payments."""
+    secret: builtins.str
+    """The till's API key, which cannot be retrieved later. It is empty if `validate_only` was set."""
+    def __init__(
+        self,
+        *,
+        merchant_name: builtins.str = ...,
+        secret: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["merchant_name", b"merchant_name", "secret", b"secret"]) -> None: ...
+
+Global___PairTillResponse: typing_extensions.TypeAlias = PairTillResponse
+
+@typing.final
 class ListUserApiKeysRequest(google.protobuf.message.Message):
     """The request message of `ListUserApiKeys`."""
 

@@ -61,6 +61,11 @@ class ApiKeyServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_api__key__pb2.CheckScopeRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_api__key__pb2.CheckScopeResponse.FromString,
                 _registered_method=True)
+        self.PairTill = channel.unary_unary(
+                '/interbank.v1.ApiKeyService/PairTill',
+                request_serializer=interbank_dot_v1_dot_api__key__pb2.PairTillRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_api__key__pb2.PairTillResponse.FromString,
+                _registered_method=True)
 
 
 class ApiKeyServiceServicer(object):
@@ -103,7 +108,7 @@ class ApiKeyServiceServicer(object):
 
     def GetCurrentApiKey(self, request, context):
         """Returns the API key that made this call, together with its owner's accounts and merchant registration. A shop
-        can use it to check its own configuration. A key with any scope may call it.
+        can use it to check its own configuration. Any key but a till or a pairing code may call it.
 
         The call fails with `NOT_FOUND` if it is made with a session token instead of an API key.
         """
@@ -116,6 +121,20 @@ class ApiKeyServiceServicer(object):
         API calls this before it serves data that it stores itself, such as webhook endpoints.
 
         The call fails with `PERMISSION_DENIED` if the caller's API key lacks the scope.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PairTill(self, request, context):
+        """Exchanges the pairing code that makes this call for the key of a till, which has the same name and never
+        expires. A pairing code is an API key with `SCOPE_PAIRING`, and can be exchanged only once. If you receive no
+        response, revoke the till and create another code.
+
+        Errors:
+
+        - `UNAUTHENTICATED`: the code was already used, was revoked or has expired.
+        - `PERMISSION_DENIED`: the caller is not a pairing code, or its owner is no longer a merchant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,6 +167,11 @@ def add_ApiKeyServiceServicer_to_server(servicer, server):
                     servicer.CheckScope,
                     request_deserializer=interbank_dot_v1_dot_api__key__pb2.CheckScopeRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_api__key__pb2.CheckScopeResponse.SerializeToString,
+            ),
+            'PairTill': grpc.unary_unary_rpc_method_handler(
+                    servicer.PairTill,
+                    request_deserializer=interbank_dot_v1_dot_api__key__pb2.PairTillRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_api__key__pb2.PairTillResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -287,6 +311,33 @@ class ApiKeyService(object):
             '/interbank.v1.ApiKeyService/CheckScope',
             interbank_dot_v1_dot_api__key__pb2.CheckScopeRequest.SerializeToString,
             interbank_dot_v1_dot_api__key__pb2.CheckScopeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PairTill(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.ApiKeyService/PairTill',
+            interbank_dot_v1_dot_api__key__pb2.PairTillRequest.SerializeToString,
+            interbank_dot_v1_dot_api__key__pb2.PairTillResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -109,7 +109,23 @@ _ApiKeyServiceCheckScopeType = typing_extensions.TypeVar(
     ],
 )
 
-class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeyServiceListApiKeysType, _ApiKeyServiceRevokeApiKeyType, _ApiKeyServiceGetCurrentApiKeyType, _ApiKeyServiceCheckScopeType]):
+_ApiKeyServicePairTillType = typing_extensions.TypeVar(
+    '_ApiKeyServicePairTillType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.api_key_pb2.PairTillRequest,
+        interbank.v1.api_key_pb2.PairTillResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.api_key_pb2.PairTillRequest,
+        interbank.v1.api_key_pb2.PairTillResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.api_key_pb2.PairTillRequest,
+        interbank.v1.api_key_pb2.PairTillResponse,
+    ],
+)
+
+class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeyServiceListApiKeysType, _ApiKeyServiceRevokeApiKeyType, _ApiKeyServiceGetCurrentApiKeyType, _ApiKeyServiceCheckScopeType, _ApiKeyServicePairTillType]):
     """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
     cannot be used to create a key with more permissions.
     """
@@ -136,6 +152,10 @@ class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeySe
             interbank.v1.api_key_pb2.CheckScopeRequest,
             interbank.v1.api_key_pb2.CheckScopeResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.api_key_pb2.PairTillRequest,
+            interbank.v1.api_key_pb2.PairTillResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -159,6 +179,10 @@ class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeySe
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.api_key_pb2.CheckScopeRequest,
             interbank.v1.api_key_pb2.CheckScopeResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.api_key_pb2.PairTillRequest,
+            interbank.v1.api_key_pb2.PairTillResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -188,7 +212,7 @@ class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeySe
 
     GetCurrentApiKey: _ApiKeyServiceGetCurrentApiKeyType
     """Returns the API key that made this call, together with its owner's accounts and merchant registration. A shop
-    can use it to check its own configuration. A key with any scope may call it.
+    can use it to check its own configuration. Any key but a till or a pairing code may call it.
 
     The call fails with `NOT_FOUND` if it is made with a session token instead of an API key.
     """
@@ -198,6 +222,17 @@ class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeySe
     API calls this before it serves data that it stores itself, such as webhook endpoints.
 
     The call fails with `PERMISSION_DENIED` if the caller's API key lacks the scope.
+    """
+
+    PairTill: _ApiKeyServicePairTillType
+    """Exchanges the pairing code that makes this call for the key of a till, which has the same name and never
+    expires. A pairing code is an API key with `SCOPE_PAIRING`, and can be exchanged only once. If you receive no
+    response, revoke the till and create another code.
+
+    Errors:
+
+    - `UNAUTHENTICATED`: the code was already used, was revoked or has expired.
+    - `PERMISSION_DENIED`: the caller is not a pairing code, or its owner is no longer a merchant.
     """
 
 ApiKeyServiceAsyncStub: typing_extensions.TypeAlias = ApiKeyServiceStub[
@@ -220,6 +255,10 @@ ApiKeyServiceAsyncStub: typing_extensions.TypeAlias = ApiKeyServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.api_key_pb2.CheckScopeRequest,
         interbank.v1.api_key_pb2.CheckScopeResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.api_key_pb2.PairTillRequest,
+        interbank.v1.api_key_pb2.PairTillResponse,
     ],
 ]
 
@@ -274,7 +313,7 @@ class ApiKeyServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.api_key_pb2.GetCurrentApiKeyResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.GetCurrentApiKeyResponse]]:
         """Returns the API key that made this call, together with its owner's accounts and merchant registration. A shop
-        can use it to check its own configuration. A key with any scope may call it.
+        can use it to check its own configuration. Any key but a till or a pairing code may call it.
 
         The call fails with `NOT_FOUND` if it is made with a session token instead of an API key.
         """
@@ -289,6 +328,22 @@ class ApiKeyServiceServicer(metaclass=abc.ABCMeta):
         API calls this before it serves data that it stores itself, such as webhook endpoints.
 
         The call fails with `PERMISSION_DENIED` if the caller's API key lacks the scope.
+        """
+
+    @abc.abstractmethod
+    def PairTill(
+        self,
+        request: interbank.v1.api_key_pb2.PairTillRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.api_key_pb2.PairTillResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.PairTillResponse]]:
+        """Exchanges the pairing code that makes this call for the key of a till, which has the same name and never
+        expires. A pairing code is an API key with `SCOPE_PAIRING`, and can be exchanged only once. If you receive no
+        response, revoke the till and create another code.
+
+        Errors:
+
+        - `UNAUTHENTICATED`: the code was already used, was revoked or has expired.
+        - `PERMISSION_DENIED`: the caller is not a pairing code, or its owner is no longer a merchant.
         """
 
 def add_ApiKeyServiceServicer_to_server(servicer: ApiKeyServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -342,6 +342,9 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     """Creates a payment request and returns it with the link for the payer. At most one request is created for each
     combination of merchant and `request_id`. A retry returns the existing request in its current state.
 
+    A till may set only `request_id`, `payee_account`, `amount_minor`, `currency` and an `expires_in` of at most
+    the default. Its request is stored under an ID that is derived from `request_id` and the till's own ID.
+
     Errors:
 
     - `PERMISSION_DENIED`: the caller is not a merchant, or `payee_account` belongs to another user.
@@ -516,6 +519,9 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[interbank.v1.checkout_pb2.CreatePaymentRequestResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.CreatePaymentRequestResponse]]:
         """Creates a payment request and returns it with the link for the payer. At most one request is created for each
         combination of merchant and `request_id`. A retry returns the existing request in its current state.
+
+        A till may set only `request_id`, `payee_account`, `amount_minor`, `currency` and an `expires_in` of at most
+        the default. Its request is stored under an ID that is derived from `request_id` and the till's own ID.
 
         Errors:
 

@@ -571,3 +571,89 @@ class GetDailySalesResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["date", b"date", "paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales"]) -> None: ...
 
 Global___GetDailySalesResponse: typing_extensions.TypeAlias = GetDailySalesResponse
+
+@typing.final
+class WatchTillRequest(google.protobuf.message.Message):
+    """The request message of `WatchTill`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SHIFT_STARTED_AT_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    request_id: builtins.str
+    """The `request_id` that this till sent to `CreatePaymentRequest` for its current sale, if there is one."""
+    @property
+    def shift_started_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The start of the shift. The time of the pairing is used instead if this time is earlier or is omitted."""
+
+    def __init__(
+        self,
+        *,
+        shift_started_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        request_id: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["shift_started_at", b"shift_started_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "shift_started_at", b"shift_started_at"]) -> None: ...
+
+Global___WatchTillRequest: typing_extensions.TypeAlias = WatchTillRequest
+
+@typing.final
+class WatchTillResponse(google.protobuf.message.Message):
+    """The response message of `WatchTill`. Each message replaces the previous one."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    MERCHANT_NAME_FIELD_NUMBER: builtins.int
+    BANKS_FIELD_NUMBER: builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
+    PAYMENTS_FIELD_NUMBER: builtins.int
+    SHIFT_STARTED_AT_FIELD_NUMBER: builtins.int
+    SHIFT_FIELD_NUMBER: builtins.int
+    SALE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The name that the owner gave the till."""
+    merchant_name: builtins.str
+    """The registered name of the merchant."""
+    @property
+    def banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The banks at which the merchant has an account."""
+
+    @property
+    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Those of `banks` to which the gateway has no connection."""
+
+    @property
+    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Payment]:
+        """Up to 20 payments that the merchant has received from other users since the pairing, newest first. They do
+        not contain the merchant's own data, such as descriptions, order numbers and metadata.
+        """
+
+    @property
+    def shift_started_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The time from which `shift` counts."""
+
+    @property
+    def shift(self) -> Global___GetDailySalesResponse.Total:
+        """All sales of the merchant during the shift, including those of other tills. Refunds are not subtracted."""
+
+    @property
+    def sale(self) -> interbank.v1.checkout_pb2.PaymentRequest:
+        """The payment request that `request_id` names. It is not set if this till has created no such request."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        merchant_name: builtins.str = ...,
+        banks: collections.abc.Iterable[builtins.str] | None = ...,
+        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        payments: collections.abc.Iterable[interbank.v1.payment_pb2.Payment] | None = ...,
+        shift_started_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        shift: Global___GetDailySalesResponse.Total | None = ...,
+        sale: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["banks", b"banks", "merchant_name", b"merchant_name", "name", b"name", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+
+Global___WatchTillResponse: typing_extensions.TypeAlias = WatchTillResponse

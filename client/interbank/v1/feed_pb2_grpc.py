@@ -61,6 +61,11 @@ class FeedServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_feed__pb2.GetDailySalesRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_feed__pb2.GetDailySalesResponse.FromString,
                 _registered_method=True)
+        self.WatchTill = channel.unary_stream(
+                '/interbank.v1.FeedService/WatchTill',
+                request_serializer=interbank_dot_v1_dot_feed__pb2.WatchTillRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_feed__pb2.WatchTillResponse.FromString,
+                _registered_method=True)
 
 
 class FeedServiceServicer(object):
@@ -129,6 +134,16 @@ class FeedServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WatchTill(self, request, context):
+        """Sends what the calling till may see, at once and after each change. The stream ends with `UNAUTHENTICATED`
+        when the till's key is revoked.
+
+        The call fails with `PERMISSION_DENIED` if the caller is not a till, or its owner is no longer a merchant.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_FeedServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -156,6 +171,11 @@ def add_FeedServiceServicer_to_server(servicer, server):
                     servicer.GetDailySales,
                     request_deserializer=interbank_dot_v1_dot_feed__pb2.GetDailySalesRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_feed__pb2.GetDailySalesResponse.SerializeToString,
+            ),
+            'WatchTill': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchTill,
+                    request_deserializer=interbank_dot_v1_dot_feed__pb2.WatchTillRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_feed__pb2.WatchTillResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -295,6 +315,33 @@ class FeedService(object):
             '/interbank.v1.FeedService/GetDailySales',
             interbank_dot_v1_dot_feed__pb2.GetDailySalesRequest.SerializeToString,
             interbank_dot_v1_dot_feed__pb2.GetDailySalesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchTill(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/interbank.v1.FeedService/WatchTill',
+            interbank_dot_v1_dot_feed__pb2.WatchTillRequest.SerializeToString,
+            interbank_dot_v1_dot_feed__pb2.WatchTillResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -113,7 +113,23 @@ _FeedServiceGetDailySalesType = typing_extensions.TypeVar(
     ],
 )
 
-class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWatchEventsType, _FeedServiceWatchUserEventsType, _FeedServiceGetStatementsType, _FeedServiceGetDailySalesType]):
+_FeedServiceWatchTillType = typing_extensions.TypeVar(
+    '_FeedServiceWatchTillType',
+    grpc.UnaryStreamMultiCallable[
+        interbank.v1.feed_pb2.WatchTillRequest,
+        interbank.v1.feed_pb2.WatchTillResponse,
+    ],
+    grpc.aio.UnaryStreamMultiCallable[
+        interbank.v1.feed_pb2.WatchTillRequest,
+        interbank.v1.feed_pb2.WatchTillResponse,
+    ],
+    default=grpc.UnaryStreamMultiCallable[
+        interbank.v1.feed_pb2.WatchTillRequest,
+        interbank.v1.feed_pb2.WatchTillResponse,
+    ],
+)
+
+class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWatchEventsType, _FeedServiceWatchUserEventsType, _FeedServiceGetStatementsType, _FeedServiceGetDailySalesType, _FeedServiceWatchTillType]):
     """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
     it.
     """
@@ -140,6 +156,10 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
             interbank.v1.feed_pb2.GetDailySalesRequest,
             interbank.v1.feed_pb2.GetDailySalesResponse,
         ],
+        grpc.UnaryStreamMultiCallable[
+            interbank.v1.feed_pb2.WatchTillRequest,
+            interbank.v1.feed_pb2.WatchTillResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -163,6 +183,10 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.feed_pb2.GetDailySalesRequest,
             interbank.v1.feed_pb2.GetDailySalesResponse,
+        ],
+        grpc.aio.UnaryStreamMultiCallable[
+            interbank.v1.feed_pb2.WatchTillRequest,
+            interbank.v1.feed_pb2.WatchTillResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -212,6 +236,13 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     can be slow. If it exceeds its deadline, the next call continues where it stopped.
     """
 
+    WatchTill: _FeedServiceWatchTillType
+    """Sends what the calling till may see, at once and after each change. The stream ends with `UNAUTHENTICATED`
+    when the till's key is revoked.
+
+    The call fails with `PERMISSION_DENIED` if the caller is not a till, or its owner is no longer a merchant.
+    """
+
 FeedServiceAsyncStub: typing_extensions.TypeAlias = FeedServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.feed_pb2.ListEventsRequest,
@@ -232,6 +263,10 @@ FeedServiceAsyncStub: typing_extensions.TypeAlias = FeedServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.feed_pb2.GetDailySalesRequest,
         interbank.v1.feed_pb2.GetDailySalesResponse,
+    ],
+    grpc.aio.UnaryStreamMultiCallable[
+        interbank.v1.feed_pb2.WatchTillRequest,
+        interbank.v1.feed_pb2.WatchTillResponse,
     ],
 ]
 
@@ -309,6 +344,18 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
 
         The first call of the day, and the first call after the gateway restarts, reads all of that day's sales and
         can be slow. If it exceeds its deadline, the next call continues where it stopped.
+        """
+
+    @abc.abstractmethod
+    def WatchTill(
+        self,
+        request: interbank.v1.feed_pb2.WatchTillRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[collections.abc.Iterator[interbank.v1.feed_pb2.WatchTillResponse], collections.abc.AsyncIterator[interbank.v1.feed_pb2.WatchTillResponse]]:
+        """Sends what the calling till may see, at once and after each change. The stream ends with `UNAUTHENTICATED`
+        when the till's key is revoked.
+
+        The call fails with `PERMISSION_DENIED` if the caller is not a till, or its owner is no longer a merchant.
         """
 
 def add_FeedServiceServicer_to_server(servicer: FeedServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

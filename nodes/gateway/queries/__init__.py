@@ -7,6 +7,7 @@ history        lists and filters a user's payments, as `search` does for operato
 events         derives a user's events and their cursors
 statements     computes account statements and their balances, as `window_accounts` does for a settlement window
 sales          totals a merchant's day
+tills          builds what a till may see of its stall
 payees         tells a payer who owns an account
 proposal_text  describes a proposed change for the second approver
 """

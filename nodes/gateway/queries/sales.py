@@ -11,7 +11,7 @@ of transaction.
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from datetime import date, datetime, tzinfo
+from datetime import datetime, tzinfo
 from functools import partial
 
 from cachetools import LRUCache
@@ -47,7 +47,7 @@ class _Total:
 
 @dataclass(slots=True)
 class _Tally:
-    """One user's totals of one day, over the decisions before ``next_sequence``."""
+    """One user's totals of one day or shift, over the decisions before ``next_sequence``."""
 
     next_sequence: int = 1
     sales: _Total = field(default_factory=_Total)
@@ -77,31 +77,39 @@ class DailySales:
     def __init__(self, engine: PaymentEngine, time_zone: tzinfo) -> None:
         self._engine = engine
         self._time_zone = time_zone
-        self._tallies = LRUCache[tuple[str, date], _Tally](_USERS_MAX)
+        self._tallies = LRUCache[tuple[str, int, int], _Tally](_USERS_MAX)
 
     async def read(self, user: str) -> pb.GetDailySalesResponse:
         """Return today's totals, which include every transaction that was acknowledged before the call."""
         today = datetime.fromtimestamp(clock.now_s(), self._time_zone).date()
         period = period_of_days(today, today, self._time_zone)
+        tally = await self._count(user, period.start_us, period.end_us)
+        return pb.GetDailySalesResponse(
+            date=today.isoformat(),
+            sales=tally.sales.to_proto(),
+            refunds=tally.refunds.to_proto(),
+            paid_out=tally.paid_out.to_proto(),
+            returned=tally.returned.to_proto(),
+        )
+
+    async def read_since(self, user: str, start_us: int) -> pb.GetDailySalesResponse.Total:
+        """Return the total of the sales in a shift that began at ``start_us``, in Unix microseconds."""
+        return (await self._count(user, start_us, terms.TIME_MAX_US)).sales.to_proto()
+
+    async def _count(self, user: str, start_us: int, end_us: int) -> _Tally:
         query = replace(
             terms.user_query(user, terms.by_user(user), lambda it: it.is_committed and it.kind in _KINDS),
-            decided_from_us=period.start_us,
-            decided_before_us=period.end_us,
+            decided_from_us=start_us,
+            decided_before_us=end_us,
         )
-        tally = self._tallies.setdefault((user, today), _Tally())
+        tally = self._tallies.setdefault((user, start_us, end_us), _Tally())
         async with tally.lock:
             is_complete = False
             while not is_complete:
                 step = partial(_read_step, query, tally.next_sequence)
                 decisions, tally.next_sequence, is_complete = await self._engine.read(step)
                 tally.add(user, decisions)
-            return pb.GetDailySalesResponse(
-                date=today.isoformat(),
-                sales=tally.sales.to_proto(),
-                refunds=tally.refunds.to_proto(),
-                paid_out=tally.paid_out.to_proto(),
-                returned=tally.returned.to_proto(),
-            )
+        return tally
 
 
 async def _read_step(query: terms.Query, start: int, state: ReadState) -> tuple[list[Decision], int, bool]:

@@ -2,6 +2,7 @@
 
 - Logging in: `login`, `passkeys`, `oidc`, `activation` and `demo_users`. `security` manages a user's credentials.
 - An account: `account`, `transfer`, `receive`, `checkout` (requests and mandates), `api_keys` and `webhooks`.
+- A stall's tills: `tills` for the owner, and `till` for a paired phone.
 - A payment link: `approval`, with `attempts` and `link_watcher`.
 - One transaction: `payment`, with its `diagram`.
 - Every page, including the staff's: `state`, `sessions`, `cookies`, `cookie_jar`, `targets` (where a login may

@@ -25,6 +25,8 @@ from nodes.web.customers import (
     receive,
     security,
     sessions,
+    till,
+    tills,
     transfer,
     webhooks,
 )
@@ -62,6 +64,8 @@ CUSTOMER_SCREENS = Screens(
             api_keys,
             checkout,
             receive,
+            till,
+            tills,
             approval,
             payment,
         )
@@ -109,4 +113,6 @@ async def _respond_with_error(request: Request, error: Exception) -> Response:
         return await approval.respond_with_error(request, error)
     if request.method == "POST" and request.url.path.startswith(activation.router.prefix):
         return activation.respond_with_error(request, error)
+    if request.url.path == "/" or request.url.path.startswith(till.router.prefix):
+        return await till.respond_with_error(request, error)
     return await respond_with_error(request, error)

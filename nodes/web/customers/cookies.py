@@ -122,6 +122,11 @@ def _statement(kind: _Kind, content: str) -> bytes:
     return f"{kind} cookie {content}".encode()
 
 
+def till_cookie_name(tls: Tls) -> str:
+    """Return the name of a till's cookie, which must not change when the cluster's CA is replaced."""
+    return f"till-{tls.identity.cluster}"
+
+
 def _name(kind: _Kind, tls: Tls) -> str:
     # Browsers do not separate cookies by port, and one host may run the consoles of several clusters.
     return f"{kind}-{hashlib.sha256(tls.ca_pem).hexdigest()[:8]}"

@@ -101,6 +101,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
         kind_term=_per_request(formats.describe_kind),
         day=_per_request(formats.format_day),
     )
+    templates.tests["till"] = lambda key: key.scopes in (("till",), ("pairing",))
     templates.tests["term"] = formats.TERMS.__contains__
     templates.filters.update(short_reference=_short_reference)
     templates.filters.update(explain=explain, amount_field=amount_field)
@@ -169,10 +170,12 @@ async def live(
     While ``is_due`` returns False, the last fragment counts as current and the gateway is not called. It must
     therefore return True once the session has ended or the gateway has become unavailable.
     """
+    has_session = hasattr(request.state, "session")  # A till has none.
 
     async def render_or_fail() -> str | ClientError:
         try:
-            await request.state.session.confirm(request.app.state.console)
+            if has_session:
+                await request.state.session.confirm(request.app.state.console)
             return await render_fragment()
         except ClientError as error:
             return error
@@ -180,7 +183,7 @@ async def live(
     async def events(current: str | ClientError) -> AsyncIterator[str]:
         previous = None
         while not isinstance(current, Unauthenticated):
-            if request.state.cookie.remaining_s <= 0:
+            if has_session and request.state.cookie.remaining_s <= 0:
                 return  # the browser connects again, which succeeds only if it has a newer cookie
             if isinstance(current, ClientError):
                 yield _event("stale", localize(current).detail)

@@ -5,8 +5,7 @@ after the user's event feed has reported a change.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Annotated, Any
 from urllib.parse import quote
 
@@ -30,55 +29,55 @@ _SALES = pb.PaymentFilter(
 router = APIRouter(prefix="/account", dependencies=[requires_role_for("CheckoutService/CreatePaymentRequest")])
 
 
-class _FeedWatch:
-    """Streams a page fragment that depends only on the transactions of the session's user."""
+class _Watch:
+    """Streams a page fragment that is rendered again only after the gateway has reported a change."""
 
-    def __init__(self, console: Console, session: Session) -> None:
-        self._console, self._session = console, session
-        self._next_event: asyncio.Task[None] | None = None
+    def __init__(self) -> None:
+        self._change: asyncio.Task[None] | None = None
 
     async def stream(self, request: Request, render_fragment: Callable[[], Awaitable[str]]) -> Response:
-        """Respond as `live` does, but render again only after an event, or when the event stream has ended."""
+        """Respond as `live` does. Each call of ``render_fragment`` must call `expect` or `expect_event`."""
+        return await live(request, render_fragment, is_due=lambda: not self._change or self._change.done())
 
-        async def watch_and_render() -> str:
-            self.cancel()
-            # The cursor is read first, so that a payment that commits during the rendering is not missed.
-            query = feed_pb2.ListEventsRequest(after="now")
-            end = await self._session.call(self._console, lambda gateway: gateway.feed.ListEvents, query)
-            self._next_event = asyncio.create_task(self._wait_for_event(end.cursor))
-            return await render_fragment()
+    def expect(self, change: Coroutine[None, None, None]) -> None:
+        """Render the fragment again when ``change`` returns or fails."""
+        self.cancel()
+        self._change = asyncio.create_task(change)
+        # A failover or the end of the session fails the stream. The next rendering reports an error that persists.
+        self._change.add_done_callback(lambda task: task.cancelled() or task.exception())
 
-        return await live(
-            request, watch_and_render, is_due=lambda: not self._next_event or self._next_event.done()
-        )
+    async def expect_event(self, console: Console, session: Session) -> None:
+        """Render the fragment again after the user's next event. Call this first, so that no event is missed."""
+        query = feed_pb2.ListEventsRequest(after="now")
+        end = await session.call(console, lambda gateway: gateway.feed.ListEvents, query)
+        self.expect(_wait_for_event(console, session, end.cursor))
 
     def cancel(self) -> None:
-        """Close the event stream from the gateway."""
-        if self._next_event:
-            self._next_event.cancel()
-
-    async def _wait_for_event(self, cursor: str) -> None:
-        # A failover or the end of the session fails the stream. The next rendering reports an error that persists.
-        with suppress(ClientError), self._console.gateway.connect() as gateway:
-            query = feed_pb2.WatchEventsRequest(after=cursor)
-            call = gateway.feed.WatchEvents(query, metadata=self._session.metadata)
-            try:
-                async for message in call:
-                    if message.events:
-                        return
-            finally:
-                call.cancel()
+        """Close the stream from the gateway."""
+        if self._change:
+            self._change.cancel()
 
 
-async def _open_watch(console: CurrentConsole, session: CurrentSession) -> AsyncIterator[_FeedWatch]:
-    watch = _FeedWatch(console, session)
+async def _wait_for_event(console: Console, session: Session, cursor: str) -> None:
+    with console.gateway.connect() as gateway:
+        call = gateway.feed.WatchEvents(feed_pb2.WatchEventsRequest(after=cursor), metadata=session.metadata)
+        try:
+            async for message in call:
+                if message.events:
+                    return
+        finally:
+            call.cancel()
+
+
+async def _open_watch() -> AsyncIterator[_Watch]:
+    watch = _Watch()
     try:
         yield watch
     finally:
         watch.cancel()
 
 
-_CurrentWatch = Annotated[_FeedWatch, Depends(_open_watch)]
+CurrentWatch = Annotated[_Watch, Depends(_open_watch)]
 
 
 @router.get("/receive")
@@ -101,11 +100,12 @@ async def receive(
 
 @router.get("/receive/live")
 async def receive_live(
-    request: Request, console: CurrentConsole, session: CurrentSession, watch: _CurrentWatch, request_id: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, watch: CurrentWatch, request_id: str = ""
 ) -> Response:
     """Stream updates to the incoming payments and to the one-time code."""
 
     async def fragment() -> str:
+        await watch.expect_event(console, session)
         return render(request, "account_received.html.j2", **await _read_received(console, session, request_id))
 
     return await watch.stream(request, fragment)
@@ -135,11 +135,12 @@ async def poster(request: Request, console: CurrentConsole, session: CurrentSess
 
 @router.get("/requests/live")
 async def request_live(
-    request: Request, console: CurrentConsole, session: CurrentSession, watch: _CurrentWatch, request_id: str
+    request: Request, console: CurrentConsole, session: CurrentSession, watch: CurrentWatch, request_id: str
 ) -> Response:
     """Stream updates to a payment request that was just created on the Requests screen."""
 
     async def fragment() -> str:
+        await watch.expect_event(console, session)
         created = await _read_request(console, session, request_id)
         return render(request, "account_requested_state.html.j2", created=created)
 

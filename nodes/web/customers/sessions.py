@@ -225,10 +225,7 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
     request.state.session, request.state.cookie = session, cookie
     if session.role != "customer" and not request.url.path.startswith(cookies.APPROVAL_PATH):
         current_locale.set(ENGLISH)  # The staff's screens are not translated, but share parts with the customers'.
-    if request.method not in ("GET", "HEAD"):
-        presented = str((await request.form()).get("csrf_token", ""))
-        if not secrets.compare_digest(presented.encode(errors="replace"), session.csrf_token.encode()):
-            raise Problem(403, "csrf", "this form belongs to another session: reload the page")
+    await require_csrf_token(request, session)
     if session.must_add_passkey and not request.url.path.startswith(_BEFORE_REQUIRED_PASSKEY):
         # The gateway refuses such a session too, but `Session.authorize` must do so without the gateway.
         raise Problem(303, "passkey_missing", "add a passkey first", headers={"Location": "/security"})
@@ -240,6 +237,14 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
 
 
 CurrentSession = Annotated[Session, Depends(current_session)]
+
+
+async def require_csrf_token(request: Request, session: Session) -> None:
+    """Raise `Problem` if the request submits a form without the session's CSRF token."""
+    if request.method not in ("GET", "HEAD"):
+        presented = str((await request.form()).get("csrf_token", ""))
+        if not secrets.compare_digest(presented.encode(errors="replace"), session.csrf_token.encode()):
+            raise Problem(403, "csrf", "this form belongs to another session: reload the page")
 
 
 def requires_role_for(rpc: str) -> params.Depends:

@@ -20,6 +20,7 @@ PAGES = (
     "/account/receive/poster",
     "/account/requests",
     "/account/statement",
+    "/account/tills",
     "/account/transfers/{}",
     "/account/webhooks",
     "/accounts",

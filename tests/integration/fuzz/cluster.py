@@ -156,7 +156,7 @@ _COMMON_SERVICES = [
     "interbank.v1.CertificateService",
     "grpc.health.v1.Health",
 ]
-API_KEY = ApiKey("0" * 64, "till", (Scope.READ,), "", 1)
+API_KEY = ApiKey("0" * 64, "till", (Scope.READ, Scope.TILL, Scope.PAIRING), "", 1)
 """alice has it, so that there is one to revoke."""
 SERVICES = {
     "gateway": [

@@ -4,6 +4,7 @@ The running gateway lists its methods. A method that the access rules open to th
 is classified here, and every other method must be denied.
 """
 
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import ip_network
 from types import SimpleNamespace
@@ -36,6 +37,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 ORIGIN = "https://pay.example"
 TERMS = {"per_charge_minor": 5, "per_period_minor": 50, "period": checkout_pb2.PERIOD_DAY}
 CHALLENGED = "a challenge"
+PAIR, WATCH, ASK = "ApiKeyService/PairTill", "FeedService/WatchTill", "CheckoutService/CreatePaymentRequest"
+NEW_CODE = {"name": "Lena", "scopes": ["SCOPE_PAIRING"], "expires_in": {"seconds": 600}}
 
 
 def names(text):
@@ -166,6 +169,8 @@ def gateway(tmp_path_factory):
         cluster.users["priya"] = declare("priya", Role.OPERATOR)
         for name in ("alice", "bob"):
             cluster.declare(name, accounts={"HDFC": 1000}, merchant=Merchant(name))
+        cluster.users["cafe"] = declare("cafe", Role.CUSTOMER)
+        cluster.declare("cafe", accounts={"HDFC": 1000}, merchant=Merchant("cafe"))
         cluster.spawn("gateway", f"--console-origin={ORIGIN}", "--require-staff-passkeys")
         cluster.start("HDFC")
         cluster.wait_ready("gateway")
@@ -233,6 +238,7 @@ def alice(gateway):
             ("CheckoutService/Approve", approval("alice", link(bob, "bob"))),
             ("CheckoutService/Approve", approval("alice", link(bob, "bob", mandate=TERMS), grants_mandate=True)),
             ("ApiKeyService/CreateApiKey", new_key),
+            ("ApiKeyService/CreateApiKey", NEW_CODE),
             ("WebhookService/ConfirmEndpointChange", {"change": "create", "password": "alice123"}),
             ("PasskeyService/BeginPasskeyRegistration", {"origin": ORIGIN, "name": "Key", "password": "alice123"}),
             ("PasskeyService/RemovePasskey", {"id": second.passkey.id}),
@@ -272,6 +278,71 @@ def forward_payment(gateway, token, fields, credential=""):
     return CallResult(code, "", [result.response], challenge)
 
 
+@pytest.fixture(scope="module")
+def cafe(gateway):
+    return gateway.log_in("cafe").token
+
+
+def new_code(gateway, cafe):
+    return gateway.ask(cafe, "ApiKeyService/CreateApiKey", password="cafe123", **NEW_CODE).secret
+
+
+def test_a_till_and_its_code_are_denied_every_other_method(gateway, cafe):
+    till = gateway.ask(new_code(gateway, cafe), PAIR).secret
+    for key, allowed in (new_code(gateway, cafe), {PAIR}), (till, {WATCH, ASK}):
+        for rpc in sorted(gateway.rules.keys() - WITHOUT_SESSION - allowed):
+            assert (rpc, gateway.call(key, rpc).code) == (rpc, CODE.PERMISSION_DENIED)
+
+
+def test_a_code_is_short_lived_has_no_other_scope_and_pairs_one_till_in_a_race(gateway, cafe):
+    for change in (
+        {"expires_in": None},
+        {"expires_in": {"seconds": 601}},
+        {"scopes": ["SCOPE_TILL"]},
+        {"scopes": ["SCOPE_PAIRING", "SCOPE_READ"]},
+    ):
+        assert gateway.call(cafe, "ApiKeyService/CreateApiKey", NEW_CODE | change).code is CODE.INVALID_ARGUMENT
+    assert gateway.call(cafe, "ApiKeyService/CreateApiKey", NEW_CODE).code is CODE.PERMISSION_DENIED
+    code = new_code(gateway, cafe)
+    assert not gateway.ask(code, PAIR, validate_only=True).secret
+    with ThreadPoolExecutor() as pool:
+        outcomes = sorted(pool.map(lambda _: gateway.call(code, PAIR).code.name, range(4)))
+    assert outcomes == ["OK", *3 * ["UNAUTHENTICATED"]]
+
+
+def test_a_till_asks_only_for_an_amount_and_cannot_reach_the_requests_of_its_owner(gateway, cafe):
+    till, sale = gateway.ask(new_code(gateway, cafe), PAIR).secret, payment_request("cafe")
+    for change in (
+        {"mandate": TERMS},
+        {"return_url": ORIGIN},
+        {"is_manual_capture": True},
+        {"end_to_end_id": "order-1"},
+        {"payee_account": "bob@HDFC"},
+        {"expires_in": {"seconds": 3601}},
+    ):
+        assert gateway.call(till, ASK, sale | change).code is CODE.PERMISSION_DENIED, change
+    owners = gateway.ask(cafe, ASK, **sale).payment_request
+    assert not gateway.ask(till, WATCH, request_id=sale["request_id"]).HasField("sale")
+    [url] = {gateway.ask(till, ASK, **sale).payment_request.url for _ in range(2)}
+    assert gateway.ask(till, WATCH, request_id=sale["request_id"]).sale.url == url != owners.url
+
+
+def test_a_till_sees_only_what_its_stall_has_received_since_the_pairing(gateway, cafe):
+    bob = gateway.log_in("bob").token
+    gateway.ask(bob, "PaymentService/Pay", **payment("bob", "cafe"))
+    till = gateway.ask(new_code(gateway, cafe), PAIR).secret
+    spent = gateway.ask(cafe, "PaymentService/Pay", **payment("cafe", "bob")).transaction_id
+    gateway.ask(bob, "PaymentService/Refund", **new_id(), original_id=spent)
+    gateway.ask(bob, "PaymentService/Pay", **payment("bob", "alice"))
+    private = {"description": "private", "end_to_end_id": "private", "metadata": {"note": "private"}}
+    link = gateway.ask(cafe, ASK, **payment_request("cafe", **private)).payment_request.url
+    paid = gateway.ask(bob, "CheckoutService/Approve", **approval("bob", link)).payment
+    view = gateway.ask(till, WATCH, shift_started_at={"seconds": 1})
+    assert [each.transaction_id for each in view.payments] == [paid.transaction_id]
+    assert (view.shift.count, view.shift.amount_minor, "private" in str(view)) == (1, "5", False)
+    assert not gateway.ask(till, WATCH, shift_started_at={"seconds": 2**62}).shift.count
+
+
 def test_an_old_password_and_a_live_session_move_no_money_and_create_no_access(gateway, alice):
     session, thief = alice.login.token, Authenticator(ORIGIN)
     thief.credential_id, thief.user_handle = alice.device.credential_id, alice.device.user_handle
@@ -287,6 +358,8 @@ def test_an_old_password_and_a_live_session_move_no_money_and_create_no_access(g
     refused = [
         ("PaymentService/Login", old_password, CODE.UNAUTHENTICATED),
         ("PaymentService/Login", old_password | {"new_password": "a thief's own words"}, CODE.UNAUTHENTICATED),
+        (PAIR, {}, CODE.PERMISSION_DENIED),
+        (WATCH, {}, CODE.PERMISSION_DENIED),
         ("PaymentService/PayMany", {"payments": [payment()]}, CODE.PERMISSION_DENIED),
         ("PasskeyService/CompletePasskeyLogin", {"credential": thief.sign(login_options)}, CODE.PERMISSION_DENIED),
         (

@@ -1,4 +1,4 @@
-// Copies the token of an activation link from the URL into the form that htmx sends when the page has loaded.
+// Copies the token of an activation or pairing link from the URL into the form that htmx sends when the page has loaded.
 // The URL keeps the token, so that a person can reload the page, or move it from a mail app to a browser.
 const fragment = location.hash;
 document.querySelector("[name=token]").value = fragment.slice(1);

@@ -6,8 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.api_key_format import new_api_key, redact_api_keys, user_of_api_key
-from interbank.api_keys import SCOPES
-from interbank.v1 import api_key_pb2
+from interbank.v1 import access_pb2, api_key_pb2
 from nodes.core.api_keys import ACTIVE_KEYS_MAX, ApiKey, KeyStatus, add_key
 from nodes.core.consent import TokenClaims, fingerprint, has_consent
 from nodes.core.limits import Limiter
@@ -27,7 +26,7 @@ def key(number, **fields):
 
 
 def test_the_enums_have_the_values_of_the_wire():
-    assert {scope.name.lower(): scope for scope in Scope} == SCOPES
+    assert {f"SCOPE_{scope.name}": scope for scope in Scope} == dict(access_pb2.Scope.items()[1:])
     assert all(api_key_pb2.ApiKeyStatus.Value(f"API_KEY_STATUS_{each.name}") == each for each in KeyStatus)
 
 

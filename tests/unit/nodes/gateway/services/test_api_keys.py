@@ -55,3 +55,17 @@ async def test_securing_a_user_reports_the_sessions_and_only_the_keys_that_still
     active, revoked = [(await create_key(services, scopes=["SCOPE_READ"])).principal.api_key_id for _ in range(2)]
     await services.call("alice", "RevokeApiKey", id=revoked)
     assert_fields(await services.secure(), ended_api_key_ids=[active], ended_sessions=3)
+
+
+@pytest.mark.slow
+async def test_a_till_survives_a_failover_but_not_the_securing_of_its_stall(services):
+    code = await create_key(services, scopes=["SCOPE_PAIRING"], expires_in={"seconds": 600})
+    till = (await services.call(code, "PairTill")).secret
+    await services.fail_over()
+    await services.gateway.access.api_keys.admit(till, "")
+    assert services.as_token(till)
+    with pytest.raises(Unauthenticated):
+        services.as_token(code.token)
+    await services.secure()
+    with pytest.raises(Unauthenticated):
+        services.as_token(till)

@@ -10,7 +10,9 @@ from nodes.web.customers.targets import PAGES, allowed_target
 from nodes.web.staff.app import ALL_SCREENS
 
 LINK = "/pay/" + "A" * 43
-NOT_PAGES = re.compile(r"/activate|/activity|/(login|static|pay)\b.*|.*/(live|actions|attempts|sales|export|_new)")
+NOT_PAGES = re.compile(
+    r"/activate|/activity|/(login|static|till|pay)\b.*|.*/(live|actions|attempts|sales|export|_new)"
+)
 
 
 def test_the_allow_list_has_exactly_the_pages_of_the_console():

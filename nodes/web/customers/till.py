@@ -1,0 +1,219 @@
+"""The pages of a phone that is paired as a stall's till.
+
+The phone keeps the till's API key in a cookie of its own, which only these pages read. Pairing therefore neither
+uses nor changes a login in the same browser. The cookie needs no signature, because the gateway checks the key
+whenever a page reads anything, and it therefore outlasts the console's certificate.
+
+A pairing link has its code in the fragment, which neither a link preview nor a proxy's log receives.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from hashlib import sha256
+from typing import Annotated, Any, NamedTuple
+from urllib.parse import quote
+
+from fastapi import APIRouter, Depends, Form, Request, Response
+
+from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated, Unavailable
+from interbank.api_key_format import user_of_api_key
+from interbank.deadlines import deadlines
+from interbank.models import new_payment_id
+from interbank.v1.api_key_pb2 import PairTillRequest
+from interbank.v1.feed_pb2 import WatchTillRequest, WatchTillResponse
+from nodes.common.clock import clock
+from nodes.web.customers import cookie_jar, pages
+from nodes.web.customers.checkout import NewRequest, answer_with_error
+from nodes.web.customers.cookies import till_cookie_name
+from nodes.web.customers.pages import load_page, page, redirect, render
+from nodes.web.customers.problems import localize
+from nodes.web.customers.receive import CurrentWatch
+from nodes.web.customers.sessions import Session, require_csrf_token, source_address
+from nodes.web.customers.state import Console, CurrentConsole
+
+_COOKIE_LIFETIME_S = 400 * 24 * 3600
+"""The longest lifetime that browsers allow. It begins again whenever the screen is loaded."""
+_RETRY_S = 5
+
+router = APIRouter(prefix="/till")
+
+
+class _Till(NamedTuple):
+    """The contents of a till's cookie. ``shift_started_at_us`` is 0 in the first shift."""
+
+    caller: Session
+    shift_started_at_us: int = 0
+
+    async def watch(self, console: Console, request_id: str) -> AsyncGenerator[WatchTillResponse, None]:
+        query = WatchTillRequest(request_id=request_id)
+        query.shift_started_at.seconds, microseconds = divmod(self.shift_started_at_us, 1_000_000)
+        query.shift_started_at.nanos = microseconds * 1000
+        with console.gateway.connect() as gateway:
+            call = gateway.feed.WatchTill(query, metadata=self.caller.metadata)
+            try:
+                async for view in call:
+                    yield view
+            finally:
+                call.cancel()
+
+    async def read(self, console: Console, request_id: str = "") -> WatchTillResponse:
+        async with aclosing(self.watch(console, request_id)) as views:
+            return await _first(views)
+
+    def save(self, request: Request, console: Console, response: Response) -> Response:
+        name, value = till_cookie_name(console.server.tls), f"{self.shift_started_at_us}.{self.caller.token}"
+        cookie_jar.set_cookie(request, response, name, value, max_age_s=_COOKIE_LIFETIME_S)
+        return response
+
+
+async def _first(views: AsyncGenerator[WatchTillResponse, None]) -> WatchTillResponse:
+    try:
+        async with asyncio.timeout(deadlines.call_s):
+            return await anext(views)
+    except TimeoutError:
+        raise Unavailable("the service did not respond in time") from None
+
+
+def _as_caller(request: Request, key: str) -> Session:
+    try:
+        user = user_of_api_key(key)
+    except ValueError:
+        raise Unauthenticated("this browser is not paired as a till") from None
+    return Session(key, sha256(f"csrf {key}".encode()).hexdigest(), user, host=source_address(request))
+
+
+def _read_cookie(request: Request, console: Console) -> _Till:
+    start, _, key = cookie_jar.get_cookie(request, till_cookie_name(console.server.tls)).partition(".")
+    return _Till(_as_caller(request, key), int(start[:18]) if start.isdecimal() else 0)
+
+
+async def _current_till(request: Request, console: CurrentConsole) -> _Till:
+    till = _read_cookie(request, console)
+    await require_csrf_token(request, till.caller)
+    return till
+
+
+_CurrentTill = Annotated[_Till, Depends(_current_till)]
+
+
+async def _paired_stall(request: Request, console: Console) -> str:
+    """Return the name of the stall whose till this browser is, or "". Raises `ClientError` if that is unknown."""
+    with suppress(Unauthenticated, PermissionDenied):
+        return (await _read_cookie(request, console).read(console)).merchant_name
+    return ""
+
+
+@router.get("/pair")
+@router.head("/pair")
+async def pairing_page(request: Request) -> Response:
+    """Show the page whose script has the code in its URL checked."""
+    return page(request, "till_pair.html.j2")
+
+
+@router.post("/pair")
+async def pair(
+    request: Request,
+    console: CurrentConsole,
+    token: Annotated[str, Form()] = "",
+    is_confirmed: Annotated[bool, Form()] = False,
+) -> Response:
+    """Say which stall a code belongs to or, once the person has confirmed that, use the code.
+
+    A working till is never paired again, because a customer's link could then divert its sales to another stall.
+    """
+    if stall := await _paired_stall(request, console):
+        return page(request, "till_pair_step.html.j2", 409, step="taken", stall=stall)
+    order = PairTillRequest(validate_only=not is_confirmed)
+    try:
+        paired = await _as_caller(request, token).call(console, lambda gateway: gateway.api_keys.PairTill, order)
+    except (Unauthenticated, PermissionDenied):
+        return page(request, "till_pair_step.html.j2", 404, step="invalid")
+    if not is_confirmed:
+        return page(request, "till_pair_step.html.j2", step="confirm", stall=paired.merchant_name)
+    return _Till(_as_caller(request, paired.secret)).save(request, console, load_page(router.prefix))
+
+
+@router.get("")
+async def show(request: Request, console: CurrentConsole, till: _CurrentTill, request_id: str = "") -> Response:
+    """Show the Receive screen of a till, with the one-time code of the sale ``request_id``, if any."""
+    view = await till.read(console, request_id)
+    context = _describe(view) | {"banks": view.banks, "csrf_token": till.caller.csrf_token}
+    response = page(request, "till.html.j2", payment_id=new_payment_id(), request_id=request_id, **context)
+    return till.save(request, console, response)
+
+
+@router.get("/live")
+async def show_live(
+    request: Request, console: CurrentConsole, till: _CurrentTill, watch: CurrentWatch, request_id: str = ""
+) -> Response:
+    """Stream updates to the screen, until the till is unpaired."""
+
+    async def wait_for_change(views: AsyncGenerator[WatchTillResponse, None]) -> None:
+        async with aclosing(views):
+            await anext(views)
+
+    async def fragment() -> str:
+        view = await _first(views := till.watch(console, request_id))
+        watch.expect(wait_for_change(views))
+        return render(request, "account_received.html.j2", **_describe(view))
+
+    return await watch.stream(request, fragment)
+
+
+@router.post("")
+async def start_sale(
+    request: Request, console: CurrentConsole, till: _CurrentTill, form: Annotated[NewRequest, Form()]
+) -> Response:
+    """Create a payment request, and load the screen with its one-time code."""
+    await till.read(console)  # The console must not become an API for keys that are not tills.
+    try:
+        await form.create(console, till.caller)
+    except ClientError as error:
+        return answer_with_error(request, error, form.payment_id)
+    return load_page(f"{router.prefix}?request_id={quote(form.payment_id)}")
+
+
+@router.post("/shift")
+async def start_shift(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
+    """Count this phone's total from now on."""
+    return _Till(till.caller, clock.now_us()).save(request, console, load_page(router.prefix))
+
+
+@router.post("/leave")
+async def leave(request: Request, console: CurrentConsole, _till: _CurrentTill) -> Response:
+    """Make the browser forget the till's key, so that nobody is stuck with a pairing that they did not want."""
+    cookie_jar.delete_cookie(request, response := load_page("/"), till_cookie_name(console.server.tls))
+    return response
+
+
+def _describe(view: WatchTillResponse) -> dict[str, Any]:
+    sale = view.sale if view.HasField("sale") else None
+    received = [*map(PaymentView.from_proto, view.payments)]
+    return {"till": view, "sale": sale, "received": received, "now_s": clock.now_s()}
+
+
+async def respond_with_error(request: Request, error: Exception) -> Response:
+    """Respond to an error on a till's page or on the first screen. A till is never asked to log in."""
+    problem = localize(error)
+    if request.url.path == "/":
+        if problem.status == 401 and await _may_be_till(request):
+            return redirect(router.prefix)
+    elif problem.status == 401 and "hx-request" in request.headers:
+        return load_page(router.prefix)
+    elif problem.status == 401:
+        # The cookie stays, because the till works again if its owner was only locked for a while.
+        return page(request, "till_unpaired.html.j2", 401)
+    elif isinstance(error, ClientError) and problem.status >= 500:
+        # The original message may contain an internal address, and nobody has been authenticated.
+        response = await pages.respond_with_error(request, Unavailable("the service is unavailable at the moment"))
+        response.headers["Refresh"] = str(_RETRY_S)
+        return response
+    return await pages.respond_with_error(request, error)
+
+
+async def _may_be_till(request: Request) -> bool:
+    try:
+        return bool(await _paired_stall(request, request.app.state.console))
+    except ClientError:
+        return True
