@@ -18,6 +18,7 @@ from nodes.gateway.auth.sessions import SessionStore
 from nodes.gateway.auth.step_up import StepUp
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.queries.payees import PayeeDirectory
 from nodes.gateway.registry.bank_dialer import BankDialer
 from nodes.gateway.registry.limits import ConfiguredLimits
 from nodes.gateway.registry.live import NOT_APPLIED, LiveRegistry
@@ -64,6 +65,7 @@ class Access:
             registry, self.sessions, self.authenticator, self.passwords, self.passkeys, tokens=issuer, clock=clock
         )
         self.oidc = OidcLogins(registry, engine.query, proxy, monotonic=monotonic)
+        self.payees = PayeeDirectory(clock)
         self.opener = AccountOpener(engine, registry, issuer)
         self.in_force = asyncio.Event()
         self._coordinator = engine.coordinator

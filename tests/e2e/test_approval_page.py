@@ -123,7 +123,7 @@ def test_a_customer_pays_by_keyboard_and_returns_to_a_shop_that_sees_no_referer(
     request = ask(shop, return_url=f"{site.url}/thanks")
     assert request.url.startswith(f"{cluster.public_url}/pay/")
     page = open_page(cluster, "", request.url, **PHONE)
-    expect_heading(page, "Log in to pay")
+    expect_heading(page, "Or log in first")
     assert_finished(page)
     log_in(page, "alice", "wrong")
     expect(page.get_by_role("alert")).to_contain_text("password is wrong")
@@ -348,7 +348,7 @@ def test_a_console_for_customers_serves_its_pages_without_chaos_supervisor_or_pk
     request = ask(shop)
     tabs = [f"/account/{tab}" for tab in ("requests", "mandates", "api-keys", "webhooks", "statement")]
     with console_for_customers(cluster, tmp_path) as client:
-        assert "Log in to pay" in client.get(path_of(request)).text
+        assert "Or log in first" in client.get(path_of(request)).text
         client.post("/login", data={"user": "shop", "password": "shop123"})
         for path in ("/account", *tabs, "/security", f"/payments/{request.request_id}"):
             assert client.get(path).status_code == 200, path

@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import signal
 import ssl
 from concurrent.futures import ThreadPoolExecutor
@@ -82,11 +81,10 @@ def outcomes(api, memo):
 
 
 def fill_payment(page, amount, memo):
-    page.get_by_label("From").select_option("ICICI")
-    page.get_by_label("To", exact=True).fill("bob@HDFC")
+    page.goto("/send?payee=bob@HDFC")
+    page.locator("[name=bank][value=ICICI]").check()
     page.get_by_label("Amount").fill(amount)
     page.get_by_label("Memo").fill(memo)
-    button(page, "Continue").click()
 
 
 # -- sessions -------------------------------------------------------------------
@@ -120,51 +118,51 @@ def test_a_double_click_pays_once_and_a_hostile_memo_stays_text(cluster, open_pa
     page, payee = open_page(cluster, "alice"), open_page(cluster, "bob")
     fill_payment(page, "12.50", HOSTILE)
     button(page, "Pay").dblclick()
-    expect(page.get_by_role("heading", name="Paid ₹12.50 to bob@HDFC")).to_be_visible()
+    expect(page.get_by_role("heading", name="You paid ₹12.50")).to_be_visible()
     expect(payee.get_by_role("row").filter(has_text=HOSTILE)).to_contain_text("+₹12.50")
-    cluster.run(*shlex.split(page.locator(".command").inner_text())[1:], password="alice123")  # a replay
     assert outcomes(api, HOSTILE) == ["committed"]
     assert_finished(payee)
     payee.get_by_role("link", name="Statement").click()
     expect(payee.get_by_role("cell", name=HOSTILE)).to_be_visible()
-    assert page.locator("main img, main b").count() == payee.locator("main img, main b").count() == 0
+    assert page.locator("blockquote *").count() == payee.locator("main img, main b").count() == 0
 
 
 @pytest.mark.ci
 def test_a_mistake_and_a_decline_keep_what_was_typed(cluster, open_page, api):
     page = open_page(cluster, "alice")
     fill_payment(page, "ten", "typo")
-    expect(page.locator(".answer")).to_contain_text("'ten' is not an amount")
+    button(page, "Pay").click()
+    expect(page.get_by_role("alert")).to_contain_text("'ten' is not an amount")
     page.get_by_label("Amount").fill("999999")
-    button(page, "Continue").click()
     button(page, "Pay").click()
-    expect(page.locator("#receipt")).to_contain_text("Declined: insufficient funds")
+    expect(page.get_by_role("alert")).to_contain_text("not enough money")
     assert_accessible(page)
-    page.get_by_role("link", name="Change the payment").click()
     page.get_by_label("Amount").fill("10.01")
-    page.keyboard.press("Enter")
     button(page, "Pay").click()
-    expect(page.locator(".receipt")).to_be_focused()
+    expect(page.get_by_role("heading", name="You paid")).to_be_focused()
+    page.reload()
+    expect(page.locator("h1")).to_have_text("You paid ₹10.01")
     assert outcomes(api, "typo") == ["committed", "declined"]
 
 
 @pytest.mark.ci
 def test_a_lost_answer_a_reload_and_the_back_button_pay_once_but_a_second_purchase_works(cluster, open_page, api):
     page = open_page(cluster, "alice")
-    page.route("**/transactions", lambda route: (route.fetch(), route.abort()), times=1)
     fill_payment(page, "3.07", "lost")
+    page.route(page.url, lambda route: route.abort(), times=1)
     button(page, "Pay").click()
-    expect(page.locator("#toast")).to_contain_text("No response")
+    expect(page.locator(".unanswered")).to_be_visible()
+    page.route(page.url, lambda route: (route.fetch(), route.abort()), times=1)
     for repeat in (button(page, "Pay").click, page.reload, lambda: (page.go_back(), page.go_forward())):
         repeat()
-        expect(page.locator(".receipt")).to_contain_text("Paid ₹3.07")
-    page.go_back()
+        expect(page.locator("h1")).to_have_text("You paid ₹3.07")
     fill_payment(page, "3.07", "lost")
+    button(page, "Pay").click()
     expect(page.locator(".duplicate")).to_be_visible()
     assert_finished(page)
     assert outcomes(api, "lost") == ["committed"]
     button(page, "Pay again").click()
-    expect(page.locator(".receipt")).to_contain_text("Paid ₹3.07")
+    expect(page.locator("h1")).to_have_text("You paid ₹3.07")
     assert outcomes(api, "lost") == ["committed"] * 2
 
 

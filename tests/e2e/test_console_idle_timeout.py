@@ -34,18 +34,18 @@ def count_payments(cluster, user):
 @pytest.mark.ci
 def test_a_page_that_updates_itself_times_out_and_its_late_form_pays_nothing(cluster, open_page):
     before, page = count_payments(cluster, "alice"), open_page(cluster, "alice", "/account?kind=payment")
-    form = read_form(page, "form[action='/account/transfers']")
-    form |= {"action": "pay", "payment_id": "late", "bank": "ICICI", "payee": "bob@HDFC", "amount": "1"}
+    link = page.request.get("/send?payee=bob@HDFC").url
+    form = read_form(page, "form[action='/logout']") | {"bank": "ICICI", "amount": "1"}
     expect(page.get_by_text(EXPLANATION)).to_be_visible()
-    assert page.request.post("/account/transactions", form=form).status == 401
+    assert page.request.post(link, form=form, max_redirects=0).status == 303
     assert count_payments(cluster, "alice") == before
     assert_finished(page)
 
     button(page, "Log in as alice").click()
     expect(page).to_have_url("/account?kind=payment")
-    assert page.request.post("/account/transactions", form=form).status == 403
+    assert page.request.post(link, form=form, max_redirects=0).status == 303
     form |= read_form(page, "form[action='/logout']")  # the new session's CSRF token
-    assert all(page.request.post("/account/transactions", form=form).ok for _ in range(2))
+    assert all(page.request.post(link, form=form).ok for _ in range(2))
     assert count_payments(cluster, "alice") == before + 1
 
 

@@ -271,10 +271,10 @@ def eavesdropping(cluster):
 
 def test_nothing_that_a_bank_receives_opens_the_gateway_the_api_or_the_console(cluster, visit):
     bob, folder, order = visit("bob"), cluster.handle.folder, ("alice@ICICI", "mallory@AXIS")
-    form = {"action": "pay", "payment_id": uuid4(), "bank": "ICICI", "payee": "mallory@AXIS", "amount": "0.01"}
+    form = {"bank": "ICICI", "amount": "0.01"}
     with eavesdropping(cluster) as bank, cluster.handle.connect() as alice, ThreadPoolExecutor() as threads:
         alice.login("alice", "alice123")
-        threads.submit(bob.submit, "/account/transactions", **form)
+        threads.submit(bob.submit, f"/send/mallory@AXIS~{uuid4()}", **form)
         threads.submit(alice.pay, *order, "1", "INR")
         threads.submit(alice.authorize, *order, "1", "INR")
         threads.submit(alice.pay_many, [PaymentOrder(str(uuid4()), *order, 1, "INR")])

@@ -169,9 +169,9 @@ def grant(cluster, user, count=1):
         return [payer.approve(link, f"{user}@ICICI", **options).mandate_id for link in links]
 
 
-def review(visitor, payee, amount, **typed):
-    """Enter a transfer, and return its confirmation page."""
-    return visitor.get("/account").form(payee=payee, amount=amount, **typed).submit().follow()
+def open_transfer(visitor, payee):
+    """Return the approval page of a new transfer."""
+    return visitor.get("/send", payee=payee).follow()
 
 
 def reload(page, headers=None):
@@ -203,14 +203,15 @@ ACCESS = {
     "(GET|HEAD|POST) /till(/.*)?": PUBLIC,  # A till has a key instead of a session.
     "(GET|HEAD|POST) /activate(/password|/passkey)?": PUBLIC,
     "(GET|HEAD|POST) /login|POST /login/passkey|GET /login/{provider}(/callback)?": PUBLIC,
-    "(GET|HEAD) /pay/{link}(/status|/qr.svg)?|POST /pay/{link}/login": PUBLIC,
-    "POST /pay/{link}": CUSTOMER,
-    "(GET|POST) /pay/{link}/(activity|logout)": CUSTOMER | STAFF,
+    "(GET|HEAD) /(pay|send)/{link}(/status|/qr.svg)?|POST /(pay|send)/{link}/(login|passkey)": PUBLIC,
+    "GET /to/{account}": PUBLIC,
+    "POST /(pay|send)/{link}": CUSTOMER,
+    "(GET|POST) /(pay|send)/{link}/(activity|logout)": CUSTOMER | STAFF,
     "POST /security/mandates/.*": CUSTOMER,
     "(GET|POST) /(|activity|logout|security.*)": CUSTOMER | STAFF,
     "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
-    "(GET|POST) /account/.*|GET /to/{account}": CUSTOMER,
+    "(GET|POST) /account/.*|GET /send": CUSTOMER,
     "GET /(overview|payments|accounts|users|settlement|in-doubt|proposals|audit-log)(/.*)?": STAFF,
     "(GET|POST) /(chaos|reversals|accounts|users|settlement|in-doubt|proposals)(/.*)?": OPERATOR,
 }
@@ -223,7 +224,8 @@ def list_routes(link):
         for method in () if route.path.startswith("/static") else route.methods:
             rules = [users for rule, users in ACCESS.items() if re.fullmatch(rule, f"{method} {route.path}")]
             assert rules, f"add {method} {route.path} to ACCESS"
-            yield method, re.sub("{.*?}", "1", route.path.replace("/pay/{link}", link)), rules[0]
+            path = route.path.replace("/pay/{link}", link).replace("{link}", f"bob@HDFC~{uuid4()}")
+            yield method, re.sub("{.*?}", "1", path), rules[0]
 
 
 @pytest.fixture(scope="module")
@@ -243,7 +245,7 @@ def send(visitor, method, path, headers=None, **changes):
 
 def assert_refused(page, status, code):
     path = page.response.url.path
-    if not path.startswith("/pay/"):
+    if not path.startswith(("/pay/", "/send/")):
         assert (page.status, page.code) == (status, code), path
     else:  # The approval page answers a refused form by showing itself again.
         assert page.status == (status if path.endswith("/activity") or code == "permission_denied" else 303), path
@@ -281,7 +283,7 @@ def test_every_route_checks_the_session_the_origin_the_csrf_token_and_the_role(c
 def test_a_role_that_may_not_use_a_route_is_denied_on_the_record_whatever_its_form_contains(
     cluster, visit, routes, user
 ):
-    payment = {"action": "pay", "payment_id": str(uuid4()), "payee": "bob@HDFC", "amount": "1"}
+    payment = {"action": "refund", "payment_id": str(uuid4()), "amount": "1"}
     mistakes = {"amount": "much", "verb": "deposit", "per_day": "much", "days": "many"}
     empty = dict.fromkeys(("action", "reference", "payment_id", "original_id", "bank"))
 
@@ -335,7 +337,7 @@ def test_staff_who_must_add_a_passkey_reach_only_the_routes_that_they_need_for_i
     ):
         dave = log_in(cluster, "dave")
         for method, path, users in routes:
-            if users and not path.startswith(("/security", "/activity", "/logout", "/pay/")):
+            if users and not path.startswith(("/security", "/activity", "/logout", "/pay/", "/send/")):
                 assert send(dave, method, path).location == "/security", path
         assert (dave.get("/security").status, dave.post("/activity").status) == (200, 200)
         assert dave.post("/logout").location == "/login"
@@ -651,7 +653,7 @@ def test_a_passkey_replaces_the_password_and_confirms_exactly_one_payment_or_app
     assert form.submit(password="wrong").status == 403
     device = add_passkey(form)
     assert not log_in(cluster, newcomer)
-    form = review(owner, "bob@HDFC", "1").form(action="pay")
+    form = open_transfer(owner, "bob@HDFC").form(amount="1")
     confirmation = confirm(form, device)
     assert form.submit(confirmation, amount="90").status == 403
     assert form.submit(confirm(form, device)).status == 200
@@ -731,87 +733,44 @@ def test_a_form_keeps_its_id_until_it_is_declined_and_so_moves_money_once(cluste
     assert next(cluster.alice.history()).memo == HOSTILE
 
 
-def test_a_confirmation_pays_once_and_then_shows_its_receipt_even_without_the_payees_name(
-    cluster, newcomer, monkeypatch
-):
-    monkeypatch.setitem(vars(cluster.options), "demo", False)
-    account, page = f"{newcomer}@ICICI", review(log_in(cluster, newcomer), " Bob@hdfc ", "1,25", memo=HOSTILE)
-    form = page.form(action="pay")
-    with cluster.gateway.intercepting("payments.Pay", error=NotStarted("overloaded")):
-        assert form.submit().attribute(".notice", "data-outcome") == "not-started"
-    assert (reload(page).form(action="pay").fields, balance(cluster, account)) == (form.fields, 10_000)
-    with cluster.gateway.losing_responses("payments.Pay"):
-        assert form.submit().attribute(".notice", "data-outcome") == "unknown"
-    assert form.submit(amount="2").status == 422
-    with cluster.gateway.intercepting("payments.LookUpPayee", error=NotStarted("overloaded")):
-        receipts = form.submit(), reload(page)
-    details = receipts[0].follow("a[href^='/payments/']")
-    for receipt in receipts:
-        assert receipt.texts("#receipt") == ["Paid ₹1.25 to bob@HDFC"]
-        assert receipt.texts(".short-reference") == details.texts(".short-reference") != []
-        assert not receipt.select("[value=pay], .command")
-    assert (details.texts("#memo"), details.select(".commit, .command")) == ([HOSTILE], [])
+def test_a_transfer_pays_once_through_failures_and_again_only_after_a_warning(cluster, newcomer):
+    account, page = f"{newcomer}@ICICI", open_transfer(payer := log_in(cluster, newcomer), " Bob@hdfc ")
+    form = page.form(amount="1,25", memo=HOSTILE)
+    assert [form.submit(amount="much").status, form.submit(memo="a" * 141).status] == [400, 400]
+    for error, shown in (NotStarted("overloaded"), "form"), (DeadlineExceeded("too slow"), "waiting"):
+        with cluster.gateway.intercepting("checkout.Approve", error=error):
+            assert state(form.submit()) == shown
+    assert (reload(page).form().url, balance(cluster, account)) == (form.url, 10_000)
+    with cluster.gateway.losing_responses("checkout.Approve"):
+        first = form.submit()
+    for receipt in first, form.submit(amount="2"), reload(page):
+        assert receipt.texts("h1, blockquote") == ["You paid ₹1.25", HOSTILE]
+    warning = open_transfer(payer, "bob@HDFC").form(amount="1.25").submit()
+    assert warning.follow(".duplicate a").texts(".short-reference") == first.texts(".short-reference")
     assert balance(cluster, account) == 9875
-
-    assert not review(page.visitor, "bob@HDFC", "1.26").select(".duplicate")
-    assert not review(page.visitor, "shop@HDFC", "1.25").select(".duplicate")
-    second = review(page.visitor, "bob@HDFC", "1.25")
-    assert second.follow(".duplicate a").texts(".short-reference") == details.texts(".short-reference")
-    assert (second.form(action="pay").submit().status, balance(cluster, account)) == (200, 9750)
-
-
-def test_a_transfer_that_is_entered_again_during_the_first_is_paid_only_after_a_warning(cluster, newcomer):
-    payer, account = log_in(cluster, newcomer), f"{newcomer}@ICICI"
-    forms = [review(payer, "alice@ICICI", "2").form(action="pay") for _ in range(3)]
-    with ThreadPoolExecutor() as pool:
-        answers = list(pool.map(lambda form: form.submit(), forms))
-    assert balance(cluster, account) == 9800
-    for _ in range(20):  # The payee tries to push the payment off the first page of the history.
-        cluster.alice.pay("alice@ICICI", account, "0.01", "INR")
-    warnings = [answer.follow() for answer in answers if answer.location]
-    assert all(page.select(".duplicate") for page in warnings)
-    assert [page.form(action="pay").submit().status for page in warnings] == [200, 303]
-    assert balance(cluster, account) == 9620
+    assert (state(warning.form().submit()), balance(cluster, account)) == ("receipt", 9750)
+    for payee, amount in ("bob@HDFC", "1.26"), ("shop@HDFC", "1.25"):
+        assert state(open_transfer(payer, payee).form(amount=amount).submit()) == "receipt"
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_transfer_leaves_the_chosen_account_and_repeats_only_a_recent_payment_by_the_payer(
-    cluster, trader, monkeypatch
-):
+def test_a_transfer_leaves_the_chosen_account_and_repeats_only_a_payment_by_the_payer(cluster, trader):
     name, client, owner = trader
-    received = cluster.alice.pay("alice@HDFC", f"{name}@ICICI", "3", "INR")
-    client.refund(received.transaction_id)
+    client.refund(cluster.alice.pay("alice@HDFC", f"{name}@ICICI", "3", "INR").transaction_id)
     for payee in (f"{name}@HDFC", "alice@HDFC"):
-        page = review(owner, payee, "3", bank="ICICI")
-        assert not page.select(".duplicate")
-        assert page.follow(".change").form().fields["bank"] == ["ICICI"]
-        page.form(action="pay").submit()
-        assert (again := review(owner, payee, "3", bank="ICICI")).select(".duplicate")
+        pages = [open_transfer(owner, payee).form(amount="3", bank="ICICI").submit() for _ in range(2)]
+        assert (state(pages[0]), pages[1].form().fields["bank"]) == ("receipt", ["ICICI"])
     assert [balance(cluster, f"{name}@{bank}") for bank in ("HDFC", "ICICI")] == [2300, 9400]
-    assert not review(owner, f"{name}@ICICI", "3", bank="HDFC").select(".duplicate")
-    paid = next(client.history())
-    for age_s, warnings in ((590, 1), (610, 0)):
-        clock = Mock(now_s=Mock(return_value=paid.decided_at.timestamp() + age_s))
-        monkeypatch.setattr("nodes.web.customers.transfer.clock", clock)
-        assert len(reload(again).select(".duplicate")) == warnings
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_confirmation_shows_no_receipt_for_money_that_is_pending_refunded_or_only_reserved(cluster, visit):
-    def open_receipt(sent):
-        return visit("alice").get(f"/account/transfers/{sent.payment_id}")
-
-    paid = cluster.alice.pay("alice@HDFC", "shop@HDFC", "2", "INR")
-    with cluster.gateway.intercepting(
-        "payments.GetPayment", edit=lambda found: setattr(found.payment, "outcome", "OUTCOME_PENDING")
-    ):
-        assert open_receipt(paid).location == f"/payments/{paid.transaction_id}"
-    cluster.shop.refund(paid.transaction_id, "1", "INR")
-    for sent in (paid, cluster.alice.authorize("alice@HDFC", "shop@HDFC", "2", "INR")):
-        assert open_receipt(sent).location == f"/payments/{sent.transaction_id}"
-    assert visit("alice").get(f"/account/transfers/{uuid4()}").location == "/account"
+def test_a_transfer_shows_no_success_for_money_that_was_refunded_reserved_or_paid_to_another(cluster, visit):
+    refunded, elsewhere = (cluster.alice.pay("alice@HDFC", to, "2", "INR") for to in ("shop@HDFC", "bob@HDFC"))
+    cluster.shop.refund(refunded.transaction_id)
+    for sent in (refunded, elsewhere, cluster.alice.authorize("alice@HDFC", "shop@HDFC", "2", "INR")):
+        assert visit("alice").get(f"/pay/shop@HDFC~{sent.payment_id}").select(".icon:not(.green)")
 
 
 @pytest.mark.slow
@@ -828,51 +787,61 @@ def test_the_refund_form_offers_what_was_captured_less_what_was_refunded(cluster
 
 
 def test_declined_transfers_reveal_no_more_accounts_than_lookups_do(cluster, newcomer):
-    form = review(log_in(cluster, newcomer), "shop@HDFC", "999").form(action="pay")
-    payees = [*(f"m{number}@HDFC" for number in range(17)), "bob@HDFC"]
-    statuses = [form.submit(payee=payee, payment_id=str(uuid4())).status for payee in payees]
-    assert (statuses[0], statuses[-2:]) == (402, [429, 429])
+    payer, payees = log_in(cluster, newcomer), [*(f"m{number}@HDFC" for number in range(17)), "bob@HDFC"]
+    pages = [payer.post(f"/send/{payee}~{uuid4()}", bank="ICICI", amount="999") for payee in payees]
+    assert [state(pages[index]) for index in (0, -2, -1)] == ["form", "refused", "refused"]
 
 
-def test_a_declined_transfer_stays_declined_and_can_be_entered_again(cluster, newcomer):
-    page = review(log_in(cluster, newcomer), "bob@HDFC", "1234.50", memo=HOSTILE)
-    declined = page.form(action="pay").submit()
-    assert declined.status == 402
-    assert reload(page).texts("#receipt.red") == declined.texts("#receipt")
-    again = declined.follow("a").form().submit().follow()
-    first, second = page.form().fields, again.form().fields
-    assert first.pop("payment_id") != second.pop("payment_id")
-    assert (first, again.select(".duplicate")) == (second, [])
+def test_a_declined_transfer_keeps_its_entries_and_is_tried_again_once_in_all_tabs(cluster, newcomer):
+    page = open_transfer(log_in(cluster, newcomer), "bob@HDFC")
+    tabs = page.form(amount="1234.50", memo=HOSTILE).submit(), reload(page)
+    for tab, amount in zip(tabs, "12", strict=True):
+        assert (len(tab.select(".notice.red")), tab.form().fields["memo"]) == (1, [HOSTILE])
+        assert state(tab.form().submit(amount=amount)) == "receipt"
+    assert balance(cluster, f"{newcomer}@ICICI") == 9900
 
 
-def test_a_confirmation_tells_a_merchant_from_a_person_and_warns_of_a_missing_name(cluster, visit, newcomer):
+def test_a_transfer_tells_a_merchant_from_a_person_and_warns_of_a_missing_name(cluster, visit, newcomer):
     named = add_user(cluster, "ROLE_CUSTOMER", display_name="Anna Schmidt", accounts=[{"bank": "ICICI"}])
     wait_until(lambda: not find_user(cluster, named).accounts[0].is_pending, "the account")
-    pages = [review(visit("alice"), payee, "1") for payee in ("shop@HDFC", f"{named}@ICICI", f"{newcomer}@ICICI")]
-    assert [len(page.select(".payee.merchant")) for page in pages] == [1, 0, 0]
-    assert [len(page.select(".payee .notice")) for page in pages] == [0, 0, 1]
+    payees = "shop@HDFC", f"{named}@ICICI", f"{newcomer}@ICICI", "nobody@NOWHERE"
+    pages = [open_transfer(visit("alice"), payee) for payee in payees]
+    assert [page.attribute(".payee", "data-kind") for page in pages] == [
+        "merchant",
+        "person",
+        "person",
+        "unlisted",
+    ]
+    assert [len(page.select(".summary .notice")) for page in pages] == [0, 0, 1, 1]
     assert pages[1].texts("h1") == ["Anna S."]
-    assert review(visit("alice"), "nobody@HDFC", "1").select(".payee .notice.red")
-    assert visit("alice").get("/account").form(payee="bob@NOWHERE", amount="1").submit().status == 400
+    assert visit("alice").get("/send", payee=HOSTILE).status == 400
+    known, unknown = (Visitor(cluster.url).get(f"/to/{user}@ICICI").follow() for user in (named, "nobody"))
+    assert known.texts("main")[0].replace(named, "nobody") == unknown.texts("main")[0]
 
 
-@pytest.mark.parametrize("method", ["LookUpPayee", "GetPayment", "ListPayments"])
-def test_a_transfer_cannot_be_confirmed_while_one_of_its_checks_fails(cluster, visit, method):
-    page = review(visit("alice"), "bob@HDFC", "1")
-    with cluster.gateway.intercepting(f"payments.{method}", error=NotStarted("overloaded")):
-        assert reload(page).status == 503
-
-
-def test_a_permanent_link_shows_nothing_before_the_login_and_then_leads_to_a_payment(cluster, newcomer):
+@pytest.mark.parametrize("payee", ["shop", "bob"])
+def test_a_permanent_link_is_paid_after_a_login_that_is_restricted_for_a_merchant(cluster, newcomer, payee):
     visitor = Visitor(cluster.console_url)  # This console serves only customers.
-    known, unknown = (
-        visitor.get(f"/to/{user}@HDFC", {"Accept": "text/html"}).follow() for user in ("shop", "nobody")
-    )
-    assert known.text == unknown.text.replace("nobody", "shop")
-    page = known.form(user=newcomer, password=f"{newcomer}123").submit().follow()
-    assert page.select(".payee.merchant")
-    page.form(amount="3,50").submit().follow().form(action="pay").submit()
-    assert balance(cluster, f"{newcomer}@ICICI") == 9650
+    login = visitor.get(f"/to/{payee}@HDFC").follow().form(user=newcomer, password=f"{newcomer}123")
+    assert not visitor.cookies
+    assert state(login.submit().follow().form(amount="3,50").submit()) == "receipt"
+    assert (balance(cluster, f"{newcomer}@ICICI"), is_logged_in(visitor)) == (9650, payee == "bob")
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_one_prompt_pays_any_code_once_from_an_account_that_covers_it(cluster, trader):
+    name, _, owner = trader
+    device = add_passkey(owner.get("/security").form("/passkeys", name="Phone", password=f"{name}123"))
+    for link in (ask(cluster, "23")[1], *(owner.get(f"/to/{to}@HDFC").location for to in ("shop", "bob"))):
+        form = (payer := Visitor(cluster.url)).get(link).form(f"{link}/passkey")
+        form.fields["amount"] = "21"
+        for _ in range(2):
+            payer.cookies.clear()  # The first response is lost.
+            assert state(form.submit(confirm(form, device))) == "receipt"
+        assert state(payer.get(link)) == "receipt"
+    assert form.submit(confirm(form, device), amount="22").status == 403
+    assert balance(cluster, f"{name}@ICICI") == 3500
 
 
 @pytest.mark.parametrize(("method", "action", "amount"), [("pay", "refund", ""), ("authorize", "void", "1")])

@@ -60,12 +60,10 @@ def log_in(open_page):
 
 
 def pay(page, amount, memo):
-    page.get_by_label("To", exact=True).fill("bob@HDFC")
+    page.goto("/send?payee=bob@HDFC")
     page.get_by_label("Amount").fill(amount)
     page.get_by_label("Memo").fill(memo)
-    button(page, "Continue").click()
-    page.wait_for_url("**/account/transfers/**")
-    page.locator("[value=pay]").click()
+    button(page, "Pay").click()
 
 
 def received(cluster, user, memo):
@@ -103,19 +101,16 @@ def test_the_first_passkey_replaces_the_password_after_a_warning_about_api_keys(
 
 
 @pytest.mark.ci
-def test_a_customer_opens_a_link_logs_in_and_pays_without_typing(cluster, open_page):
+def test_a_customer_without_a_session_pays_with_one_prompt(cluster, open_page):
     page = open_page(cluster, "", ask(cluster, "coffee"), viewport=PHONE)
     Device(page, cluster.passkeys["alice"])
     look_at(page, "approval-login")
-    button(page, "Log in with a passkey").click()
-    expect(page.get_by_role("heading", name="Choose an account")).to_be_visible()
-    look_at(page, "approval-form")
     page.evaluate(CANCEL_ONCE)
-    button(page, "Pay ₹250.00").click()
+    button(page, "Pay with a passkey").click()
     expect(page.get_by_role("alert")).to_contain_text("Nothing was confirmed")
     look_at(page, "approval-cancelled")
     assert not received(cluster, "shop", "coffee")
-    button(page, "Pay ₹250.00").click()
+    button(page, "Pay with a passkey").click()
     expect(page.get_by_role("heading", name="You paid ₹250.00")).to_be_visible()
     look_at(page, "approval-receipt")
     page.reload()
@@ -134,11 +129,11 @@ def test_a_mandate_needs_the_passkey_and_no_second_login(cluster, log_in):
 @pytest.mark.ci
 def test_a_stolen_session_or_a_bad_signature_pays_nothing_and_the_form_still_works(cluster, log_in):
     page, link = log_in(cluster, "alice"), ask(cluster, "stolen")
-    form = {"csrf_token": page.locator("[name=csrf_token]").first.input_value(), "payment_id": "stolen"}
-    form |= {"action": "pay", "bank": "ICICI", "payee": "bob@HDFC", "amount": "900", "memo": "attempts"}
-    assert page.request.post("/account/transactions", form=form).status == 428
+    form = {"csrf_token": page.locator("[name=csrf_token]").first.input_value()}
+    form |= {"bank": "ICICI", "amount": "900", "memo": "attempts"}
+    transfer = page.request.get("/send?payee=bob@HDFC").url
+    assert page.request.post(transfer, form=form).status == 428
     for bits in ({"isBogusSignature": True}, {"isBadUV": True}):
-        page.goto("/account")
         page.device.misbehave(**bits)
         with page.expect_response(lambda response: response.status == 403):
             pay(page, "7", "attempts")
@@ -146,11 +141,10 @@ def test_a_stolen_session_or_a_bad_signature_pays_nothing_and_the_form_still_wor
     look_at(page, "account-refused")
     page.device.misbehave()
     with page.expect_request(lambda request: "x-passkey-credential" in request.headers) as confirmed:
-        page.locator("[value=pay]").click()
-    expect(page.locator("#receipt")).to_contain_text("Paid ₹7.00")
+        button(page, "Pay").click()
+    expect(page.locator("h1")).to_contain_text("You paid ₹7.00")
     headers = {"x-passkey-credential": confirmed.value.headers["x-passkey-credential"]}
-    other = form | {"payment_id": "another"}
-    assert page.request.post("/account/transactions", form=other, headers=headers).status == 403
+    assert page.request.post(transfer, form=form, headers=headers).status == 403
     assert received(cluster, "bob", "attempts") == [700]
 
     page.goto(link)
@@ -165,15 +159,13 @@ def test_a_stolen_session_or_a_bad_signature_pays_nothing_and_the_form_still_wor
 def test_a_gateway_that_is_killed_after_the_confirmation_pays_once(cluster, log_in, point):
     page, is_decided = log_in(cluster, "alice"), point.endswith("dispatch")
     with crashing(cluster, point):
-        pay(page, "3", point)
-        expect(page.get_by_text("The outcome is unknown")).to_be_visible()
-    if is_decided:  # so no passkey is needed to learn the outcome
-        page.device.replace()
-    page.locator("[value=pay]").click()
-    expect(page.locator("#receipt")).to_contain_text("Paid ₹3.00")
-    assert received(cluster, "bob", point) == [300]
+        pay(page, str(3 + is_decided), point)
+    if not is_decided:
+        expect(page.locator(".unanswered")).to_be_visible()
+        button(page, "Pay").click()
+    expect(page.locator("h1")).to_contain_text("You paid")
+    assert received(cluster, "bob", point) == [100 * (3 + is_decided)]
 
-    page.device.replace(cluster.passkeys["alice"])
     page.goto(ask(cluster, point))
     with crashing(cluster, point):
         button(page, "Pay ₹250.00").click()
@@ -278,27 +270,27 @@ def test_a_removed_passkey_stays_removed_after_a_restore_and_a_recovery(cluster,
     button(listed.first, "Remove").click()
     expect(page.get_by_text("The passkey was removed")).to_be_visible()
 
-    def assert_removed(memo):
+    def assert_removed(amount, memo):
         thief = open_page(cluster, "", "/login")
         Device(thief, lost)
         button(thief, "Log in with a passkey").click()
         expect(thief.locator(".passkey-problem")).to_contain_text("This passkey was not accepted")
         with pytest.raises(Unauthenticated):
             cluster.client("alice")
-        pay(owner := log_in(cluster, "alice"), "1", memo)
-        expect(owner.locator("#receipt")).to_contain_text("Paid ₹1.00")
+        pay(owner := log_in(cluster, "alice"), amount, memo)
+        expect(owner.locator("h1")).to_contain_text("You paid")
 
     cluster.run("down")
     cluster.run("restore", "--yes", str(tmp_path / "backup"))
     cluster.run("up")
     cluster.run("user", "enable", "alice", "--reason", "checked after the restore")
-    assert_removed("restored")
+    assert_removed("1.01", "restored")
     cluster.run("down")
     for path in (cluster.folder / "state").glob("gateway.db*"):
         path.unlink()
     cluster.run("recover", "--yes")
     cluster.run("up")
-    assert_removed("recovered")
+    assert_removed("1.02", "recovered")
     cluster.run("audit")
 
 
@@ -400,11 +392,10 @@ def test_a_passkey_confirms_through_any_replica_and_after_a_failover(tmp_path, o
         page = open_page(cluster, "alice", "/security")
         add_first_passkey(cluster, page, "alice")
         # The console stays with one replica, which is a follower before or after each failover.
-        for memo in ("before", "after", "after another"):
-            page.goto("/account")
-            pay(page, "1", memo)
-            expect(page.locator("#receipt")).to_contain_text("Paid ₹1.00")
-            assert received(cluster, "bob", memo) == [100]
+        for amount, memo in enumerate(("before", "after", "after another"), 1):
+            pay(page, str(amount), memo)
+            expect(page.locator("h1")).to_contain_text("You paid")
+            assert received(cluster, "bob", memo) == [100 * amount]
             if memo != "after another":
                 cluster.run("chaos", "kill", "gateway")
                 cluster.run("up")

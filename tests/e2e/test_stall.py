@@ -68,12 +68,10 @@ def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(c
     stall.get_by_role("link", name="Zahlungseingänge").click()
 
     member = open_page(cluster, "", link, **PHONE)
+    member.locator("[name=amount]").fill("3,50")
     member.locator("[name=user]").fill("alice")
     member.locator("[name=password]").fill("alice123")
     check_step(member, "03-member-login")
-    member.keyboard.press("Enter")
-    member.locator("[name=amount]").fill("3,50")
-    check_step(member, "04-member-amount")
     member.keyboard.press("Enter")
     expect(confirm := button(member, "Bezahlen")).to_be_in_viewport()
     check_step(member, "05-member-confirmation")
@@ -95,8 +93,6 @@ def test_a_members_code_opens_from_another_site_without_a_second_login_or_an_amo
 
     follow(f"{link}?amount_minor=900")
     expect(cashier.locator("[name=amount]")).to_be_empty()
-    cashier.locator("[name=amount]").fill("9")
-    cashier.keyboard.press("Enter")
     expect(button(cashier, "Bezahlen")).to_be_visible()
     follow(cashier.url)
     expect(cashier.locator("[name=user]")).to_be_visible()
@@ -107,20 +103,21 @@ def test_a_members_code_opens_from_another_site_without_a_second_login_or_an_amo
 
 def test_staff_can_neither_pay_nor_receive(cluster, open_page):
     operator = open_page(cluster, "dave")
-    for path in ("/to/bob@HDFC", "/account/receive", "/account/receive/poster"):
+    for path in ("/send", "/account/receive", "/account/receive/poster"):
         assert operator.goto(path).status == 403, path
 
 
-def test_a_mistyped_payee_can_be_corrected_from_the_confirmation(cluster, open_page):
-    member = open_page(cluster, "alice", **PHONE)
+def test_a_mistyped_payee_can_be_corrected_from_the_approval_page(cluster, open_page):
+    member = open_page(cluster, "alice", "/send", **PHONE)
     member.locator("[name=payee]").fill("sohp@HDFC")
-    member.locator("[name=amount]").fill("2,10")
+    check_step(member, "14-member-recipient")
     member.keyboard.press("Enter")
-    member.get_by_role("link", name="Zahlung ändern").click()
+    expect(member.locator(".notice.red")).to_be_visible()
+    check_step(member, "15-member-mistyped")
+    member.get_by_role("link", name="Anderen Empfänger wählen").click()
     member.get_by_role("textbox", name="An", exact=True).fill("shop@HDFC")
     member.keyboard.press("Enter")
-    expect(member.locator(".payee.merchant")).to_contain_text("shop@HDFC")
-    expect(member.locator(".total")).to_have_text("2,10 €")
+    expect(member.locator("[data-kind=merchant]")).to_contain_text("shop@HDFC")
 
 
 def test_a_one_time_code_gives_way_to_its_payment_and_to_the_next_sale(cluster, open_page, stall):

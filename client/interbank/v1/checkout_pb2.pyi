@@ -899,14 +899,21 @@ class GetCheckoutRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     LINK_FIELD_NUMBER: builtins.int
+    TRANSFER_FIELD_NUMBER: builtins.int
     link: builtins.str
     """The payment link: either the payment request's complete `url` or the last segment of its path. Required."""
+    @property
+    def transfer(self) -> Global___DirectTransfer:
+        """A transfer to describe instead of a payment request. If it is set, `link` is ignored."""
+
     def __init__(
         self,
         *,
         link: builtins.str = ...,
+        transfer: Global___DirectTransfer | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["link", b"link"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["transfer", b"transfer"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["link", b"link", "transfer", b"transfer"]) -> None: ...
 
 Global___GetCheckoutRequest: typing_extensions.TypeAlias = GetCheckoutRequest
 
@@ -980,14 +987,21 @@ class GetOwnCheckoutRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     LINK_FIELD_NUMBER: builtins.int
+    TRANSFER_FIELD_NUMBER: builtins.int
     link: builtins.str
     """The payment link: either the payment request's complete `url` or the last segment of its path. Required."""
+    @property
+    def transfer(self) -> Global___DirectTransfer:
+        """A transfer to describe instead of a payment request. If it is set, `link` is ignored."""
+
     def __init__(
         self,
         *,
         link: builtins.str = ...,
+        transfer: Global___DirectTransfer | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["link", b"link"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["transfer", b"transfer"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["link", b"link", "transfer", b"transfer"]) -> None: ...
 
 Global___GetOwnCheckoutRequest: typing_extensions.TypeAlias = GetOwnCheckoutRequest
 
@@ -1002,6 +1016,7 @@ class GetOwnCheckoutResponse(google.protobuf.message.Message):
     PAYMENT_FIELD_NUMBER: builtins.int
     NEEDS_FRESH_AUTHENTICATION_FIELD_NUMBER: builtins.int
     CANNOT_AUTHENTICATE_AFRESH_FIELD_NUMBER: builtins.int
+    PAYEE_FIELD_NUMBER: builtins.int
     is_for_another_payer: builtins.bool
     """True if the request is reserved for a different payer, so the caller cannot approve it."""
     needs_fresh_authentication: builtins.bool
@@ -1022,6 +1037,12 @@ class GetOwnCheckoutResponse(google.protobuf.message.Message):
         has been committed, this is the caller's approval that is in flight. It is not set if there is neither.
         """
 
+    @property
+    def payee(self) -> interbank.v1.payment_pb2.LookUpPayeeResponse:
+        """For a transfer, the owner of the payee's account. It is not set if the transfer has been sent and the caller
+        has since used up the allowance of `PaymentService.LookUpPayee`.
+        """
+
     def __init__(
         self,
         *,
@@ -1030,9 +1051,10 @@ class GetOwnCheckoutResponse(google.protobuf.message.Message):
         payment: interbank.v1.payment_pb2.Payment | None = ...,
         needs_fresh_authentication: builtins.bool = ...,
         cannot_authenticate_afresh: builtins.bool = ...,
+        payee: interbank.v1.payment_pb2.LookUpPayeeResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["checkout", b"checkout", "payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cannot_authenticate_afresh", b"cannot_authenticate_afresh", "checkout", b"checkout", "is_for_another_payer", b"is_for_another_payer", "needs_fresh_authentication", b"needs_fresh_authentication", "payment", b"payment"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["checkout", b"checkout", "payee", b"payee", "payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cannot_authenticate_afresh", b"cannot_authenticate_afresh", "checkout", b"checkout", "is_for_another_payer", b"is_for_another_payer", "needs_fresh_authentication", b"needs_fresh_authentication", "payee", b"payee", "payment", b"payment"]) -> None: ...
 
 Global___GetOwnCheckoutResponse: typing_extensions.TypeAlias = GetOwnCheckoutResponse
 
@@ -1049,6 +1071,7 @@ class ApproveRequest(google.protobuf.message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     PASSWORD_FIELD_NUMBER: builtins.int
     KNOWN_PERIODS_FIELD_NUMBER: builtins.int
+    TRANSFER_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of the approval: a UUID in lower case with hyphens. Required. Generate and store it before
     the first attempt, and send the same value with every retry.
@@ -1087,6 +1110,12 @@ class ApproveRequest(google.protobuf.message.Message):
         `INVALID_ARGUMENT`. This prevents an older client from granting a mandate that it cannot describe.
         """
 
+    @property
+    def transfer(self) -> Global___DirectTransfer:
+        """A transfer to pay instead of a payment request. If it is set, all other fields except `payer_account` are
+        ignored.
+        """
+
     def __init__(
         self,
         *,
@@ -1097,8 +1126,10 @@ class ApproveRequest(google.protobuf.message.Message):
         idempotency_key: builtins.str = ...,
         password: builtins.str = ...,
         known_periods: collections.abc.Iterable[Global___Period.ValueType] | None = ...,
+        transfer: Global___DirectTransfer | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["grants_mandate", b"grants_mandate", "idempotency_key", b"idempotency_key", "known_periods", b"known_periods", "link", b"link", "password", b"password", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["transfer", b"transfer"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["grants_mandate", b"grants_mandate", "idempotency_key", b"idempotency_key", "known_periods", b"known_periods", "link", b"link", "password", b"password", "payer_account", b"payer_account", "payment_id", b"payment_id", "transfer", b"transfer"]) -> None: ...
 
 Global___ApproveRequest: typing_extensions.TypeAlias = ApproveRequest
 
@@ -1110,6 +1141,7 @@ class ApproveResponse(google.protobuf.message.Message):
 
     PAYMENT_FIELD_NUMBER: builtins.int
     REPLAYED_FIELD_NUMBER: builtins.int
+    DUPLICATE_FIELD_NUMBER: builtins.int
     replayed: builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
@@ -1122,14 +1154,22 @@ class ApproveResponse(google.protobuf.message.Message):
         with manual capture, or `TRANSACTION_KIND_MANDATE` for a request without an amount.
         """
 
+    @property
+    def duplicate(self) -> interbank.v1.payment_pb2.Payment:
+        """For a transfer, the caller's payment of the same amount to the same payee that is in flight, or was committed
+        in the last ten minutes. If it is set, nothing was sent and `payment` is not set. To pay again, repeat the
+        call with its `payment_id` in `DirectTransfer.duplicate_id`.
+        """
+
     def __init__(
         self,
         *,
         payment: interbank.v1.payment_pb2.Payment | None = ...,
         replayed: builtins.bool = ...,
+        duplicate: interbank.v1.payment_pb2.Payment | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["duplicate", b"duplicate", "payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["duplicate", b"duplicate", "payment", b"payment", "replayed", b"replayed"]) -> None: ...
 
 Global___ApproveResponse: typing_extensions.TypeAlias = ApproveResponse
 
@@ -1383,3 +1423,42 @@ class RevokeMandateResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["mandate", b"mandate"]) -> None: ...
 
 Global___RevokeMandateResponse: typing_extensions.TypeAlias = RevokeMandateResponse
+
+@typing.final
+class DirectTransfer(google.protobuf.message.Message):
+    """An ordinary payment that a payer starts on the approval page, without a payment request.
+
+    `GetCheckout` names the payee only if it is a merchant. `GetOwnCheckout` and `Approve` count towards the limit
+    of `PaymentService.LookUpPayee`. With an approval token, they fail with `NOT_FOUND` unless the payee is a
+    merchant. `GetOwnCheckout` returns the transfer's payment even if it was declined.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENT_ID_FIELD_NUMBER: builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
+    DUPLICATE_ID_FIELD_NUMBER: builtins.int
+    payment_id: builtins.str
+    """The idempotency key of the payment: a UUID in lower case with hyphens. Required."""
+    payee_account: builtins.str
+    """The account to credit, written `user@BANK`. Required."""
+    amount_minor: builtins.int
+    """The amount to pay, in minor units of the cluster's currency. Only `Approve` requires it."""
+    memo: builtins.str
+    """An optional note that both the payer and the payee see: up to 140 characters on one line."""
+    duplicate_id: builtins.str
+    """The `payment_id` of the `ApproveResponse.duplicate` of which the payer has been warned, if any."""
+    def __init__(
+        self,
+        *,
+        payment_id: builtins.str = ...,
+        payee_account: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+        memo: builtins.str = ...,
+        duplicate_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "duplicate_id", b"duplicate_id", "memo", b"memo", "payee_account", b"payee_account", "payment_id", b"payment_id"]) -> None: ...
+
+Global___DirectTransfer: typing_extensions.TypeAlias = DirectTransfer

@@ -31,6 +31,7 @@ import google.protobuf.descriptor
 import google.protobuf.internal.containers
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
+import interbank.v1.checkout_pb2
 import interbank.v1.payment_pb2
 import sys
 import typing
@@ -104,14 +105,24 @@ class BeginPasskeyLoginRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     ORIGIN_FIELD_NUMBER: builtins.int
+    APPROVAL_FIELD_NUMBER: builtins.int
     origin: builtins.str
     """The origin of the web page that shows the passkey prompt, such as `https://pay.example.org`. Required."""
+    @property
+    def approval(self) -> interbank.v1.checkout_pb2.ApproveRequest:
+        """A payment that the same signature confirms. Optional. The challenge covers its `link` and its `transfer`. The
+        new session can then send the credential once, within a minute, to confirm that call of
+        `CheckoutService.Approve` from any of the user's accounts. A mandate cannot be granted in this way.
+        """
+
     def __init__(
         self,
         *,
         origin: builtins.str = ...,
+        approval: interbank.v1.checkout_pb2.ApproveRequest | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["origin", b"origin"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["approval", b"approval"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["approval", b"approval", "origin", b"origin"]) -> None: ...
 
 Global___BeginPasskeyLoginRequest: typing_extensions.TypeAlias = BeginPasskeyLoginRequest
 
@@ -144,19 +155,26 @@ class CompletePasskeyLoginRequest(google.protobuf.message.Message):
 
     CREDENTIAL_FIELD_NUMBER: builtins.int
     SCOPE_FIELD_NUMBER: builtins.int
+    APPROVAL_FIELD_NUMBER: builtins.int
     credential: builtins.str
     """The signed challenge from the browser, as a WebAuthn `AuthenticationResponseJSON`. Required."""
     scope: interbank.v1.payment_pb2.SessionScope.ValueType
     """Restricts who may log in and what the new session may do. By default, any user may log in, and the session has
     all the permissions of the user's role.
     """
+    @property
+    def approval(self) -> interbank.v1.checkout_pb2.ApproveRequest:
+        """The same value as in `BeginPasskeyLoginRequest.approval`."""
+
     def __init__(
         self,
         *,
         credential: builtins.str = ...,
         scope: interbank.v1.payment_pb2.SessionScope.ValueType = ...,
+        approval: interbank.v1.checkout_pb2.ApproveRequest | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["credential", b"credential", "scope", b"scope"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["approval", b"approval"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["approval", b"approval", "credential", b"credential", "scope", b"scope"]) -> None: ...
 
 Global___CompletePasskeyLoginRequest: typing_extensions.TypeAlias = CompletePasskeyLoginRequest
 

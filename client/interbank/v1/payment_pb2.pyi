@@ -649,7 +649,7 @@ class LoginResponse(google.protobuf.message.Message):
     role: interbank.v1.access_pb2.Role.ValueType
     """The role of the user who logged in."""
     approval_token: builtins.str
-    """A restricted token for the same session. It can only read balances, approve payment requests, and view or
+    """A restricted token for the same session. It can only read balances, pay registered merchants, and view or
     revoke its own session. It is returned to the web console, and for a login with `SESSION_SCOPE_APPROVAL`, in
     which case it equals `token`. Otherwise it is empty.
     """

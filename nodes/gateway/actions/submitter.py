@@ -48,12 +48,12 @@ class Submitter:
         self._issuer = issuer
         self._step_up = step_up
 
-    async def submit(self, transaction: Transaction, accepted_at_us: int = 0) -> Decided:
+    async def submit(self, transaction: Transaction, accepted_at_us: int = 0, purchase: bytes = b"") -> Decided:
         """Submit ``transaction``, and return its durable outcome. Raises `RpcError` if it was not started.
 
         If the initiator is `BY_OPERATOR`, call this method only from an RPC that is restricted to operators.
         """
-        answer = await self.order(transaction, accepted_at_us)
+        answer = await self.order(transaction, accepted_at_us, purchase)
         if not isinstance(answer, Decided):
             raise rejection_error(answer)
         return answer
@@ -64,21 +64,21 @@ class Submitter:
             raise rejection_error(answer)
         return isinstance(answer, Decided) and answer.decision.is_committed
 
-    async def order(self, transaction: Transaction, accepted_at_us: int = 0) -> Answer:
+    async def order(self, transaction: Transaction, accepted_at_us: int = 0, purchase: bytes = b"") -> Answer:
         """Like `submit`, but return a rejection instead of raising it.
 
         ``accepted_at_us`` is the time of the initiator's consent, in Unix microseconds. It defaults to the current
-        time.
+        time. ``purchase`` is passed to `StepUp.confirm_transaction`.
         """
         caller, now_us = current_caller(), accepted_at_us or clock.now_us()
         if transaction.other_initiator == BY_OPERATOR:
             token = self._issuer.operator_bank_token(now_us / 1e6)
         else:
-            token = await self.bank_token_for(caller, transaction)
+            token = await self.bank_token_for(caller, transaction, purchase)
         self._audit.record_request(caller, transaction)
         return await self._engine.pay(transaction, Consent(token, fingerprint(transaction), now_us))
 
-    async def bank_token_for(self, caller: Caller, transaction: Transaction) -> str:
+    async def bank_token_for(self, caller: Caller, transaction: Transaction, purchase: bytes = b"") -> str:
         """Return the token that proves to the banks that the user consents to a transaction.
 
         Raises `RpcError` if the user must first confirm the transaction with a passkey. A retry needs no
@@ -92,4 +92,4 @@ class Submitter:
         if not transaction.banks:
             return ""
         earlier = await self._engine.query(partial(find_earlier, key=transaction.key))
-        return "" if earlier else self._step_up.confirm_transaction(caller, transaction)
+        return "" if earlier else self._step_up.confirm_transaction(caller, transaction, purchase)

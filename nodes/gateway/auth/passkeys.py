@@ -8,6 +8,9 @@ replay.
 
 The signed response is sent together with the request that it confirms. The gateway never stores a confirmation for
 later use, because an attacker who has stolen the session could use it first.
+
+A login can also sign one payment. Its response must then be sent again with that payment, by the session that the
+login has started.
 """
 
 import hmac
@@ -15,7 +18,7 @@ import math
 import secrets
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from hashlib import sha256
 
@@ -23,6 +26,7 @@ from cachetools import TTLCache
 from google.protobuf.message import Message
 
 from interbank.v1 import passkey_pb2 as pb
+from interbank.v1.checkout_pb2 import ApproveRequest
 from nodes.common.limits import source_of
 from nodes.core.passkeys import Passkey, passkey_host
 from nodes.core.registry import User
@@ -35,6 +39,8 @@ from nodes.security.webauthn import CEREMONY_S, Credential, CredentialError
 _BODY = struct.Struct("!16sd32s")
 """The random bytes, the deadline in seconds since the start of the term, and the digest."""
 _LOGIN, _REGISTRATION = (sha256(purpose).digest() for purpose in (b"login", b"registration"))
+_PAYING_LOGIN_S = 60
+"""How long after a login its signature can confirm the payment that it covers."""
 _NOT_ACCEPTED = (
     "this passkey was not accepted: use another passkey, or ask an operator to look up the reason in the log"
 )
@@ -78,6 +84,15 @@ def digest_request(request: Message) -> bytes:
     return sha256(kind.encode() + request.SerializeToString(deterministic=True)).digest()
 
 
+def digest_purchase(approval: ApproveRequest) -> bytes:
+    """Return the digest that a login signs in order to confirm ``approval``, or nothing if that is empty.
+
+    The link or the transfer determines the payee and the amount. The payer is not known before the login.
+    """
+    purchase = ApproveRequest(link=approval.link, transfer=approval.transfer)
+    return digest_request(purchase) if approval.ByteSize() else b""
+
+
 class PasskeyVerifier:
     """Issues and verifies the passkey challenges of one term. ``monotonic`` returns monotonic seconds.
 
@@ -95,25 +110,36 @@ class PasskeyVerifier:
         self._elapsed_s: Callable[[], float] = lambda: monotonic() - started_s
         # Unbounded, because a challenge that was evicted could be used again. Each entry has cost a signature.
         self._spent = TTLCache[bytes, None](math.inf, CEREMONY_S, monotonic)
+        self._paying_logins = TTLCache[tuple[str, bytes, bytes], bool](math.inf, _PAYING_LOGIN_S, monotonic)
+        """The session, the purchase and the challenge of each login whose payment has not arrived yet."""
 
     def require_origin(self, origin: str) -> None:
         """Raise `FailedPrecondition`, with the reason, unless passkeys work on a page at ``origin``."""
         if origin not in self._origins:
             raise FailedPrecondition(self._explain_origin(), reason="PASSKEY_WRONG_ORIGIN")
 
-    def begin_login(self, origin: str) -> pb.PasskeyChallenge:
-        """Return a login challenge that any user's passkey can sign. Raises the same error as `require_origin`."""
+    def begin_login(self, origin: str, purchase: bytes = b"") -> pb.PasskeyChallenge:
+        """Return a login challenge that any user's passkey can sign. Raises the same error as `require_origin`.
+
+        ``purchase`` is the result of `digest_purchase`, if the login also confirms a payment.
+        """
         self.require_origin(origin)
-        return pb.PasskeyChallenge(options=webauthn.request_options(self._issue("", _LOGIN)))
+        return pb.PasskeyChallenge(options=webauthn.request_options(self._issue("", purchase or _LOGIN)))
 
     def read_login(self, caller: Caller, text: str) -> Credential:
         """Parse the response to a login challenge. Pass the result to `verify_login`."""
         return self._parse(caller, text)
 
-    def verify_login(self, caller: Caller, credential: Credential, passkeys: Sequence[Passkey]) -> Passkey:
+    def verify_login(
+        self, caller: Caller, credential: Credential, passkeys: Sequence[Passkey], purchase: bytes = b""
+    ) -> Passkey:
         """Return the passkey that signed the credential. ``passkeys`` belong to the user that it identifies."""
-        with self._spending(caller, credential, "", _LOGIN):
+        with self._spending(caller, credential, "", purchase or _LOGIN):
             return webauthn.verify_signature(credential, passkeys)
+
+    def expect_purchase(self, session: str, purchase: bytes, credential: Credential) -> None:
+        """Let the session that a verified login has started present its credential once, for ``purchase``."""
+        self._paying_logins[session, purchase, credential.challenge] = True
 
     def begin_registration(self, caller: Caller, user: User, origin: str, *, link: str = "") -> str:
         """Return the WebAuthn options for creating a passkey.
@@ -131,8 +157,8 @@ class PasskeyVerifier:
         with self._spending(caller, credential, link or _session_of(caller), _REGISTRATION):
             return Passkey(webauthn.verify_creation(credential), passkey_host(credential.origin), name, now_us)
 
-    def confirm(self, caller: Caller, user: User, digest: bytes) -> Passkey:
-        """Return the passkey with which ``user`` has confirmed ``digest`` in this call.
+    def confirm(self, caller: Caller, user: User, digest: bytes, purchase: bytes = b"") -> Passkey:
+        """Return the passkey with which ``user`` has confirmed ``digest``, or ``purchase``, in this call.
 
         Raises `PasskeyRequired`, with a new challenge, if the call contains no passkey credential.
         """
@@ -140,6 +166,9 @@ class PasskeyVerifier:
             options = webauthn.request_options(self._issue(_session_of(caller), digest), user.passkeys)
             raise PasskeyRequired(pb.PasskeyChallenge(options=options))
         credential = self._parse(caller, caller.passkey_credential)
+        if self._paying_logins.pop((_session_of(caller), purchase, credential.challenge), False):
+            with suppress(CredentialError):  # The check below refuses a login's challenge, and counts the failure.
+                return webauthn.verify_signature(credential, user.passkeys)
         with self._spending(caller, credential, _session_of(caller), digest):
             return webauthn.verify_signature(credential, user.passkeys)
 

@@ -95,22 +95,23 @@ class StepUp:
         """
         return self._confirm(caller, digest_request(request), rpc=request.DESCRIPTOR.name.removesuffix("Request"))
 
-    def confirm_transaction(self, caller: Caller, transaction: Transaction) -> str:
+    def confirm_transaction(self, caller: Caller, transaction: Transaction, purchase: bytes = b"") -> str:
         """Like `confirm_request`, but for a transaction. Return the token that proves consent to the banks.
 
-        The principal of a user who has a passkey does not contain that token.
+        The principal of a user who has a passkey does not contain that token. ``purchase`` is the
+        `digest_purchase` of the call, if the signature of a login may confirm the transaction.
         """
         self._confirm(
-            caller, digest_transaction(transaction), payment_id=format_payment_id(transaction.payment_id)
+            caller, digest_transaction(transaction), purchase, payment_id=format_payment_id(transaction.payment_id)
         )
         try:
             return self._tokens.bank_token(self._tokens.verify(caller.token, caller.binding, self._clock()))
         except TokenError as error:
             raise Unauthenticated(str(error)) from None
 
-    def _confirm(self, caller: Caller, digest: bytes, **about: str) -> User:
+    def _confirm(self, caller: Caller, digest: bytes, purchase: bytes = b"", /, **about: str) -> User:
         user = self._sessions.users[self._authenticator.authenticate(caller.token, caller.binding).user]
-        passkey = self._passkeys.confirm(caller, user, digest)
+        passkey = self._passkeys.confirm(caller, user, digest, purchase)
         self._registry.audit.record(caller, "confirm", passkey=passkey.id, **about)
         return user
 

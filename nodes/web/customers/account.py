@@ -1,9 +1,9 @@
-"""The Account screen, where a customer sees balances and history, pays, and downloads statements.
+"""The Account screen, where a customer sees balances and history, refunds, and downloads statements.
 
 Every call to the gateway carries the user's own session, so the gateway decides what the user may see and do.
 
 Each form that moves money contains the payment ID of its transaction. The ID is replaced only after a final
-outcome, so submitting a form again never pays twice. `transfer` has the steps that precede a payment's form.
+outcome, so submitting a form again never pays twice.
 """
 
 import shlex
@@ -32,8 +32,6 @@ from interbank.feed import CsvEncoder, Movement, StatementSummary, statements_re
 from interbank.models import (
     Balances,
     Page,
-    PaymentOrder,
-    PaymentResult,
     PaymentView,
     TransactionResult,
     filter_to_proto,
@@ -50,7 +48,6 @@ from nodes.web.customers.pages import live, page, receipt, redirect, render
 from nodes.web.customers.problems import localize
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.customers.state import Console, CurrentConsole
-from nodes.web.customers.transfer import UnseenDuplicate, lead_to_confirmation, repeat_checks
 
 Day = Annotated[
     Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,
@@ -103,7 +100,7 @@ class _History(BaseModel):
 async def account(
     request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_History, Query()]
 ) -> Response:
-    """Show the balances, the payment form, and a page of the history."""
+    """Show the balances and a page of the history."""
     if session.role == "auditor" and not search.user:
         return redirect("/accounts")
     activity = await _read_activity(console, session, search)
@@ -160,70 +157,44 @@ async def daily_sales(request: Request, console: CurrentConsole, session: Curren
 
 
 class _Order(BaseModel):
-    """The fields of a form that moves money.
+    """The fields of the form that refunds, captures or voids the transaction ``original_id``."""
 
-    A payment uses ``bank``, ``payee`` and ``duplicate_id``. A refund, capture or void uses ``original_id``.
-    """
-
-    action: Literal["pay", "refund", "capture", "void"]
+    action: Literal["refund", "capture", "void"]
     payment_id: str
     amount: str = ""
     memo: str = ""
-    bank: str = ""
-    payee: str = ""
-    duplicate_id: str = ""
     original_id: str = ""
 
 
-@router.post("/transactions", dependencies=[requires_role_for("PaymentService/Pay")])
+@router.post("/transactions", dependencies=[requires_role_for("PaymentService/Refund")])
 async def transact(
     request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_Order, Form()]
 ) -> Response:
-    """Submit a payment, refund, capture or void once.
+    """Submit a refund, capture or void once.
 
-    On success, a receipt replaces the form. So does the decline of a payment, whose ID is part of its page's URL
-    and cannot be renewed. Otherwise only the form's message and payment ID are replaced.
+    On success, a receipt replaces the form. Otherwise only the form's message and payment ID are replaced.
     """
     try:
-        sent, result, line = await _send(console, session, order)
-    except UnseenDuplicate as unseen:
-        return lead_to_confirmation(request, unseen.order)
+        result, line = await _send(console, session, order)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
         problem = localize(error)
         context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
         return page(request, "account_answer.html.j2", problem.status, **context)
-    if result.outcome == "declined" and order.action != "pay":
+    if result.outcome == "declined":
         return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
     quote = "'" if '"' in order.memo else '"'
     line += f" memo {quote}{order.memo}{quote}" if order.memo else ""
     command = f"./cluster shell -u {session.user} -e {shlex.quote(f'{line} id {result.payment_id}')}"
-    response = receipt(
-        request, "account_receipt.html.j2", action=order.action, order=sent, result=result, command=command
-    )
-    response.status_code = 402 if result.outcome == "declined" else 200
-    return response
+    return receipt(request, "account_receipt.html.j2", action=order.action, result=result, command=command)
 
 
-async def _send(
-    console: Console, session: Session, order: _Order
-) -> tuple[PaymentOrder | PaymentView, PaymentResult | PaymentView, str]:
-    """Return the transaction, its outcome, and the start of the equivalent shell command. Raises `ClientError`."""
+async def _send(console: Console, session: Session, order: _Order) -> tuple[PaymentView, str]:
+    """Return the decided transaction, and the start of the equivalent shell command. Raises `ClientError`."""
     options: dict[str, Any] = {"metadata": session.metadata, "timeout": deadlines.attempt_s}
     key, currency = order.payment_id, console.config.currency
     with console.gateway.connect() as gateway:
-        if order.action == "pay":
-            accounts = f"{session.user}@{order.bank}", order.payee
-            minor = read_amount(order.amount, currency)
-            payment = PaymentOrder.create(
-                *accounts, currency=currency, amount_minor=minor, idempotency_key=key, memo=order.memo
-            )
-            async with session.transfer_lock:
-                await repeat_checks(console, session, payment, order.duplicate_id)
-                answer = await gateway.payments.Pay(payment.to_proto(), **options)
-            result = PaymentResult.from_proto(answer, payment)
-            return payment, result, f"pay {payment.payee_account} {result.amount} from {order.bank}"
         method: Any = order.action.title()
         has_amount = order.amount and order.action != "void"
         amount = (None, read_amount(order.amount, currency), currency) if has_amount else (None, None, "")
@@ -232,7 +203,7 @@ async def _send(
             (await getattr(gateway.payments, method)(followup.message, **options)).payment
         )
     part = f" {view.amount}" if has_amount else ""
-    return view, view, f"{order.action} {order.original_id}{part}"
+    return view, f"{order.action} {order.original_id}{part}"
 
 
 @router.get("/payments/{transaction_id}/actions")

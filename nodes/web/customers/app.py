@@ -24,14 +24,15 @@ from nodes.web.customers import (
     payment,
     receive,
     security,
+    send,
     sessions,
     till,
     tills,
-    transfer,
     webhooks,
 )
 from nodes.web.customers.cookies import APPROVAL_PATH
 from nodes.web.customers.i18n import with_negotiated_locale
+from nodes.web.customers.links import SEND_PATH
 from nodes.web.customers.pages import load_templates, respond_with_error
 from nodes.web.customers.problems import localize
 from nodes.web.customers.state import Console
@@ -59,7 +60,7 @@ CUSTOMER_SCREENS = Screens(
             activation,
             security,
             account,
-            transfer,
+            send,
             webhooks,
             api_keys,
             checkout,
@@ -109,7 +110,7 @@ async def _respond_with_error(request: Request, error: Exception) -> Response:
     is_from_script = request.headers.get("sec-fetch-mode") != "navigate"
     if (isinstance(error, PasskeyPrompt) and is_from_script) or PASSKEY_FIELD in dict(problem.violations):
         return problem.to_response()  # static/passkeys.js reads it
-    if request.url.path.startswith(APPROVAL_PATH):
+    if request.url.path.startswith((APPROVAL_PATH, SEND_PATH)):
         return await approval.respond_with_error(request, error)
     if request.method == "POST" and request.url.path.startswith(activation.router.prefix):
         return activation.respond_with_error(request, error)

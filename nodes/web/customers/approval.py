@@ -1,12 +1,14 @@
-"""The approval page, on which a payer sees and approves a payment request.
+"""The approval page, on which a payer approves a payment request or a transfer (`nodes.web.customers.links`).
 
-Pressing the button does not call the gateway. It stores an attempt with a new idempotency key in a cookie
-(`nodes.web.customers.attempts`), and redirects back to the page. The page then sends that attempt to the gateway
-until it has an outcome. A reload, the back button and a second tab therefore all continue the same attempt. The
-gateway guarantees that at most one approval of a request commits, and does not rely on this module for that.
+For a request, pressing the button does not call the gateway. It stores an attempt with a new idempotency key in a
+cookie (`nodes.web.customers.attempts`), and redirects back to the page. The page then sends that attempt to the
+gateway until it has an outcome. A reload, the back button and a second tab therefore all continue the same
+attempt. The gateway guarantees that at most one approval of a request commits, without relying on this module.
 
 If the payer has a passkey, the button does call the gateway, because a passkey confirmation is valid for only one
 call. The browser receives the attempt together with the challenge, so a reload still finds the outcome.
+
+A transfer needs no such cookie, because its idempotency key is part of the page's address.
 
 Link scanners, previews and prefetches also request the page. Unless the browser has an attempt, showing the page
 changes nothing.
@@ -17,14 +19,23 @@ from contextlib import suppress
 from functools import lru_cache
 from http import HTTPStatus
 from io import BytesIO
-from typing import Annotated
-from urllib.parse import quote
+from typing import Annotated, NamedTuple
 
 import segno
-from fastapi import APIRouter, Form, Path, Request, Response
+from fastapi import APIRouter, Depends, Form, Request, Response
 from fastapi.responses import PlainTextResponse
+from pydantic import BaseModel, Field
 
-from interbank import ClientError, NotFound, NotStarted, PaymentView, PermissionDenied, Rejected, Unauthenticated
+from interbank import (
+    ClientError,
+    InvalidArgument,
+    NotFound,
+    NotStarted,
+    PaymentView,
+    PermissionDenied,
+    Rejected,
+    Unauthenticated,
+)
 from interbank.models import Balances, describe_role, new_payment_id, require_known_outcome
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
@@ -35,16 +46,21 @@ from nodes.http_server.problems import Problem, to_problem
 from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.rpc.fair_queue import FairQueue
 from nodes.web.customers import attempts
+from nodes.web.customers.amounts import read_amount
 from nodes.web.customers.cookies import APPROVAL_PATH, has_timed_out
 from nodes.web.customers.demo_users import working_demo_users
 from nodes.web.customers.i18n import N_, _
+from nodes.web.customers.links import SEND_PATH, Link, parse_link
 from nodes.web.customers.pages import page, redirect
+from nodes.web.customers.passkeys import verify_login
+from nodes.web.customers.problems import FormError, explain, localize
 from nodes.web.customers.sessions import (
     CurrentSession,
     Session,
     call_as_visitor,
     current_session,
     end_session,
+    enter_new_session,
     list_providers,
     report_activity,
     requires_role_for,
@@ -52,7 +68,6 @@ from nodes.web.customers.sessions import (
 )
 from nodes.web.customers.state import Console, CurrentConsole
 
-_Link = Annotated[str, Path(pattern="^[A-Za-z0-9_-]{43}$")]
 _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
 _TIMEOUT_S = 5.0
 """How long to wait for the gateway before showing the payer a page that explains the delay."""
@@ -66,22 +81,59 @@ _PURPOSE_HEADERS = "sec-purpose", "purpose", "x-purpose", "x-moz"
 _payers = FairQueue(64, per_source=8)
 """A crowd of payers waits here. At the gateway, the wait would count against each call's deadline."""
 
-router = APIRouter(prefix=APPROVAL_PATH + "{link}")
+_routes = APIRouter(prefix="/{link}")
 
 
-@router.get("")
-@router.head("")
+async def _current_link(request: Request) -> Link:
+    return parse_link(request.url.path)
+
+
+_Link = Annotated[Link, Depends(_current_link)]
+
+
+class _Entries(BaseModel):
+    """What the payer enters for a transfer."""
+
+    amount: str = ""
+    memo: str = ""
+    duplicate_id: str = ""
+
+    def to_order(self, link: Link, currency: str) -> pb.ApproveRequest:
+        """Return the approval without its payer. Raises `FormError`."""
+        if transfer := link.transfer:
+            transfer.amount_minor = read_amount(self.amount, currency)
+            transfer.memo, transfer.duplicate_id = self.memo, self.duplicate_id
+        return pb.ApproveRequest(link=link.secret, transfer=transfer)
+
+
+class _Try(NamedTuple):
+    """The approval that the current request has sent, if any, and what has become of it."""
+
+    order: pb.ApproveRequest | None
+    failure: str | None
+    """Why the approval has failed, "" if it has not, or None if its outcome is unknown."""
+    duplicate: payment_pb2.Payment | None
+    """The recent payment because of which a transfer was not sent."""
+
+
+class _Approval(_Entries):
+    bank: str = Field(pattern="^[A-Za-z0-9_-]{1,64}$")
+    grants_mandate: bool = False
+
+
+@_routes.get("")
+@_routes.head("")
 async def show(request: Request, console: CurrentConsole, link: _Link) -> Response:
-    """Show the current state of the payment request, after sending any attempt whose outcome is still unknown."""
-    if _is_speculative(request) and attempts.may_have_attempt(request, link):
+    """Show the current state of the payment, after sending any attempt whose outcome is still unknown."""
+    if _is_speculative(request) and attempts.may_have_attempt(request, link.secret):
         # The outcome is shown only once, and nobody may see this response. If somebody does, the page continues.
         return _page(request, "waiting", link)
     with suppress(Unauthenticated):
         session = await current_session(request, console)
         if session.role == "customer":
-            return await _show_to_customer(
-                request, console, session, link, attempts.read_attempt(request, link, session)
-            )
+            attempt = attempts.read_attempt(request, link.secret, session)
+            order = _to_order(link, session, attempt) if attempt else None
+            return await _show_to_customer(request, console, session, link, order)
     return await show_login(request, console, link)
 
 
@@ -90,7 +142,7 @@ def _is_speculative(request: Request) -> bool:
     return request.method == "HEAD" or any("prefetch" in text or "preview" in text for text in purposes)
 
 
-@router.get("/status")
+@_routes.get("/status")
 async def status(request: Request, console: CurrentConsole, link: _Link, *, wait: bool = False) -> Response:
     """Tell a page that is being displayed whether its payment request is still open.
 
@@ -99,20 +151,20 @@ async def status(request: Request, console: CurrentConsole, link: _Link, *, wait
     """
     if wait:
         request.state.is_long_poll = True
-        closed = console.links.wait_until_closed(console.gateway, link)
+        closed = console.links.wait_until_closed(console.gateway, link.secret)
         try:
             async with asyncio.timeout(_LONG_POLL_S):
                 await cancel_on_disconnect(request, first_to_end(closed, request.app.state.stop.wait()))
         except (TimeoutError, Problem):
             return Response(status_code=HTTPStatus.NO_CONTENT)
-    checkout = await _read_checkout(request, console, link)
+    checkout = await read_checkout(request, console, link)
     return PlainTextResponse("open" if checkout.status == _OPEN else "closed")
 
 
-@router.get("/qr.svg")
+@_routes.get("/qr.svg")
 async def qr_code(request: Request, console: CurrentConsole, link: _Link) -> Response:
     """Return the QR code of the link. Drawing it is expensive, and only wide screens show and request it."""
-    checkout = await _read_checkout(request, console, link)
+    checkout = await read_checkout(request, console, link)
     return Response(_draw_qr_code(checkout.url), media_type="image/svg+xml")
 
 
@@ -123,8 +175,8 @@ def _draw_qr_code(url: str) -> bytes:
     return image.getvalue()
 
 
-@router.get("/activity")
-@router.post("/activity")
+@_routes.get("/activity")
+@_routes.post("/activity")
 async def activity(request: Request, console: CurrentConsole) -> Response:
     """Report or extend the idle deadline of the approval page's cookie, as /activity does for the console.
 
@@ -136,65 +188,99 @@ async def activity(request: Request, console: CurrentConsole) -> Response:
         return Response(status_code=to_problem(error).status)
 
 
-@router.post("", dependencies=[requires_role_for("CheckoutService/Approve")])
+@_routes.post("", dependencies=[requires_role_for("CheckoutService/Approve")])
 async def approve(
     request: Request,
     console: CurrentConsole,
     session: CurrentSession,
     link: _Link,
-    *,
-    bank: Annotated[str, Form(pattern="^[A-Za-z0-9_-]{1,64}$")],
-    grants_mandate: Annotated[bool, Form()] = False,
+    form: Annotated[_Approval, Form()],
 ) -> Response:
-    """Start a new attempt to approve the request, unless the outcome of an earlier attempt is still unknown."""
-    earlier = attempts.read_attempt(request, link, session)
-    attempt = attempts.Attempt(earlier.payment_id if earlier else new_payment_id(), bank, grants_mandate)
+    """Send a transfer, or start an attempt to approve a request unless an earlier one has no outcome yet."""
+    if link.payee:
+        order = form.to_order(link, console.config.currency)
+        order.payer_account = f"{session.user}@{form.bank}"
+        return await _show_to_customer(request, console, session, link, order)
+    earlier = attempts.read_attempt(request, link.secret, session)
+    attempt = attempts.Attempt(earlier.payment_id if earlier else new_payment_id(), form.bank, form.grants_mandate)
     if session.has_passkey:
         try:
-            return await _show_to_customer(request, console, session, link, attempt)
+            return await _show_to_customer(request, console, session, link, _to_order(link, session, attempt))
         except PasskeyPrompt as prompt:
             response: Response = prompt.to_response()
     else:
-        response, attempt = redirect(APPROVAL_PATH + link), earlier or attempt
+        response, attempt = redirect(link.url), earlier or attempt
     if attempt != earlier:
-        attempts.write_attempt(request, response, link, session, attempt)
+        attempts.write_attempt(request, response, link.secret, session, attempt)
     return response
 
 
-@router.post("/logout")
+@_routes.post("/passkey")
+async def log_in_and_approve(
+    request: Request, console: CurrentConsole, link: _Link, form: Annotated[_Entries, Form()]
+) -> Response:
+    """Log in and pay with one passkey prompt, from the account that the form would have preselected."""
+    order = form.to_order(link, console.config.currency)
+    started = await verify_login(request, console, link.url, order)
+    if isinstance(started, Response):
+        return started
+    session = enter_new_session(request, console, started, login := Response())
+    order.payment_id = new_payment_id()
+    try:
+        response = await _show_to_customer(request, console, session, link, order)
+    except ClientError as error:  # The browser needs the session in order to learn the outcome.
+        response = await respond_with_error(request, error)
+    for cookie in login.headers.getlist("set-cookie"):
+        response.headers.append("set-cookie", cookie)
+    return response
+
+
+@_routes.post("/logout")
 async def log_out(request: Request, console: CurrentConsole, session: CurrentSession, link: _Link) -> Response:
     """End the session, so that a different user can log in and pay."""
-    return await end_session(request, console, session, redirect(APPROVAL_PATH + link))
+    return await end_session(request, console, session, redirect(link.url))
 
 
-async def respond_with_error(request: Request, error: Exception) -> Response:
+router = APIRouter()
+for _prefix in (APPROVAL_PATH, SEND_PATH):
+    router.include_router(_routes, prefix=_prefix.rstrip("/"))
+
+
+async def respond_with_error(request: Request, error: Exception) -> Response:  # noqa: PLR0911
     """Show an error page. It omits the error's message, which may contain an internal address."""
-    code, link = to_problem(error).status, request.path_params.get("link", "")
-    if code == HTTPStatus.METHOD_NOT_ALLOWED and request.url.path == APPROVAL_PATH + link:
+    problem = localize(error)
+    try:
+        code, link = problem.status, parse_link(request.url.path)
+    except NotFound:
+        return _page(request, "unknown", None, code=404)
+    if isinstance(error, FormError) or PASSKEY_FIELD in dict(problem.violations):
+        return problem.to_response()  # static/passkeys.js shows it in the form
+    if isinstance(error, ClientError) and error.reason == "TOO_MANY_LOOKUPS":
+        return _page(request, "refused", link, code=code, error=explain(error))
+    if code == HTTPStatus.METHOD_NOT_ALLOWED and request.url.path == link.url:
         return Response(status_code=code, headers={"Allow": "GET, HEAD, POST"})
     session = getattr(request.state, "session", None)
     if isinstance(error, PermissionDenied) and session and session.role != "customer":
         with suppress(ClientError):
             return await show_login(request, request.app.state.console, link, code)
-    if link and request.method == "POST" and code < 429:
-        return redirect(APPROVAL_PATH + quote(link))  # a stale form has approved nothing; the page has a new one
+    if request.method == "POST" and code < 429:
+        return redirect(link.url)  # a stale form has approved nothing; the page has a new one
     if code < 429:
         return _page(request, "unknown", link, code=404)
-    return _page(
-        request, "waiting" if attempts.may_have_attempt(request, link) else "unavailable", link, code=code
-    )
+    may_have_paid = attempts.may_have_attempt(request, link.secret) or hasattr(request.state, "has_approved")
+    return _page(request, "waiting" if may_have_paid else "unavailable", link, code=code)
 
 
 async def show_login(
-    request: Request, console: Console, link: str, code: int = 200, error: str = "", *, user: str = ""
+    request: Request, console: Console, link: Link, code: int = 200, error: str = "", *, user: str = ""
 ) -> Response:
-    """Show the payment request with a login form.
+    """Show the payment with a login form, and with the button that logs in and pays at once.
 
     This page is for a visitor who is not logged in as a customer, or who must log in again to grant a mandate.
     ``code`` is the HTTP status of a failed login, and ``error`` explains the failure.
     """
     try:
-        checkout = await _read_checkout(request, console, link)
+        checkout = await read_checkout(request, console, link)
     except NotFound:
         checkout = None
     providers = [name for name in await list_providers(request, console) if name != STAFF]
@@ -206,96 +292,146 @@ async def show_login(
     payee = checkout.payee_account.partition("@")[0]
     working = await working_demo_users(console.gateway, console.config.demo_users)
     offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]
-    context = {"offered": offered[:_DEMO_USERS_MAX], "has_attempt": attempts.may_have_attempt(request, link)}
-    is_idle = has_timed_out(request, console.server.tls, APPROVAL_PATH)
+    context = {
+        "offered": offered[:_DEMO_USERS_MAX],
+        "has_attempt": attempts.may_have_attempt(request, link.secret),
+    }
+    is_idle = has_timed_out(request, console.server.tls, link.url)
     return _page(request, "login", link, checkout, code, is_idle=is_idle, **form, **context)
 
 
+def _to_order(link: Link, session: Session, attempt: attempts.Attempt) -> pb.ApproveRequest:
+    return pb.ApproveRequest(
+        payment_id=attempt.payment_id,
+        link=link.secret,
+        payer_account=f"{session.user}@{attempt.bank}",
+        grants_mandate=attempt.grants_mandate,
+        known_periods=pb.Period.values(),
+    )
+
+
 async def _show_to_customer(
-    request: Request, console: Console, session: Session, link: str, attempt: attempts.Attempt | None
+    request: Request, console: Console, session: Session, link: Link, order: pb.ApproveRequest | None
 ) -> Response:
     async with wait_in(_payers, session.user):
-        return await _advance_checkout(request, console, session, link, attempt)
+        return await _advance_checkout(request, console, session, link, order)
 
 
 async def _advance_checkout(
-    request: Request, console: Console, session: Session, link: str, attempt: attempts.Attempt | None
+    request: Request, console: Console, session: Session, link: Link, order: pb.ApproveRequest | None
 ) -> Response:
     async def read() -> pb.GetOwnCheckoutResponse:
-        query = pb.GetOwnCheckoutRequest(link=link)
+        query = pb.GetOwnCheckoutRequest(link=link.secret, transfer=link.transfer)
         return await session.call(console, lambda gateway: gateway.checkout.GetOwnCheckout, query, _TIMEOUT_S)
 
     view = await read()
     failure: str | None = ""
-    if attempt and view.checkout.status == _OPEN and not view.HasField("payment"):
+    duplicate = None
+    if order and not order.payer_account:
+        amount_minor = order.transfer.amount_minor or view.checkout.amount_minor
+        order.payer_account = _choose_account(await _read_funds(console, session), view.checkout, amount_minor)
+    if order and order.payer_account and view.checkout.status == _OPEN and not view.HasField("payment"):
+        request.state.has_approved = True
         try:
-            failure = await _send(console, session, link, attempt, view)
+            failure, duplicate = await _send(console, session, order, view)
         except PasskeyPrompt:  # The gateway does not know the attempt.
             if request.method == "POST":
                 raise
             failure = "unconfirmed"
         if not view.HasField("payment"):
             view = await read()
-    checkout = view.checkout
+    response = await _show_view(request, console, link, view, _Try(order, failure, duplicate))
+    is_open = failure in (None, "unconfirmed") or view.HasField("payment")
     is_committed = view.payment.outcome == payment_pb2.OUTCOME_COMMITTED
-    if not is_committed and (failure is None or view.HasField("payment")):
-        return _page(request, "waiting", link, checkout)
-    if is_committed:
-        response = _page(request, "receipt", link, checkout, payment=view.payment, is_new=attempt is not None)
-    elif checkout.status != _OPEN:
-        response = _page(request, "closed", link, checkout)
-    elif view.is_for_another_payer:
-        response = _page(request, "another_payer", link, checkout)
-    elif view.needs_fresh_authentication:  # a new login, so that no attempt has to keep a password
-        error = _(_NO_FRESH_LOGIN) if view.cannot_authenticate_afresh else ""
-        response = await show_login(request, console, link, error=error, user=session.user)
-    else:
-        query = payment_pb2.GetBalanceRequest()
-        funds = Balances.from_proto(
-            await session.call(console, lambda gateway: gateway.payments.GetBalance, query)
-        )
-        tried = attempt.bank if attempt else ""
-        response = _page(request, "form", link, checkout, funds=funds, failure=failure, tried=tried)
-    if attempts.may_have_attempt(request, link) and (is_committed or failure != "unconfirmed"):
-        attempts.delete_attempt(request, response, link)
+    if attempts.may_have_attempt(request, link.secret) and (is_committed or not is_open):
+        attempts.delete_attempt(request, response, link.secret)
     return response
 
 
+async def _show_view(
+    request: Request, console: Console, link: Link, view: pb.GetOwnCheckoutResponse, tried: _Try
+) -> Response:
+    order, failure, duplicate = tried
+    checkout, payment, session = view.checkout, view.payment, request.state.session
+    if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
+        if link.payee:
+            checkout.amount_minor, checkout.description = payment.amount_minor, payment.memo
+        return _page(request, "receipt", link, checkout, payee=view.payee, payment=payment, is_new=bool(order))
+    typed, account = (order.transfer, order.payer_account) if order else (None, "")
+    if link.payee and payment.outcome == payment_pb2.OUTCOME_DECLINED:
+        typed = pb.DirectTransfer(amount_minor=payment.amount_minor, memo=payment.memo)
+        link, failure, account = (
+            link.after_decline(),
+            PaymentView.from_proto(payment).reason,
+            payment.payer_account,
+        )
+    elif failure is None or view.HasField("payment"):
+        return _page(request, "waiting", link, checkout)
+    if checkout.status != _OPEN or view.is_for_another_payer:
+        return _page(request, "closed" if checkout.status != _OPEN else "another_payer", link, checkout)
+    if view.needs_fresh_authentication:  # a new login, so that no attempt has to keep a password
+        error = _(_NO_FRESH_LOGIN) if view.cannot_authenticate_afresh else ""
+        return await show_login(request, console, link, error=error, user=session.user)
+    funds = await _read_funds(console, session)
+    context = {
+        "payee": view.payee,
+        "funds": funds,
+        # After a failure, no other account is chosen for the payer.
+        "chosen": account or _choose_account(funds, checkout, checkout.amount_minor),
+        "failure": failure,
+        "typed": typed,
+        "duplicate": duplicate,
+        "duplicate_url": duplicate and link._replace(payment_id=duplicate.payment_id).url,
+    }
+    return _page(request, "form", link, checkout, 200, **context)
+
+
+async def _read_funds(console: Console, session: Session) -> Balances:
+    query = payment_pb2.GetBalanceRequest()
+    return Balances.from_proto(await session.call(console, lambda gateway: gateway.payments.GetBalance, query))
+
+
+def _choose_account(funds: Balances, checkout: pb.Checkout, amount_minor: int) -> str:
+    """Return the first active account that covers the amount, or else any active account, or else ""."""
+    active = [
+        each for each in funds.balances if each.status == "active" and each.account != checkout.payee_account
+    ]
+    return min(active, key=lambda each: each.available_minor < amount_minor).account if active else ""
+
+
 async def _send(
-    console: Console, session: Session, link: str, attempt: attempts.Attempt, view: pb.GetOwnCheckoutResponse
-) -> str | None:
-    """Return why the attempt has failed, "" if it has committed, or None if its outcome is unknown.
+    console: Console, session: Session, order: pb.ApproveRequest, view: pb.GetOwnCheckoutResponse
+) -> tuple[str | None, payment_pb2.Payment | None]:
+    """Send an approval, and return the ``failure`` and the ``duplicate`` of `_Try`.
 
     If the gateway's answer contains everything that the receipt shows, the payment is added to ``view``.
     """
-    order = pb.ApproveRequest(
-        payment_id=attempt.payment_id,
-        link=link,
-        payer_account=f"{session.user}@{attempt.bank}",
-        grants_mandate=attempt.grants_mandate,
-        known_periods=pb.Period.values(),
-    )
     try:
         answer = await session.call(console, lambda gateway: gateway.checkout.Approve, order, _TIMEOUT_S)
+        if answer.HasField("duplicate"):
+            return "", answer.duplicate
         require_known_outcome(answer.payment.outcome)
     except NotStarted:
-        return "not_started"
+        return "not_started", None
     except Rejected as error:
         if PASSKEY_FIELD in dict(error.violations):
             raise
-        return "rejected"
+        if order.HasField("transfer") and isinstance(error, InvalidArgument):
+            raise FormError(explain(error)) from None
+        return "rejected", None
     except ClientError as error:
         if error.may_have_moved:
-            return None
+            return None, None
         raise
     is_complete = not (answer.replayed or view.checkout.is_manual_capture)  # It omits refunds and captures.
     if is_complete and answer.payment.outcome == payment_pb2.OUTCOME_COMMITTED:
         view.payment.CopyFrom(answer.payment)
-    return PaymentView.from_proto(answer.payment).reason
+    return PaymentView.from_proto(answer.payment).reason, None
 
 
-async def _read_checkout(request: Request, console: Console, link: str) -> pb.Checkout:
-    query = pb.GetCheckoutRequest(link=link)
+async def read_checkout(request: Request, console: Console, link: Link) -> pb.Checkout:
+    """Return what a visitor who is not logged in may know of a payment. Raises `ClientError`."""
+    query = pb.GetCheckoutRequest(link=link.secret, transfer=link.transfer)
     response = await call_as_visitor(
         request, console, lambda gateway: gateway.checkout.GetCheckout, query, _TIMEOUT_S
     )
@@ -305,12 +441,13 @@ async def _read_checkout(request: Request, console: Console, link: str) -> pb.Ch
 def _page(
     request: Request,
     state: str,
-    link: str,
+    link: Link | None,
     checkout: pb.Checkout | None = None,
     code: int = 200,
     **context: object,
 ) -> Response:
-    context |= {"state": state, "url": APPROVAL_PATH + quote(link), "checkout": checkout}
+    context |= {"state": state, "url": link.url if link else "", "checkout": checkout}
+    context |= {"is_transfer": link and link.payee, "is_in_console": link and link.prefix == SEND_PATH}
     response = page(request, "approval.html.j2", code, code=code, **context)
     response.headers["Cross-Origin-Opener-Policy"] = "same-origin"  # an opener loses its handle on this window
     response.headers["X-Robots-Tag"] = "noindex, nofollow"

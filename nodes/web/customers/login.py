@@ -4,16 +4,17 @@ from typing import Annotated
 
 from fastapi import APIRouter, Form, Request, Response
 
-from interbank import ClientError, NotFound, Rejected, Unauthenticated
+from interbank import ClientError, Rejected, Unauthenticated
 from interbank.v1.payment_pb2 import LoginRequest
 from nodes.web.customers import approval
 from nodes.web.customers.cookies import APPROVAL_PATH
 from nodes.web.customers.i18n import _
+from nodes.web.customers.links import APPROVAL_PAGE, SEND_PATH, parse_link
 from nodes.web.customers.pages import redirect
 from nodes.web.customers.problems import localize
 from nodes.web.customers.sessions import login_page, start_session
 from nodes.web.customers.state import Console, CurrentConsole
-from nodes.web.customers.targets import APPROVAL_PAGE, allowed_target
+from nodes.web.customers.targets import allowed_target
 
 _Field = Annotated[str, Form()]
 
@@ -22,16 +23,15 @@ router = APIRouter()
 
 @router.post("/login")
 @router.post(APPROVAL_PATH + "{link}/login")
+@router.post(SEND_PATH + "{link}/login")
 async def log_in(request: Request, console: CurrentConsole, user: _Field = "", password: _Field = "") -> Response:
-    """Log in at the gateway. A session that starts on an approval page is valid only for approval pages.
+    """Log in at the gateway. A session that starts under /pay/ is valid only for the pages there.
 
     The server's check of the Origin header prevents other sites from logging a browser in.
     """
-    link = request.path_params.get("link", "")
-    target = APPROVAL_PATH + link if link else request.query_params.get("next", "")
-    if link and not APPROVAL_PAGE.fullmatch(target):
-        raise NotFound("this payment link is not valid")
-    login = LoginRequest(user=user, password=password, payment_link=link)
+    link = parse_link(request.url.path) if request.path_params else None
+    target = link.url if link else request.query_params.get("next", "")
+    login = LoginRequest(user=user, password=password, payment_link=link.secret if link else "")
     try:
         return await start_session(request, console, login, redirect(allowed_target(target)))
     except ClientError as error:
@@ -48,6 +48,6 @@ async def show_failure(
     problem = localize(error)
     is_explained = isinstance(error, Rejected | Unauthenticated) or error.retry_after_s
     message = problem.detail if is_explained else _("you cannot be logged in at the moment; try again shortly")
-    if link := APPROVAL_PAGE.fullmatch(target):
-        return await approval.show_login(request, console, link[1], problem.status, message, user=user)
+    if APPROVAL_PAGE.fullmatch(target):
+        return await approval.show_login(request, console, parse_link(target), problem.status, message, user=user)
     return await login_page(request, console, target, problem.status, message, user=user)

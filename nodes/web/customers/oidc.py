@@ -27,7 +27,9 @@ from interbank.v1 import oidc_pb2 as pb
 from nodes.core.providers import STAFF, TICKET_LIFETIME_S
 from nodes.rpc.context import FORWARDED_FOR_KEY
 from nodes.web.customers import cookie_jar
+from nodes.web.customers.cookies import APPROVAL_PATH
 from nodes.web.customers.i18n import _
+from nodes.web.customers.links import APPROVAL_PAGE
 from nodes.web.customers.login import show_failure
 from nodes.web.customers.pages import page, redirect
 from nodes.web.customers.problems import TRANSLATED
@@ -37,7 +39,7 @@ from nodes.web.customers.sessions import (
     source_address,
 )
 from nodes.web.customers.state import Console, CurrentConsole
-from nodes.web.customers.targets import APPROVAL_PAGE, allowed_target
+from nodes.web.customers.targets import allowed_target
 
 _Provider = Annotated[str, Path(pattern="^[A-Za-z0-9-]{1,32}$")]
 _COOKIE_LIFETIME_S = 6 * TICKET_LIFETIME_S
@@ -116,7 +118,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
 
 def _continue_to(request: Request, target: str) -> Response:
     return (
-        redirect(target) if APPROVAL_PAGE.fullmatch(target) else page(request, "logged_in.html.j2", target=target)
+        redirect(target) if target.startswith(APPROVAL_PATH) else page(request, "logged_in.html.j2", target=target)
     )
 
 

@@ -11,8 +11,11 @@ from fastapi.responses import JSONResponse
 
 from interbank import ClientError, Rejected, ResourceExhausted, Unauthenticated
 from interbank.v1 import passkey_pb2 as pb
+from interbank.v1.checkout_pb2 import ApproveRequest
+from interbank.v1.payment_pb2 import LoginResponse
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem
+from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from nodes.web.customers.i18n import _
 from nodes.web.customers.pages import load_page
 from nodes.web.customers.problems import localize
@@ -22,7 +25,7 @@ from nodes.web.customers.sessions import (
     call_as_visitor,
     login_scope,
 )
-from nodes.web.customers.state import CurrentConsole
+from nodes.web.customers.state import Console, CurrentConsole
 from nodes.web.customers.targets import allowed_target
 
 _Header = Annotated[str, Header()]
@@ -33,22 +36,35 @@ router = APIRouter()
 
 
 @router.post("/login/passkey")
-async def log_in(
-    request: Request, console: CurrentConsole, origin: _Header = "", x_passkey_credential: _Header = ""
-) -> Response:
+async def log_in(request: Request, console: CurrentConsole) -> Response:
     """Log in with a passkey, for the page in the parameter ``next``, which may be an approval page.
 
     Errors are returned as problem documents.
     """
     target = allowed_target(request.query_params.get("next", ""))
+    started = await verify_login(request, console, target)
+    if isinstance(started, Response):
+        return started
+    return adopt_session(request, console, started, JSONResponse({"next": target}), target)
+
+
+async def verify_login(
+    request: Request, console: Console, target: str, approval: ApproveRequest | None = None
+) -> LoginResponse | Response:
+    """Return a new session for the page ``target``, or the problem document that explains a failure.
+
+    Raises `PasskeyPrompt` if the request has no credential. The same signature also confirms ``approval``.
+    """
     try:
-        if not x_passkey_credential:
-            query = pb.BeginPasskeyLoginRequest(origin=origin)
+        if not (credential := request.headers.get(PASSKEY_CREDENTIAL_KEY)):
+            query = pb.BeginPasskeyLoginRequest(origin=request.headers.get("origin"), approval=approval)
             begun = await call_as_visitor(
                 request, console, lambda gateway: gateway.passkeys.BeginPasskeyLogin, query
             )
             raise PasskeyPrompt("get", begun.challenge.options)
-        login = pb.CompletePasskeyLoginRequest(credential=x_passkey_credential, scope=login_scope(console, target))
+        login = pb.CompletePasskeyLoginRequest(
+            credential=credential, scope=login_scope(console, target), approval=approval
+        )
         done = await call_as_visitor(
             request, console, lambda gateway: gateway.passkeys.CompletePasskeyLogin, login
         )
@@ -58,7 +74,7 @@ async def log_in(
         return Problem(
             503, "unavailable", _("you cannot be logged in at the moment: try again shortly")
         ).to_response()
-    return adopt_session(request, console, done.login, JSONResponse({"next": target}), target)
+    return done.login
 
 
 @router.post(f"{_SECURITY}/passkeys")

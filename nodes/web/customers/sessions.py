@@ -15,7 +15,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Annotated, TypeVar
 from urllib.parse import urlencode
@@ -50,6 +50,7 @@ from nodes.rpc.interceptors.access_control import load_access_rules
 from nodes.web.customers import cookies
 from nodes.web.customers.demo_users import working_demo_users
 from nodes.web.customers.i18n import ENGLISH, current_locale
+from nodes.web.customers.links import SEND_PATH
 from nodes.web.customers.pages import page, redirect
 from nodes.web.customers.state import Console, CurrentConsole
 from nodes.web.customers.targets import allowed_target
@@ -89,8 +90,6 @@ class Session:
     """The IP address of the latest request."""
     confirmed_s: float = -_CONFIRM_INTERVAL_S
     has_ended: bool = False
-    transfer_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held while a transfer is checked and sent, so that the check of the next transfer sees the outcome."""
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
@@ -229,11 +228,27 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
     if session.must_add_passkey and not request.url.path.startswith(_BEFORE_REQUIRED_PASSKEY):
         # The gateway refuses such a session too, but `Session.authorize` must do so without the gateway.
         raise Problem(303, "passkey_missing", "add a passkey first", headers={"Location": "/security"})
+    _forward_credential(request)
+    return session
+
+
+def enter_new_session(
+    request: Request, console: Console, started: pb.LoginResponse, response: Response
+) -> Session:
+    """Like `adopt_session`, but return the session, in which the rest of this request then runs."""
+    adopt_session(request, console, started, response, request.url.path)
+    session = request.state.session = _sessions[started.token]
+    session.host = source_address(request)
+    request.state.cookie = cookies.Cookie(session.token, session.csrf_token, _idle_deadline_s(console))
+    _forward_credential(request)
+    return session
+
+
+def _forward_credential(request: Request) -> None:
     credential = request.headers.get(PASSKEY_CREDENTIAL_KEY, "")
     if not (credential.isascii() and credential.isprintable()) or len(credential) > CREDENTIAL_CHARACTERS_MAX:
         raise invalid_request((PASSKEY_CREDENTIAL_KEY, "is not a valid passkey credential"))
     _passkey_credential.set(credential)
-    return session
 
 
 CurrentSession = Annotated[Session, Depends(current_session)]
@@ -271,7 +286,8 @@ def login_scope(console: Console, path: str) -> pb.SessionScope.ValueType:
     """Return the scope of a login for the page at ``path``. The gateway enforces it."""
     if path.startswith(cookies.APPROVAL_PATH):
         return pb.SESSION_SCOPE_APPROVAL
-    return pb.SESSION_SCOPE_CUSTOMER if console.config.customers_only else pb.SESSION_SCOPE_UNSPECIFIED
+    is_for_customers = console.config.customers_only or path.startswith(SEND_PATH)
+    return pb.SESSION_SCOPE_CUSTOMER if is_for_customers else pb.SESSION_SCOPE_UNSPECIFIED
 
 
 async def start_session(
@@ -355,15 +371,7 @@ async def home(session: CurrentSession) -> Response:
 @router.head("/login")
 async def login_form(request: Request, console: CurrentConsole) -> Response:
     """Show the login form. The query parameter ``next`` is the page to return to afterwards."""
-    target = request.query_params.get("next", "")
-    path = allowed_target(target).partition("?")[0]
-    if path.startswith("/to/") and request.headers.get("sec-fetch-site") == "cross-site":
-        # The browser has withheld the main cookie, but sends it if a page of this site opens the link again.
-        # The query is dropped, so that the other site cannot fill in an amount.
-        with suppress(Unauthenticated):
-            cookies.read_cookie(request, console.server.tls, cookies.APPROVAL_PATH)
-            return page(request, "logged_in.html.j2", target=path)
-    return await login_page(request, console, target)
+    return await login_page(request, console, request.query_params.get("next", ""))
 
 
 async def login_page(

@@ -8,7 +8,7 @@ would change are allowed.
 
 import re
 
-from nodes.web.customers.cookies import APPROVAL_PATH
+from nodes.web.customers.links import APPROVAL_PAGE
 
 PAGES = (
     "/",
@@ -21,7 +21,6 @@ PAGES = (
     "/account/requests",
     "/account/statement",
     "/account/tills",
-    "/account/transfers/{}",
     "/account/webhooks",
     "/accounts",
     "/accounts/{}",
@@ -36,6 +35,7 @@ PAGES = (
     "/proposals/{}",
     "/reversals/{}",
     "/security",
+    "/send",
     "/settlement",
     "/settlement/{}",
     "/to/{}",
@@ -43,7 +43,6 @@ PAGES = (
     "/users/{}",
 )
 """The console's pages, besides the approval page. Each ``{}`` stands for a name or an ID."""
-APPROVAL_PAGE = re.compile(APPROVAL_PATH + "([A-Za-z0-9_-]{43})")
 
 _SEGMENT = "[A-Za-z0-9_](?:[A-Za-z0-9_.@-]|%40)*"
 _PAGE = re.compile("|".join(path.replace("{}", _SEGMENT) for path in PAGES))

@@ -2,7 +2,7 @@
 
 In each checkout, a shop creates a payment request through the HTTP API. A new phone browser then opens the link,
 logs in, approves, and loads the receipt. Finally, the shop looks up the result. Nothing is retried, so every error
-that a customer would see is counted. Only public interfaces are used, so an older release can be measured too.
+that a customer would see is counted. A customer with a passkey logs in and approves with one prompt.
 """
 
 import asyncio
@@ -156,14 +156,14 @@ class Shoppers:
         async with self._open_browser(number) as browser:
             with _step("open the page"):
                 await browser.visit(path, "login")
-            with _step("log in"):
-                if self._passkeys:
-                    await browser.visit(f"/login/passkey?next={path}", next=path)
-                    await browser.visit(path, "form")
-                else:
+            if self._passkeys:
+                with _step("pay with a passkey"):
+                    await browser.visit(f"{path}/passkey", "receipt", memo="")
+            else:
+                with _step("log in"):
                     await browser.visit(f"{path}/login", "form", **self._credentials(number))
-            with _step("approve"):
-                await browser.visit(path, "receipt", bank=self._banks[0])
+                with _step("approve"):
+                    await browser.visit(path, "receipt", bank=self._banks[0])
         if (await self._call_api("GET", f"/payment_requests/{request['id']}"))["status"] != "paid":
             raise CommandError("the shop does not see the payment")
 

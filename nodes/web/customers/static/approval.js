@@ -5,8 +5,9 @@ const STATUS_MS = 4000;
 const TIMEOUT_MS = 30000;
 const RETURN_MS = 5000;
 const main = () => document.querySelector("main");
-const button = () => document.querySelector(".approval .primary");
-let arming, returning, longPoll, isSent = false;
+const button = () => document.querySelector("[data-processing]");
+const entries = () => document.querySelectorAll("[name=amount], [name=memo]");
+let arming, returning, longPoll, isSent = false, hasTried = false;
 
 // Another site can uncover this page between the two clicks of a double click, or while a key is held down.
 // So the button works only once the page has been in front for a moment.
@@ -20,7 +21,22 @@ function arm() {
   if (!document.hidden && !isSent) arming ??= setTimeout(() => button()?.removeAttribute("aria-disabled"), ARM_MS);
 }
 
+// What the payer has typed survives a login and a reload. It is not in the URL, where another site could set it.
+function syncEntry(input, isTyped) {
+  const key = `${main().dataset.url} ${input.name}`;
+  try {
+    if (isTyped || input.value) sessionStorage.setItem(key, input.value);
+    else input.value = sessionStorage.getItem(key) ?? "";
+  } catch {
+    // Some embedded browsers have no storage.
+  }
+}
+
 function start() {
+  for (const input of entries()) {
+    syncEntry(input, false);
+    input.addEventListener("input", () => syncEntry(input, true));
+  }
   longPoll?.abort();
   disarm();
   button()?.removeAttribute("disabled");
@@ -46,8 +62,10 @@ async function show(response, ignored) {
   start();
 }
 
-// The button opens the passkey's prompt. After a cancelled prompt, the form is as it was.
-async function approveWithPasskey(form, label) {
+// The button may open the passkey's prompt. After a cancelled prompt or a mistake, the form is as it was.
+async function approve(form, label) {
+  history.replaceState(null, "", main().dataset.url); // After a decline, a transfer has a new address.
+  hasTried = true;
   try {
     const request = { method: "POST", body: new URLSearchParams(new FormData(form)) };
     const response = await fetchWithPasskey(form, form.action, request);
@@ -58,7 +76,7 @@ async function approveWithPasskey(form, label) {
     }
     await show(response, []);
   } catch {
-    // The approval may have arrived, and the attempt's cookie lets the next page find out.
+    // The approval may have arrived, and the next page finds out.
   }
   if (form.isConnected) main().dataset.state = "waiting";
   longPoll?.abort();
@@ -68,12 +86,13 @@ async function approveWithPasskey(form, label) {
 async function refresh() {
   const { state, url } = main().dataset;
   if (state === "login" || state === "form") {
-    if (document.hidden) return;
+    if (document.hidden || "transfer" in main().dataset) return;
     longPoll = new AbortController();
     const status = await fetchLive(`${url}/status?wait=true`, { signal: longPoll.signal }, TIMEOUT_MS);
     if ((await status.text()) !== "closed" || isSent) return;
   } else if (state !== "waiting" && state !== "unavailable") return;
   await show(await fetchLive(url, {}, TIMEOUT_MS), [state, "unavailable"]);
+  if (hasTried) document.querySelector(".unanswered")?.removeAttribute("hidden");
 }
 
 function poll(lastAt = performance.now()) {
@@ -93,22 +112,27 @@ document.addEventListener("visibilitychange", () => (document.hidden ? disarm() 
 document.addEventListener("visibilitychange", () => document.hidden && longPoll?.abort());
 document.addEventListener("keydown", (event) => {
   if (event.repeat && ["Enter", " "].includes(event.key) && event.target.closest(".approval")) event.preventDefault();
+  // Enter only closes the keyboard, so that the payer sees the amount and the payee before paying.
+  if (event.key === "Enter" && [...entries()].includes(event.target)) {
+    event.preventDefault();
+    button()?.focus();
+  }
   if (event.key === "Tab" || event.key === "Escape") stay();
 });
 document.addEventListener("click", (event) => {
   if (event.target.closest(".leaving button")) stay();
-  if (event.detail > 1 && event.target.closest(".approval .primary")) event.preventDefault();
+  if (event.detail > 1 && event.target.closest("[data-processing]")) event.preventDefault();
 });
 document.addEventListener("submit", (event) => {
-  if (!event.target.matches(".approval")) return;
+  if (!event.target.matches(".approval, .express")) return;
   if (!button() || button().hasAttribute("aria-disabled")) return event.preventDefault();
   isSent = true;
   disarm();
   const label = button().textContent;
   button().textContent = button().dataset.processing;
-  if (event.target.hasAttribute("data-passkey")) {
+  if (event.target.hasAttribute("data-fetch")) {
     event.preventDefault();
-    approveWithPasskey(event.target, label);
+    approve(event.target, label);
   }
 });
 start();

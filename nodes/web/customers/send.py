@@ -1,0 +1,46 @@
+"""The two ways to the approval page of a new transfer: an account's printed code, and typing the recipient."""
+
+from contextlib import suppress
+
+from fastapi import APIRouter, Request, Response
+
+from interbank import ClientError, NotFound, Unauthenticated
+from interbank.models import new_payment_id
+from interbank.names import split_account
+from nodes.web.customers.approval import read_checkout
+from nodes.web.customers.cookies import APPROVAL_PATH, read_cookie
+from nodes.web.customers.links import SEND_PATH, Link
+from nodes.web.customers.pages import page, redirect
+from nodes.web.customers.sessions import requires_role_for
+from nodes.web.customers.state import CurrentConsole
+
+router = APIRouter()
+
+
+@router.get("/send", dependencies=[requires_role_for("CheckoutService/Approve")])
+async def ask_for_recipient(request: Request, payee: str = "") -> Response:
+    """Ask for the recipient's account, and lead to the approval page once it is well-formed."""
+    if link := _new_link(payee):
+        return redirect(link.url)
+    return page(request, "send.html.j2", 400 if payee else 200, payee=payee)
+
+
+@router.get("/to/{account}")
+async def open_permanent_link(request: Request, console: CurrentConsole, account: str) -> Response:
+    """Lead to the approval page of a new transfer to ``account``. Printed codes contain this path."""
+    if (link := _new_link(account)) is None:
+        raise NotFound("this payment link is not valid")
+    with suppress(ClientError):  # The page under /send/ waits for the gateway, and can pay anybody.
+        if (await read_checkout(request, console, link)).merchant_name:
+            return redirect(link._replace(prefix=APPROVAL_PATH).url)
+    if request.headers.get("sec-fetch-site") == "cross-site":
+        # The browser has withheld the main cookie, but sends it if a page of this site opens the link.
+        with suppress(Unauthenticated):
+            read_cookie(request, console.server.tls, APPROVAL_PATH)
+            return page(request, "logged_in.html.j2", target=link.url)
+    return redirect(link.url)
+
+
+def _new_link(account: str) -> Link | None:
+    payee = split_account(account)
+    return Link(SEND_PATH, payee="@".join(payee), payment_id=new_payment_id()) if payee else None
