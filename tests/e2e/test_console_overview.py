@@ -60,17 +60,15 @@ def post(page, action):
     return page.request.post("/chaos", form={"action": action, "csrf_token": token})
 
 
-def wait_for_payments(page):
+def wait_for_payments(cluster):
     """Return once every worker of the load could have paid again."""
-    committed = page.locator("#summary p", has_text="Committed").locator("strong")
-    counts = []
+    log = cluster.folder / "logs" / "transactions.json"
 
-    def has_grown():
-        if digits := re.sub(r"\D", "", committed.inner_text()):  # none while the gateway misses a health check
-            counts.append(int(digits))
-        return counts and counts[-1] > counts[0] + 35
+    def count():
+        return log.read_bytes().lower().count(b'"committed"')
 
-    wait_until(has_grown, "more payments")
+    before = count()
+    wait_until(lambda: count() > before + 35, "more payments")
 
 
 def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_faults(cluster, open_page):
@@ -80,7 +78,7 @@ def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_f
     expect(switch).not_to_be_checked()
     switch.click()
     expect(switch).to_be_checked()
-    wait_for_payments(page)
+    wait_for_payments(cluster)
 
     # The button covers the node. It is absent while the supervisor is slow to report, and a click would be lost.
     page.locator("#node-ICICI", has=button(page, "Kill ICICI")).click()
@@ -105,7 +103,7 @@ def test_a_click_kills_a_bank_in_the_middle_of_a_payment_and_the_load_outlives_f
     cluster.shell("alice", "logout everywhere")
     button(page, "Kill gateway").press("Enter")
     expect(page.locator("#events")).to_contain_text(re.compile(r"gateway\s*terminated"))
-    wait_for_payments(page)
+    wait_for_payments(cluster)
     expect(page.locator(".clients")).to_contain_text("per second")
     switch.click()
     expect(page.locator(".clients")).to_contain_text("Idle")
@@ -146,6 +144,8 @@ def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(c
         expect(page.locator(".node", has_text="Serving")).to_have_count(4)
         expect(page.locator("#ledgers")).to_contain_text("38,000.00 INR")
         expect(page.locator("main button")).to_have_count(0)
+        expect(page.locator("#outstanding")).to_contain_text("38,000.00")
+        assert_accessible(page)
         page.goto("/chaos")
         expect(page.locator("main")).to_contain_text("write demo: true into cluster.yaml")
         assert [post(page, action).status for action in ("load on", "kill SBI")] == [403] * 2

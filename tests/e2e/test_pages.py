@@ -356,6 +356,41 @@ def test_without_the_gateway_staff_can_only_watch_the_cluster_and_an_operator_un
             assert visit("dave").get(path, HTML).status == 503, path
 
 
+# -- the help desk --------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_the_help_desk_finds_a_person_and_her_top_up_and_the_overview_counts_it(cluster, visit):
+    def read_figures():
+        texts = eve.get("/overview/figures").texts(".stats strong")
+        return [int(re.sub(r"\D", "", text)) for text in texts]
+
+    eve, accounts = visit("eve"), [{"bank": "ICICI", "opening_minor": 900}]
+    before = read_figures()
+    name = add_user(cluster, "ROLE_CUSTOMER", accounts=accounts, display_name="Zoë Müller")
+    wait_until(lambda: not find_user(cluster, name).accounts[0].is_pending, "the account")
+    with cluster.client(name) as member:
+        member.pay(f"{name}@ICICI", "shop@HDFC", "7", "INR")
+    top_up = cluster.shop.pay("shop@HDFC", f"{name}@ICICI", "5", "INR").transaction_id
+    assert [new - old for new, old in zip(read_figures(), before, strict=True)] == [700, 500, 900, 1]
+
+    found, link = eve.get("/users", q="MUELLER, zoe"), f"[href='/payments/{top_up}']"
+    assert found.texts("tbody th") == [name]
+    assert found.follow("tbody [href^='/accounts']").status == 200
+    assert found.follow("tbody [href^='/payments']").select(link)
+    [reference] = visit("shop").get(f"/payments/{top_up}").texts(".short-reference")
+    for typed in reference, reference.replace("-", " "):
+        assert eve.get("/payments", q=typed).select(link)
+    assert {eve.get(path, q=HOSTILE).status for path in ("/users", "/payments")} == {200}
+    assert not any(b"MUELLER" in log.read_bytes() for log in (cluster.folder / "logs").rglob("*.log"))
+
+    with cluster.gateway.intercepting("operator.GetFigures", edit=lambda it: it.unavailable_banks.append("SBI")):
+        assert "SBI" in eve.get("/overview/figures").texts("#outstanding")[0]
+    with cluster.gateway.down():
+        assert eve.get("/overview/figures").texts(".stats strong") == ["\u2013"] * 4
+
+
 # -- receiving ------------------------------------------------------------------
 
 
@@ -1579,7 +1614,7 @@ def test_a_user_gets_everything_in_the_form_and_the_receipt_has_the_equivalent_c
     assert ([minor for _, minor in gina.limits.ListFields()], gina.display_name) == ([500], "")
     submit("_new", "add", {"name": "gin", "role": "auditor"})
     with cluster.gateway.intercepting("admin.ListUsers", page_size=1):
-        assert read_pages(visit("eve").get("/users?q=Gin"), "td:nth-of-type(2)") == ["auditor", "customer"]
+        assert read_pages(visit("eve").get("/users?q=Gin"), "td:nth-of-type(3)") == ["auditor", "customer"]
     with cluster.gateway.intercepting("accounts.ListAccounts", page_size=1):
         assert read_pages(visit("eve").get("/accounts?q=bob"), "tbody th") == ["bob@HDFC", "bob@ICICI"]
         accounts = read_pages(visit("eve").get("/accounts?bank=HDFC"), "tbody th")
@@ -1810,6 +1845,9 @@ def test_outside_a_demo_no_fault_is_injected_and_no_demo_password_is_offered_or_
     with serve_console(cluster.portal, config, address):
         dave = Visitor(f"http://{address}", visit("dave").cookies)
         assert not offered(dave.url)
+        for visitor, first, tabs in (dave, "sales", 0), (visit("dave"), "ledgers", 1):
+            page = visitor.get("/overview")
+            assert (page.attribute("#sales, #ledgers", "id"), len(page.select("[href='/chaos']"))) == (first, tabs)
         assert {dave.post("/chaos", action=action).code for action in ("load on", "kill HDFC")} == {"demo_only"}
         assert (dave.post(form.url, **form.fields).status, log_in(cluster, "charlie")) == (400, None)
     form.submit()

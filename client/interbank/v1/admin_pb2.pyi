@@ -1225,20 +1225,27 @@ class ListUsersRequest(google.protobuf.message.Message):
     PREFIX_FIELD_NUMBER: builtins.int
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    SEARCH_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """If set, only users whose names start with this text are returned."""
     page_size: builtins.int
     """The maximum number of users to return. The default and the maximum are both 500."""
     page_token: builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
+    search: builtins.str
+    """If set, only users whose user name, display name or merchant name contain every word of this text are
+    returned. Case, accents and the order of the words are ignored. The text can have up to 200 characters. A
+    search of very many users can return a short or empty page that is not the last.
+    """
     def __init__(
         self,
         *,
         prefix: builtins.str = ...,
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
+        search: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search"]) -> None: ...
 
 Global___ListUsersRequest: typing_extensions.TypeAlias = ListUsersRequest
 

@@ -30,6 +30,144 @@ else:
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
 @typing.final
+class GetFiguresRequest(google.protobuf.message.Message):
+    """The request message of `GetFigures`. It has no fields."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___GetFiguresRequest: typing_extensions.TypeAlias = GetFiguresRequest
+
+@typing.final
+class GetFiguresResponse(google.protobuf.message.Message):
+    """The response message of `GetFigures`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Members(google.protobuf.message.Message):
+        """The number of members, who are the enabled customers other than merchants."""
+
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        TOTAL_FIELD_NUMBER: builtins.int
+        ACTIVATED_FIELD_NUMBER: builtins.int
+        total: builtins.int
+        """The number of all members."""
+        activated: builtins.int
+        """The number of members who have a password, a passkey or an identity at a login provider."""
+        def __init__(
+            self,
+            *,
+            total: builtins.int = ...,
+            activated: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["activated", b"activated", "total", b"total"]) -> None: ...
+
+    DAYS_FIELD_NUMBER: builtins.int
+    MEMBERS_FIELD_NUMBER: builtins.int
+    OUTSTANDING_MINOR_FIELD_NUMBER: builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
+    OWN_LEDGER_BANKS_FIELD_NUMBER: builtins.int
+    outstanding_minor: builtins.str
+    """The sum of the customers' balances in minor units, as a decimal integer. It is empty if no bank reported any."""
+    @property
+    def days(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DayFigures]:
+        """The last 30 days, ending with today. While the gateway is counting, the list is empty or contains only today."""
+
+    @property
+    def members(self) -> Global___GetFiguresResponse.Members:
+        """The number of members. It is not set while the gateway is counting them."""
+
+    @property
+    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The banks that `outstanding_minor` omits because they are unavailable."""
+
+    @property
+    def own_ledger_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The banks that `outstanding_minor` omits because they keep the balances in their own ledgers."""
+
+    def __init__(
+        self,
+        *,
+        days: collections.abc.Iterable[Global___DayFigures] | None = ...,
+        members: Global___GetFiguresResponse.Members | None = ...,
+        outstanding_minor: builtins.str = ...,
+        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        own_ledger_banks: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["members", b"members"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["days", b"days", "members", b"members", "outstanding_minor", b"outstanding_minor", "own_ledger_banks", b"own_ledger_banks", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+
+Global___GetFiguresResponse: typing_extensions.TypeAlias = GetFiguresResponse
+
+@typing.final
+class DayFigures(google.protobuf.message.Message):
+    """The committed transactions of one day. A total is not set if it would contain no transaction."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Total(google.protobuf.message.Message):
+        """The number and the sum of some transactions."""
+
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        COUNT_FIELD_NUMBER: builtins.int
+        AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+        count: builtins.int
+        """The number of transactions."""
+        amount_minor: builtins.str
+        """The sum in minor units, as a decimal integer, because it can exceed 64 bits."""
+        def __init__(
+            self,
+            *,
+            count: builtins.int = ...,
+            amount_minor: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "count", b"count"]) -> None: ...
+
+    DATE_FIELD_NUMBER: builtins.int
+    SALES_FIELD_NUMBER: builtins.int
+    REFUNDED_SALES_FIELD_NUMBER: builtins.int
+    TOP_UPS_FIELD_NUMBER: builtins.int
+    REFUNDED_TOP_UPS_FIELD_NUMBER: builtins.int
+    date: builtins.str
+    """The day in the cluster's time zone, such as `2026-04-01`."""
+    @property
+    def sales(self) -> Global___DayFigures.Total:
+        """The payments, captures and charges that merchants received from other users."""
+
+    @property
+    def refunded_sales(self) -> Global___DayFigures.Total:
+        """The refunds that merchants paid."""
+
+    @property
+    def top_ups(self) -> Global___DayFigures.Total:
+        """The deposits and the merchants' payments to users who are not merchants."""
+
+    @property
+    def refunded_top_ups(self) -> Global___DayFigures.Total:
+        """The refunds that merchants received from users who are not merchants."""
+
+    def __init__(
+        self,
+        *,
+        date: builtins.str = ...,
+        sales: Global___DayFigures.Total | None = ...,
+        refunded_sales: Global___DayFigures.Total | None = ...,
+        top_ups: Global___DayFigures.Total | None = ...,
+        refunded_top_ups: Global___DayFigures.Total | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["refunded_sales", b"refunded_sales", "refunded_top_ups", b"refunded_top_ups", "sales", b"sales", "top_ups", b"top_ups"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["date", b"date", "refunded_sales", b"refunded_sales", "refunded_top_ups", b"refunded_top_ups", "sales", b"sales", "top_ups", b"top_ups"]) -> None: ...
+
+Global___DayFigures: typing_extensions.TypeAlias = DayFigures
+
+@typing.final
 class RecordBackupRequest(google.protobuf.message.Message):
     """The request message of `RecordBackup`."""
 
@@ -907,6 +1045,7 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
     DECIDED_BEFORE_US_FIELD_NUMBER: builtins.int
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     END_TO_END_ID_FIELD_NUMBER: builtins.int
+    SHORT_REFERENCE_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """Selects the transaction with this transaction ID. A bare payment ID is also accepted, and selects the
     transactions of every initiator who has used that ID.
@@ -941,6 +1080,11 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
     """Selects transactions with exactly this end-to-end ID, which is the payer's reference. A refund, capture, void
     or expiry matches if its original transaction has the ID.
     """
+    short_reference: builtins.str
+    """Selects transactions whose receipt shows these six digits, such as `664-846`. Spaces and punctuation are
+    ignored. Several transactions can share a reference. References are not indexed, so each call examines a
+    limited number of the transactions that meet the other conditions.
+    """
     def __init__(
         self,
         *,
@@ -956,8 +1100,9 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
         decided_before_us: builtins.int = ...,
         amount_minor: builtins.int = ...,
         end_to_end_id: builtins.str = ...,
+        short_reference: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "bank", b"bank", "before", b"before", "decided_before_us", b"decided_before_us", "decided_from_us", b"decided_from_us", "end_to_end_id", b"end_to_end_id", "kind", b"kind", "outcome", b"outcome", "page_size", b"page_size", "payment_id", b"payment_id", "user", b"user", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "bank", b"bank", "before", b"before", "decided_before_us", b"decided_before_us", "decided_from_us", b"decided_from_us", "end_to_end_id", b"end_to_end_id", "kind", b"kind", "outcome", b"outcome", "page_size", b"page_size", "payment_id", b"payment_id", "short_reference", b"short_reference", "user", b"user", "window", b"window"]) -> None: ...
 
 Global___SearchPaymentsRequest: typing_extensions.TypeAlias = SearchPaymentsRequest
 

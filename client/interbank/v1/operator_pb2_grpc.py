@@ -122,6 +122,11 @@ class OperatorServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_operator__pb2.SearchPaymentsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_operator__pb2.SearchPaymentsResponse.FromString,
                 _registered_method=True)
+        self.GetFigures = channel.unary_unary(
+                '/interbank.v1.OperatorService/GetFigures',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.GetFiguresRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.GetFiguresResponse.FromString,
+                _registered_method=True)
         self.CreateSnapshot = channel.unary_unary(
                 '/interbank.v1.OperatorService/CreateSnapshot',
                 request_serializer=interbank_dot_v1_dot_operator__pb2.CreateSnapshotRequest.SerializeToString,
@@ -203,12 +208,22 @@ class OperatorServiceServicer(object):
 
         Normally, every page except the last is full. However, if `amount_minor` is combined with `user` or
         `end_to_end_id`, each call reads only a limited part of the search index. A page can then be short or empty
-        even though older transactions match.
+        even though older transactions match. The same applies to any search by `short_reference`.
 
         Errors:
 
         - `INVALID_ARGUMENT`: a condition is malformed.
         - `NOT_FOUND`: the specified settlement window does not exist.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetFigures(self, request, context):
+        """Returns the sales and top-ups of the last 30 days, the number of members, and the money outstanding.
+
+        After a start or a failover, the gateway counts these days again, for about a second in each call. It omits
+        the figures that it has not finished counting, so repeat the call until `days` has 30 items.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -347,6 +362,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     request_deserializer=interbank_dot_v1_dot_operator__pb2.SearchPaymentsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_operator__pb2.SearchPaymentsResponse.SerializeToString,
             ),
+            'GetFigures': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetFigures,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.GetFiguresRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.GetFiguresResponse.SerializeToString,
+            ),
             'CreateSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateSnapshot,
                     request_deserializer=interbank_dot_v1_dot_operator__pb2.CreateSnapshotRequest.FromString,
@@ -459,6 +479,33 @@ class OperatorService(object):
             '/interbank.v1.OperatorService/SearchPayments',
             interbank_dot_v1_dot_operator__pb2.SearchPaymentsRequest.SerializeToString,
             interbank_dot_v1_dot_operator__pb2.SearchPaymentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetFigures(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.OperatorService/GetFigures',
+            interbank_dot_v1_dot_operator__pb2.GetFiguresRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.GetFiguresResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -122,6 +122,22 @@ _OperatorServiceSearchPaymentsType = typing_extensions.TypeVar(
     ],
 )
 
+_OperatorServiceGetFiguresType = typing_extensions.TypeVar(
+    '_OperatorServiceGetFiguresType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetFiguresRequest,
+        interbank.v1.operator_pb2.GetFiguresResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetFiguresRequest,
+        interbank.v1.operator_pb2.GetFiguresResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetFiguresRequest,
+        interbank.v1.operator_pb2.GetFiguresResponse,
+    ],
+)
+
 _OperatorServiceCreateSnapshotType = typing_extensions.TypeVar(
     '_OperatorServiceCreateSnapshotType',
     grpc.UnaryUnaryMultiCallable[
@@ -298,7 +314,7 @@ _OperatorServiceAuthorizeChaosType = typing_extensions.TypeVar(
     ],
 )
 
-class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceReadmitBankType, _OperatorServiceCollectInDoubtType, _OperatorServiceRetryInDoubtType, _OperatorServiceSearchAuditLogType, _OperatorServiceCollectTotalsType, _OperatorServiceRecordBackupType, _OperatorServiceAuthorizeOverviewType, _OperatorServiceAuthorizeChaosType]):
+class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceGetFiguresType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceReadmitBankType, _OperatorServiceCollectInDoubtType, _OperatorServiceRetryInDoubtType, _OperatorServiceSearchAuditLogType, _OperatorServiceCollectTotalsType, _OperatorServiceRecordBackupType, _OperatorServiceAuthorizeOverviewType, _OperatorServiceAuthorizeChaosType]):
     """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
     it.
     """
@@ -312,6 +328,10 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.SearchPaymentsRequest,
             interbank.v1.operator_pb2.SearchPaymentsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.GetFiguresRequest,
+            interbank.v1.operator_pb2.GetFiguresResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.CreateSnapshotRequest,
@@ -368,6 +388,10 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.SearchPaymentsRequest,
             interbank.v1.operator_pb2.SearchPaymentsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.GetFiguresRequest,
+            interbank.v1.operator_pb2.GetFiguresResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.CreateSnapshotRequest,
@@ -431,12 +455,19 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
 
     Normally, every page except the last is full. However, if `amount_minor` is combined with `user` or
     `end_to_end_id`, each call reads only a limited part of the search index. A page can then be short or empty
-    even though older transactions match.
+    even though older transactions match. The same applies to any search by `short_reference`.
 
     Errors:
 
     - `INVALID_ARGUMENT`: a condition is malformed.
     - `NOT_FOUND`: the specified settlement window does not exist.
+    """
+
+    GetFigures: _OperatorServiceGetFiguresType
+    """Returns the sales and top-ups of the last 30 days, the number of members, and the money outstanding.
+
+    After a start or a failover, the gateway counts these days again, for about a second in each call. It omits
+    the figures that it has not finished counting, so repeat the call until `days` has 30 items.
     """
 
     CreateSnapshot: _OperatorServiceCreateSnapshotType
@@ -534,6 +565,10 @@ OperatorServiceAsyncStub: typing_extensions.TypeAlias = OperatorServiceStub[
         interbank.v1.operator_pb2.SearchPaymentsResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetFiguresRequest,
+        interbank.v1.operator_pb2.GetFiguresResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.CreateSnapshotRequest,
         interbank.v1.operator_pb2.CreateSnapshotResponse,
     ],
@@ -610,12 +645,24 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
 
         Normally, every page except the last is full. However, if `amount_minor` is combined with `user` or
         `end_to_end_id`, each call reads only a limited part of the search index. A page can then be short or empty
-        even though older transactions match.
+        even though older transactions match. The same applies to any search by `short_reference`.
 
         Errors:
 
         - `INVALID_ARGUMENT`: a condition is malformed.
         - `NOT_FOUND`: the specified settlement window does not exist.
+        """
+
+    @abc.abstractmethod
+    def GetFigures(
+        self,
+        request: interbank.v1.operator_pb2.GetFiguresRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.operator_pb2.GetFiguresResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetFiguresResponse]]:
+        """Returns the sales and top-ups of the last 30 days, the number of members, and the money outstanding.
+
+        After a start or a failover, the gateway counts these days again, for about a second in each call. It omits
+        the figures that it has not finished counting, so repeat the call until `days` has 30 items.
         """
 
     @abc.abstractmethod

@@ -8,6 +8,8 @@ events         derives a user's events and their cursors
 statements     computes account statements and their balances, as `window_accounts` does for a settlement window
 sales          totals a merchant's day
 tills          builds what a till may see of its stall
+figures        totals the whole cluster's last 30 days
+people         finds users by name
 payees         tells a payer who owns an account
 proposal_text  describes a proposed change for the second approver
 """

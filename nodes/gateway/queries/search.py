@@ -1,18 +1,25 @@
 """The operator's search of the decision log.
 
-The search index (`nodes.storage.search`) applies every condition. Most searches need one index term, but an amount
+The search index (`nodes.storage.search`) applies the conditions. Most searches need one index term, but an amount
 combined with a user or an end-to-end ID needs two. If both terms are common but rarely occur together, the index
 cannot skip many decisions. Such a search therefore returns a cursor after `_STEPS_MAX` steps, even if its page is
 not full.
+
+A receipt's reference is the exception: it is computed for each decision that meets the other conditions, until the
+call's time is up. docs/decisions/0028-search-index.md explains why it is not a term.
 """
 
+import time
 from functools import partial
 from itertools import count
 
-from interbank.names import is_bank_name, is_user_name
+from interbank.deadlines import deadlines
+from interbank.names import format_transaction_id, is_bank_name, is_user_name
 from interbank.sanitize import validate_memo
 from interbank.v1 import operator_pb2 as pb
+from nodes.core.kinds import LISTED
 from nodes.core.models import BY_OPERATOR, Decision, Outcome
+from nodes.core.short_references import parse_short_reference, short_reference
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.lookup import find_window, parse_id
@@ -24,6 +31,7 @@ from nodes.storage.search.reader import Found, search
 
 _PAGE_DEFAULT, _PAGE_MAX = 50, 500
 _STEPS_MAX = 5
+_CANDIDATES_PER_STEP = 500
 _SEQUENCE_MAX = 2**63 - 1
 
 
@@ -36,6 +44,11 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
         validate_memo(request.end_to_end_id)
     except ValueError as error:
         raise invalid_fields(("end_to_end_id", "must be a short line of text")) from error
+    if request.short_reference:
+        request.short_reference = parse_short_reference(request.short_reference)
+        if not request.short_reference:
+            raise invalid_fields(("short_reference", "must be the six digits on a receipt, such as 664-846"))
+    stop_s = time.monotonic() + deadlines.call_s / 2
     size = min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)
     window = await engine.query(lambda state: find_window(state, request.window)) if request.window else None
     query, found = _to_query(request), list[Decision]()
@@ -43,8 +56,11 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
     rest = range(min(until, window.until), window.after, -1) if window else range(until, 0, -1)
     for step in count(1):
         # One more than a page shows whether there is another page.
-        more, rest = await engine.read(partial(_step, request, query, rest, size + 1 - len(found)))
+        limit = _CANDIDATES_PER_STEP if request.short_reference else size + 1 - len(found)
+        more, rest = await engine.read(partial(_step, request, query, rest, limit))
         found += more
+        if request.short_reference and time.monotonic() >= stop_s:
+            break
         if len(found) > size or not rest or (step == _STEPS_MAX and len(query.clauses) > 1):
             break
     before = rest.start + 1 if rest else 0
@@ -77,6 +93,8 @@ def _to_query(request: pb.SearchPaymentsRequest) -> terms.Query:
         clauses.append(terms.by_user(request.user, request.bank))
 
     def is_wanted(category: terms.Category) -> bool:
+        if request.short_reference and category.kind not in LISTED:
+            return False
         outcome = Outcome.COMMITTED if category.is_committed else Outcome.DECLINED
         return request.kind in (0, category.kind) and request.outcome in (0, outcome)
 
@@ -115,7 +133,11 @@ def _matches(request: pb.SearchPaymentsRequest, decision: Decision) -> bool:
     transaction = decision.transaction
     accounts = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
     return (
-        request.outcome in (0, decision.outcome)
+        (
+            not request.short_reference
+            or request.short_reference == short_reference(format_transaction_id(*transaction.key))
+        )
+        and request.outcome in (0, decision.outcome)
         and request.kind in (0, transaction.kind)
         and request.decided_from_us <= decision.decided_at_us
         and (not request.decided_before_us or decision.decided_at_us < request.decided_before_us)

@@ -47,6 +47,7 @@ from nodes.gateway.codecs.payments import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.queries.attempts import OPERATOR_RETRY_AFTER_S, find_prepared, read_bank_record
+from nodes.gateway.queries.figures import Figures
 from nodes.gateway.queries.lookup import Selector, parse_id
 from nodes.gateway.queries.search import search_payments
 from nodes.gateway.queries.views import describe_payment, describe_request_states, find_merchant_names
@@ -94,6 +95,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog) -> None:
         self._engine = engine
         self._audit = audit
+        self._figures = Figures(engine)
         self._readmitting = asyncio.Lock()
 
     async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
@@ -135,6 +137,10 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     ) -> pb.SearchPaymentsResponse:
         """Return one page of the matching decisions, newest first."""
         return await search_payments(self._engine, request)
+
+    async def GetFigures(self, request: pb.GetFiguresRequest, context: Context) -> pb.GetFiguresResponse:
+        """Return the figures with which the staff's overview begins."""
+        return await self._figures.read()
 
     async def SearchAuditLog(
         self, request: pb.SearchAuditLogRequest, context: Context

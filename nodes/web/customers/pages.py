@@ -1,7 +1,6 @@
 """Builds the console's responses: whole pages, htmx fragments, and streams that update part of a page."""
 
 import asyncio
-import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -21,6 +20,7 @@ from interbank.models import describe_role
 from interbank.names import transaction_id_from_key
 from interbank.v1 import checkout_pb2
 from nodes.core import kinds
+from nodes.core.short_references import short_reference
 from nodes.presentation.explain import describe_request_state
 from nodes.presentation.html import template_environment
 from nodes.presentation.mandates import PERIODS
@@ -56,15 +56,6 @@ def _to_qr_code(url: str) -> str:
         return ""
     svg = segno.make_qr(url).svg_inline(omitsize=True, light="#fff", border=3)
     return Markup(svg)  # noqa: S704 - it has only the coordinates of the modules
-
-
-def _short_reference(transaction_id: str) -> str:
-    """Return six digits, such as ``042-917``, that a payer and a payee can compare on their screens.
-
-    The digits are not unique, and the payer can influence them, so no program may identify a payment by them.
-    """
-    digits = str(int.from_bytes(hashlib.sha256(transaction_id.encode()).digest()))
-    return f"{digits[-6:-3]}-{digits[-3:]}"
 
 
 def _enum_name(message: Message, field: str) -> str:
@@ -103,7 +94,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     )
     templates.tests["till"] = lambda key: key.scopes in (("till",), ("pairing",))
     templates.tests["term"] = formats.TERMS.__contains__
-    templates.filters.update(short_reference=_short_reference)
+    templates.filters.update(short_reference=short_reference)
     templates.filters.update(explain=explain, amount_field=amount_field)
     templates.globals["periods"] = PERIODS
     templates.globals["kind_sets"] = {name: kinds.names_of(members) for name, members in _KIND_SETS.items()}

@@ -6,7 +6,8 @@ from typing import Any
 
 from fastapi import APIRouter, Depends, Request, Response
 
-from interbank.v1.operator_pb2 import AuthorizeOverviewRequest
+from interbank import OutcomeUnknown, Unavailable
+from interbank.v1.operator_pb2 import AuthorizeOverviewRequest, GetFiguresRequest, GetFiguresResponse
 from nodes.presentation.status import count_in_doubt, describe_own_ledger, leaders, list_warnings
 from nodes.web.customers.pages import live, page, render
 from nodes.web.customers.sessions import CurrentSession
@@ -16,6 +17,7 @@ from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 
 _REFRESH_INTERVAL_S = 0.3
 """A killed node restarts within a second, so the page must refresh faster than that to show the outage."""
+_FIGURES_INTERVAL_S = 3.0
 _CHART_MIN_S = 30
 _AFFECTED_MAX = 6
 
@@ -30,8 +32,23 @@ router = APIRouter(dependencies=[Depends(_authorize)])
 
 @router.get("/overview")
 async def overview(request: Request, console: CurrentStaffConsole) -> Response:
-    """Show the state of the cluster."""
-    return show_cluster(request, console, "overview")
+    """Show the state of the cluster. The figures follow in a stream, so that an outage cannot delay the page."""
+    return show_cluster(request, console, "overview", figures=GetFiguresResponse(), missing="Loading")
+
+
+@router.get("/overview/figures")
+async def figures_stream(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
+    """Stream the sales, the top-ups, the money outstanding and the number of members."""
+
+    async def fragment() -> str:
+        try:
+            figures = await session.call(console, lambda gateway: gateway.operator.GetFigures, GetFiguresRequest())
+            missing = "Still counting"
+        except (Unavailable, OutcomeUnknown):
+            figures, missing = GetFiguresResponse(), "The gateway does not respond"
+        return render(request, "figures.html.j2", figures=figures, missing=missing)
+
+    return await live(request, fragment, _FIGURES_INTERVAL_S)
 
 
 @router.get("/overview/live")
@@ -40,9 +57,9 @@ async def overview_stream(request: Request, console: CurrentStaffConsole) -> Res
     return await stream_cluster(request, console, "overview")
 
 
-def show_cluster(request: Request, console: StaffConsole, screen: str) -> Response:
+def show_cluster(request: Request, console: StaffConsole, screen: str, **context: object) -> Response:
     """Respond with the cluster page for ``screen``, which is ``overview`` or ``chaos``."""
-    return page(request, "overview.html.j2", screen=screen, **_describe(console))
+    return page(request, "overview.html.j2", 200, screen=screen, **context, **_describe(console))
 
 
 async def stream_cluster(request: Request, console: StaffConsole, screen: str) -> Response:

@@ -24,6 +24,7 @@ from interbank.names import (
 from interbank.v1 import operator_pb2
 from nodes.core.kinds import BALANCE_CHANGES
 from nodes.core.models import Kind, Outcome
+from nodes.core.short_references import parse_short_reference
 from nodes.http_server.problems import invalid_request
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation.explain import WITHOUT_PAYER, describe_request_state
@@ -43,7 +44,7 @@ router = APIRouter(prefix="/payments")
 
 
 class Search(BaseModel):
-    """The query of the screen. ``q`` is an ID, an idempotency key, a user, an account or a bank.
+    """The query. ``q`` is a receipt's reference, an ID, an idempotency key, a user, an account or a bank.
 
     The days ``first`` and ``last`` are inclusive, and in the cluster's time zone.
     """
@@ -58,6 +59,11 @@ class Search(BaseModel):
     amount: str = ""
     end_to_end_id: str = ""
     before: _Number = 0
+
+    @property
+    def reference(self) -> str:
+        """The receipt's reference that ``q`` may stand for, or an empty string."""
+        return parse_short_reference(self.q)
 
     def query(self, **changes: object) -> str:
         """Return the query string of this search with some fields changed."""
@@ -165,7 +171,7 @@ async def _search(
 ) -> dict[str, Any]:
     """Return the template context for the table of results.
 
-    If the search text could be either a user name or an idempotency key, the results include the matches for both.
+    If the search text could be a user name, a reference or an idempotency key, the results include all matches.
     """
     filters: dict[str, Any] = _filters(console, search) | {"page_size": page_size}
     user, bank = split_account(search.q) or (fold_user(search.q), "")
@@ -174,6 +180,8 @@ async def _search(
     conditions: list[dict[str, Any]] = []
     if not user or is_user_name(user):
         conditions.append({"user": user, "bank": bank or search.bank})
+    if search.reference:
+        conditions.append({"short_reference": search.reference})
     with suppress(ValueError):
         conditions.append({"payment_id": id_from_name(search.q)})
     requests = [operator_pb2.SearchPaymentsRequest(**filters | each) for each in conditions]

@@ -17,7 +17,7 @@ from pydantic import BaseModel, BeforeValidator, Field, SecretStr
 from interbank import ApiKey, ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from interbank.deadlines import deadlines
 from interbank.money import format_amount, parse_amount
-from interbank.names import fold_user, normalize_user
+from interbank.names import fold_user, normalize_user, split_account
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import api_key_pb2
 from nodes.core.merchants import parse_merchant
@@ -37,10 +37,11 @@ router = APIRouter(prefix="/users")
 
 @router.get("")
 async def list_users(
-    request: Request, console: CurrentConsole, session: CurrentSession, q: _Name = "", after: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, q: str = "", after: str = ""
 ) -> Response:
-    """Show a page of the users whose names start with ``q``. ``after`` is a page token."""
-    query = pb.ListUsersRequest(prefix=q, page_size=_PAGE_SIZE, page_token=after)
+    """Show a page of the users whose names contain the words of ``q``. ``after`` is a page token."""
+    text, _ = split_account(q) or (q, "")
+    query = pb.ListUsersRequest(search=text, page_size=_PAGE_SIZE, page_token=after)
     try:
         listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
     except InvalidArgument as error:

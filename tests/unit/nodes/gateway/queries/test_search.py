@@ -2,12 +2,16 @@
 
 import pytest
 
+from interbank.deadlines import deadlines
+from interbank.names import format_transaction_id
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.models import Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import Window
+from nodes.core.short_references import short_reference
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.operator import OperatorService
 from nodes.rpc.context import set_caller
+from nodes.rpc.errors import RpcError
 from nodes.storage.search import reader, tree
 from tests.support.every_kind import opening
 from tests.support.gateway.engine import OPERATOR
@@ -103,3 +107,23 @@ async def test_a_search_by_user_finds_the_opens_that_the_users_history_lacks(gat
     await gateway.record(opening("bob", 0, "ICICI"), Reason.ACCOUNT_EXISTS)
     pages = await read_pages(service, user="bob", page_size=2)
     assert [sequence for page in pages for sequence in page] == [19, 18, 17, *PLAIN, 3]
+
+
+async def test_a_reference_finds_every_payment_that_shares_it_even_across_calls(service, gateway, monkeypatch):
+    seen = {}
+    for number in range(1, 10_000):
+        reference = short_reference(format_transaction_id(second := number.to_bytes(16), "alice"))
+        if (first := seen.setdefault(reference, second)) != second:
+            break
+    for payment_id, amount_minor in (first, 7), (b"x" * 16, 7), (second, 8):
+        await gateway.record(
+            Transaction(payment_id, "alice", "SBI", "bob", "SBI", amount_minor, "INR", ""), Reason.NONE
+        )
+    assert await read_pages(service, short_reference=reference.replace("-", "")) == [[19, 17]]
+    assert await read_pages(service, short_reference=reference, page_size=1) == [[19], [17]]
+    assert await read_pages(service, short_reference=reference, amount_minor=7) == [[17]]
+    monkeypatch.setattr(deadlines, "call_s", 0)
+    monkeypatch.setattr("nodes.gateway.queries.search._CANDIDATES_PER_STEP", 2)
+    assert (await read_pages(service, short_reference=reference))[:3] == [[19], [17], []]
+    with pytest.raises(RpcError):
+        await read_pages(service, short_reference="12345")
