@@ -29,6 +29,7 @@ from interbank.names import normalize_account, normalize_bic, normalize_iban, no
 from interbank.sanitize import MEMO_MAX, quote, validate_memo
 from interbank.spreadsheets import (
     EncodingError,
+    LocalAmounts,
     blank_if_marker,
     choose_encoding,
     detect_separator,
@@ -42,15 +43,7 @@ _REFERENCE_MAX = 35
 _COLUMNS = ("payer", "payee", "amount", "currency", "memo", "end_to_end_id")
 _COLUMN_NAMES = {name.replace("_", ""): name for name in (*_COLUMNS, "creditor_reference")}
 _LINE_MAX = 65_535
-_AMOUNT_TEXT_MAX = 60
 _ENCODING_OPTION = 'encoding="windows-1252"'
-_AMOUNT_PARTS = re.compile(r"(\D*)(\d(?:.*\d)?)(\D*)")
-_LOCAL_NUMBER = re.compile(
-    r"(?P<whole>\d+|[1-9]\d{0,2}(?P<group>[., '\u2019\xa0\u2009\u202f])(\d{3}(?P=group))*\d{3})"
-    r"((?!(?P=group))(?P<mark>[.,])(?P<fraction>\d+))?"
-)
-_ONE_MARK = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
-"""A number whose mark may be either the decimal mark or a group separator."""
 _SPLIT_AMOUNT = re.compile(r"[^\d,]*\d{1,3}(,\d{2,3})*,\d{3}(\.\d+)?( ?[A-Z]{3})?(?=,|$)")
 """An unquoted 1,200.00 in a row that lacks its last value would pay 1, with the memo 200.00."""
 _REASON_CODES = {
@@ -264,9 +257,7 @@ class _Reader:
         self._instructions: list[Instruction] = []
         self._mistakes: set[tuple[int, str, str]] = set()
         self._agents: dict[Agent, int] = {}
-        self._decimal_marks: set[str] = set()
-        self._assumed_marks: dict[str, tuple[int, str]] = {}
-        """For each decimal mark, the line and the text of the first amount that is only assumed to have it."""
+        self._amounts = LocalAmounts()
 
     def read(self, key: str, encoding: str, encoding_option: str) -> PaymentFile:
         with suppress(_TooManyMistakes):
@@ -370,37 +361,13 @@ class _Reader:
         if delimiter == "," and "," not in amount and (split := _SPLIT_AMOUNT.match(rest)):
             advice = "if that is one amount, quote it; otherwise write the amount with its decimal places"
             self._note(line, "AM12", f"{quote(split[0])} is split at its comma; {advice}")
-        fields["amount"] = line, self._delocalize(line, amount, delimiter)
+        fields["amount"] = line, self._amounts.delocalize(line, amount, delimiter)
         self._add(line, fields, amount)
 
-    def _delocalize(self, line: int, text: str, delimiter: str) -> str:
-        """Rewrite an amount such as 1.200,50 or 1'200.50 for `parse_amount`, which judges all others."""
-        if len(text) > _AMOUNT_TEXT_MAX or not (parts := _AMOUNT_PARTS.fullmatch(text)):
-            return text
-        before, number, after = parts.groups()
-        if before in (".", ",") and number.isdigit():  # as SQL databases write 0.50
-            before, number = "", f"0{before}{number}"
-        if _ONE_MARK.fullmatch(number):
-            is_comma = "," in number and delimiter != ","  # as Excel writes where the comma is the decimal mark
-            self._assumed_marks.setdefault("," if is_comma else ".", (line, text))
-            return text.replace(",", ".") if is_comma else text
-        if not (local := _LOCAL_NUMBER.fullmatch(number)):
-            return text
-        mark, fraction = local["mark"], local["fraction"] or ""
-        if mark == "," and not local["group"] and len(fraction) > 2 and delimiter == ",":
-            return text  # in 1200,000 or 1,0000 the comma may separate groups of another size
-        self._decimal_marks.add(mark or {".": ",", ",": "."}.get(local["group"], ""))
-        if local["group"] or len(fraction) < 3 or (mark == "." and len(fraction) > 3):  # the zeros are no group
-            fraction = fraction.rstrip("0")
-        whole = local["whole"].replace(local["group"] or "", "")
-        return f"{before.removeprefix('+')}{whole}{fraction and '.'}{fraction}{after}"
-
     def _check_decimal_marks(self) -> None:
-        for mark, (line, text) in self._assumed_marks.items():
-            other = "," if mark == "." else "."
-            if not self._mistakes and (other in self._decimal_marks or other in self._assumed_marks):
-                problem = f"{quote(text)} is ambiguous, because other amounts have the decimal mark {other!r}"
-                self._note(line, "AM12", f"{problem}; write all amounts in the same format, with their decimals")
+        for line, problem in self._amounts.find_ambiguous():
+            if not self._mistakes:
+                self._note(line, "AM12", problem)
 
     def _add(self, line: int, fields: pain.Fields, amount_as_written: str = "") -> None:
         if len(self._instructions) == FILE_PAYMENTS_MAX:

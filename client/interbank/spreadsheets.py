@@ -3,6 +3,7 @@
 import codecs
 import io
 import re
+from collections.abc import Iterator
 
 from interbank.sanitize import detect_encoding, quote
 
@@ -18,6 +19,14 @@ _WIDE_ENCODINGS = {
     b"\0<\0?": "utf-16be",
 }
 _BYTE_ORDER_MARKS = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE
+_AMOUNT_TEXT_MAX = 60
+_AMOUNT_PARTS = re.compile(r"(\D*)(\d(?:.*\d)?)(\D*)")
+_LOCAL_NUMBER = re.compile(
+    r"(?P<whole>\d+|[1-9]\d{0,2}(?P<group>[., '\u2019\xa0\u2009\u202f])(\d{3}(?P=group))*\d{3})"
+    r"((?!(?P=group))(?P<mark>[.,])(?P<fraction>\d+))?"
+)
+_ONE_MARK = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
+"""A number whose mark may be either the decimal mark or a group separator."""
 _SEPARATOR_HINT = re.compile(r'"?sep=."?\n', re.IGNORECASE)
 
 
@@ -27,6 +36,45 @@ class EncodingError(UnicodeError):
     def __init__(self, line: int, message: str) -> None:
         super().__init__(message)
         self.line = line
+
+
+class LocalAmounts:
+    """Reads the amounts of one file in any country's format. Call `find_ambiguous` after the last amount."""
+
+    def __init__(self) -> None:
+        self._decimal_marks: set[str] = set()
+        self._assumed_marks: dict[str, tuple[int, str]] = {}
+        """For each decimal mark, the line and the text of the first amount that is only assumed to have it."""
+
+    def delocalize(self, line: int, text: str, delimiter: str) -> str:
+        """Rewrite an amount such as 1.200,50 or 1'200.50 for `parse_amount`, which judges all others."""
+        if len(text) > _AMOUNT_TEXT_MAX or not (parts := _AMOUNT_PARTS.fullmatch(text)):
+            return text
+        before, number, after = parts.groups()
+        if before in (".", ",") and number.isdigit():  # as SQL databases write 0.50
+            before, number = "", f"0{before}{number}"
+        if _ONE_MARK.fullmatch(number):
+            is_comma = "," in number and delimiter != ","  # as Excel writes where the comma is the decimal mark
+            self._assumed_marks.setdefault("," if is_comma else ".", (line, text))
+            return text.replace(",", ".") if is_comma else text
+        if not (local := _LOCAL_NUMBER.fullmatch(number)):
+            return text
+        mark, fraction = local["mark"], local["fraction"] or ""
+        if mark == "," and not local["group"] and len(fraction) > 2 and delimiter == ",":
+            return text  # in 1200,000 or 1,0000 the comma may separate groups of another size
+        self._decimal_marks.add(mark or {".": ",", ",": "."}.get(local["group"], ""))
+        if local["group"] or len(fraction) < 3 or (mark == "." and len(fraction) > 3):  # the zeros are no group
+            fraction = fraction.rstrip("0")
+        whole = local["whole"].replace(local["group"] or "", "")
+        return f"{before.removeprefix('+')}{whole}{fraction and '.'}{fraction}{after}"
+
+    def find_ambiguous(self) -> Iterator[tuple[int, str]]:
+        """Yield a line number and a message for each assumed decimal mark that another amount contradicts."""
+        for mark, (line, text) in self._assumed_marks.items():
+            other = "," if mark == "." else "."
+            if other in self._decimal_marks or other in self._assumed_marks:
+                problem = f"{quote(text)} is ambiguous, because other amounts have the decimal mark {other!r}"
+                yield line, f"{problem}; write all amounts in the same format, with their decimals"
 
 
 def choose_encoding(content: bytes, stated: str, option: str) -> str:

@@ -33,10 +33,6 @@ from interbank.money import parse_amount
 from interbank.names import fold_bank, normalize_user
 from interbank.sanitize import escape_formula, quote
 from interbank.spreadsheets import (
-    EncodingError,
-    blank_if_marker,
-    choose_encoding,
-    detect_separator,
     fold_column_name,
 )
 from interbank.v1 import admin_pb2
@@ -45,6 +41,7 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.core.display_names import parse_display_name
 from orchestrator.admin.client import AdminClient, query_banks
+from orchestrator.admin.csv_files import read_csv
 from orchestrator.admin.users import INVITED, LINK_EXPIRED, confirm, describe_link, describe_status, list_users
 from orchestrator.config.topology import ClusterConfig
 
@@ -103,7 +100,7 @@ class UserImport:
             for balance in gateway.list_accounts(bank=bank).accounts
         }
         self._members: dict[str, _Member] = {}
-        self._separator, rows = _read_csv(source, encoding)
+        self._separator, rows = read_csv(source, encoding)
         if errors := [f"{source}, line {line}: {error}" for line, error in self._parse(rows)]:
             raise CommandError("\n".join(["no user was added, because the file has errors:", *errors]))
 
@@ -308,29 +305,7 @@ def _parse_name_cell(cell: str) -> str:
 
 def _read_links(path: Path) -> dict[str, dict[str, str]]:
     """Return the rows that earlier runs have written, by user name."""
-    rows = [cells for _, cells in _read_csv(path, "")[1]] if path.exists() else []
+    rows = [cells for _, cells in read_csv(path, "")[1]] if path.exists() else []
     if rows and (rows[0][:3] != _LINK_COLUMNS or any(len(cells) != len(rows[0]) for cells in rows)):
         raise CommandError(f"{path} is not the links file of an earlier import: pass another --links file")
     return {cells[0]: dict(zip(rows[0], cells, strict=True)) for cells in rows[1:]}
-
-
-def _read_csv(path: Path, encoding: str) -> tuple[str, list[tuple[int, list[str]]]]:
-    """Return the separator, and the line number and the cells of each row that is not blank."""
-    content, rows, line = path.read_bytes(), [], 1
-    try:
-        codec = choose_encoding(content, encoding, "`--encoding windows-1252`")
-        lines = io.TextIOWrapper(io.BytesIO(content), codec).readlines()
-        separator = detect_separator("".join(lines))
-        unmarked = (blank_if_marker(text, number) for number, text in enumerate(lines, 1))
-        reader = csv.reader(unmarked, delimiter=separator, strict=True, skipinitialspace=True)
-        for row in reader:
-            if any(cells := [cell.strip() for cell in row]):
-                rows.append((line, cells))
-            line = reader.line_num + 1
-    except EncodingError as error:
-        raise CommandError(f"{path}, line {error.line}: the file {error}") from None
-    except csv.Error as error:
-        raise CommandError(
-            f"{path}, line {line}: the row is not valid CSV ({error}); check its quotation marks"
-        ) from None
-    return separator, rows

@@ -19,6 +19,7 @@ from interbank.names import (
 from nodes.common.errors import CommandError
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import BY_OPERATOR, Kind, Reason
+from orchestrator.cli.funding_files import deposit_file, withdraw_file
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
@@ -40,6 +41,10 @@ _ADVICE = {
 @click.group(cls=Group)
 def account() -> None:
     """List accounts, deposit and withdraw money, and freeze or close accounts."""
+
+
+account.add_command(deposit_file)
+account.add_command(withdraw_file)
 
 
 @account.command("ls")

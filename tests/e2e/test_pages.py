@@ -1455,6 +1455,17 @@ def test_an_operator_deposits_freezes_and_closes_and_the_owner_does_not_see_why(
     assert [(page.status, "why-freeze" in page.text) for page in pages] == [(200, True), (200, False)]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_file_of_deposits_or_withdrawals_moves_its_money_once(cluster, newcomer, tmp_path):
+    for verb, amount, expected_minor in (("deposit", "2,50", 10_250), ("withdraw", "all", 0)):
+        (path := tmp_path / "rows.csv").write_text(f"account;amount\n{newcomer}@ICICI;{amount}\n")
+        for is_repeat in (False, True):
+            report = cluster.report("account", f"{verb}-file", str(path), "--id", "may", "--reason", "why", "-y")
+            assert bool(report["earlier_minor"]) is is_repeat
+            assert balance(cluster, f"{newcomer}@ICICI") == expected_minor
+
+
 def user_form(operator, user, verb, **query):
     """Return the form that confirms a change to a user, which may ask only for the operator's password."""
     page = operator.get(f"/users/{user}", verb=verb, **query)

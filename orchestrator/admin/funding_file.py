@@ -1,0 +1,293 @@
+"""Deposits or withdraws the amounts in a CSV file, so that a repeat moves only the money that has not moved yet.
+
+The operator gives each *batch* a key. A transaction's payment ID is derived from that key, the account, and the
+number of earlier attempts on that account in the batch. It depends neither on a row's position nor on its content,
+so the gateway's records alone show what the batch has done, however the file has been edited:
+
+    an account's rows, compared with its committed amounts   action
+    -------------------------------------------------------  ----------------------------------------------
+    a row has the same amount                                skip the row
+    a row is left over                                       order it under the account's next unused ID
+    a committed amount is left over                          warn, because removing a row undoes nothing
+    both are left over                                       report an error: a completed row was changed
+
+An account's rows are ordered one at a time. Two runs at once therefore use the same IDs, and cannot both commit.
+"""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from interbank import IdempotencyConflict
+from interbank.money import PAYMENT_MAX, fold_currency, format_money, parse_amount
+from interbank.names import normalize_account
+from interbank.payment_files import file_payment_id
+from interbank.sanitize import quote, validate_memo
+from interbank.spreadsheets import LocalAmounts, fold_column_name
+from interbank.v1.account_pb2 import ChangeAccountRequest, ChangeAccountResponse
+from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE, OUTCOME_COMMITTED, Balance, TransactionKind
+from nodes.common.errors import CommandError
+from nodes.core.models import Kind, Reason
+from orchestrator.admin.client import AdminClient, query_banks
+from orchestrator.admin.csv_files import read_csv
+from orchestrator.admin.users import confirm
+from orchestrator.config.topology import ClusterConfig
+
+_COLUMNS = "account", "amount", "currency", "reason"
+_RESERVED_COLUMNS = "kind", "type", "direction"
+"""Columns that an operator would wrongly expect to choose between a deposit and a withdrawal."""
+_WHOLE_BALANCE = "all"
+_SPLIT_AMOUNT = re.compile(r"[^\d,]*\d+,\d{1,3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s])?")
+_CONCURRENT_ACCOUNTS = 16
+_SEARCH_PAGE = 500
+
+
+class Row(NamedTuple):
+    """A row of the file. ``amount_minor`` is 0 for a whole balance, until that balance has been read."""
+
+    line: int
+    account: str
+    amount_minor: int
+    reason: str
+
+
+@dataclass
+class Plan:
+    """The rows that a run would order, and the amounts of the rows that earlier runs have completed."""
+
+    rows: list[Row] = field(default_factory=list)
+    earlier_minor: list[int] = field(default_factory=list)
+    empty: int = 0
+    """The number of whole balances that are skipped because nothing is available."""
+    warnings: list[str] = field(default_factory=list)
+
+
+class FundingFile:
+    """One run of the batch ``key``, whose transactions are all of ``kind``. Call `read`, and then `run`.
+
+    Both methods can raise `interbank.ClientError`.
+    """
+
+    def __init__(self, config: ClusterConfig, gateway: AdminClient, kind: Kind, key: str) -> None:
+        self._config, self._gateway, self._kind = config, gateway, kind
+        self._batch = f"{kind.name} {key}"
+        self._money = partial(format_money, currency=config.currency)
+        self._plan = Plan()
+        self._errors: list[tuple[int, str]] = []
+        self._attempts = Counter[str]()
+
+    def read(self, source: Path, encoding: str, reason: str) -> Plan:
+        """Compare the file with the cluster, and change nothing. Raises `CommandError` with all of its errors.
+
+        ``reason`` applies to the rows that have none of their own.
+        """
+        by_account = _group(list(self._parse(*read_csv(source, encoding), reason)))
+        committed = self._load_committed()
+        balances = self._load_balances({account.partition("@")[2] for account in by_account})
+        for account, rows in by_account.items():
+            try:
+                self._plan_account(rows, committed[account], balances.get(account))
+            except ValueError as error:
+                self._errors.append((rows[0].line, f"{account} {error}"))
+        if errors := [f"{source}, line {line}: {error}" for line, error in sorted(self._errors)]:
+            raise CommandError("\n".join(["no money was moved, because the file has errors:", *errors]))
+        self._plan.warnings += [
+            f"{self._money(minor)} for {account} is no longer in the file, but was completed and is not undone"
+            for account, amounts in committed.items()
+            for minor in amounts
+        ]
+        return self._plan
+
+    def _parse(self, separator: str, lines: list[tuple[int, list[str]]], reason: str) -> Iterator[Row]:
+        line, titles = lines[0] if lines else (1, [])
+        columns = [fold_column_name(title) for title in titles]
+        named = [*filter(None, columns)]
+        if not {"account", "amount"} <= {*named} or len({*named}) < len(named) or {*named} & {*_RESERVED_COLUMNS}:
+            rule = "other columns must be distinct, and cannot be kind, type or direction"
+            self._errors.append((line, f"the header must contain the columns account and amount; {rule}"))
+            return
+        if len(lines) == 1:
+            self._errors.append((line, "no rows follow the header"))
+        if ignored := [quote(title) for title in titles if fold_column_name(title) not in ("", *_COLUMNS)]:
+            self._plan.warnings.append(f"these columns are ignored: {', '.join(ignored)}")
+        amounts = LocalAmounts()
+        for line, cells in lines[1:]:
+            try:
+                values = _match_columns(columns, cells, separator)
+                if fold_currency(values.get("currency", "")) not in ("", self._config.currency):
+                    raise ValueError(f"the currency must be {self._config.currency}")
+                amount_minor = self._parse_amount(
+                    amounts.delocalize(line, values["amount"], separator), values["amount"]
+                )
+                yield Row(
+                    line,
+                    normalize_account(values["account"]),
+                    amount_minor,
+                    parse_reason(values.get("reason") or reason),
+                )
+            except ValueError as error:
+                self._errors.append((line, str(error)))
+        self._errors = self._errors or list(amounts.find_ambiguous())
+
+    def _parse_amount(self, text: str, as_written: str) -> int:
+        if text.lower() == _WHOLE_BALANCE and self._kind is Kind.WITHDRAWAL:
+            return 0
+        try:
+            amount_minor = parse_amount(text, self._config.currency)
+        except ValueError as error:
+            raise ValueError(str(error).replace(quote(text), quote(as_written))) from None
+        if not amount_minor:
+            raise ValueError("the amount is zero: remove the row")
+        return amount_minor
+
+    def _load_committed(self) -> defaultdict[str, list[int]]:
+        """Return the batch's committed amounts by account, and note each account's next unused ID."""
+        committed = defaultdict[str, list[int]](list)
+        for found in self._gateway.search_payments(kind=self._kind, page_size=_SEARCH_PAGE):
+            payment = found.payment
+            account = payment.payee_account if self._kind is Kind.DEPOSIT else payment.payer_account
+            attempt = int(payment.payment_id[-8:], 16)
+            if payment.payment_id == file_payment_id(account, self._batch, attempt):
+                self._attempts[account] = max(self._attempts[account], attempt + 1)
+                if payment.outcome == OUTCOME_COMMITTED:
+                    committed[account].append(payment.amount_minor)
+        return committed
+
+    def _load_balances(self, banks: set[str]) -> dict[str, Balance]:
+        balances: dict[str, Balance] = {}
+        for bank in sorted(banks.intersection(self._config.banks)):
+            listed = self._gateway.list_accounts(bank=bank)
+            if listed.unavailable_banks:
+                raise CommandError(f"no money was moved, because {bank} is unavailable: repeat the command later")
+            has_ledger, _ = query_banks(
+                self._config, lambda node: node.status().bank.HasField("own_ledger"), [bank]
+            )
+            if self._config.banks[bank].ledger or has_ledger.get(bank):
+                raise CommandError(
+                    f"no money was moved, because {bank} has its own ledger: remove its rows, and enter them there"
+                )
+            balances.update((balance.account, balance) for balance in listed.accounts)
+        return balances
+
+    def _plan_account(self, rows: list[Row], committed: list[int], balance: Balance | None) -> None:
+        """Plan one account's rows, and remove their amounts from ``committed``. Raises ValueError."""
+        plan, first = self._plan, rows[0]
+        if balance is None:
+            raise ValueError("does not exist: `cluster account ls` lists the accounts")
+        if len(rows) > 1:
+            lines = ", ".join(str(row.line) for row in rows)
+            if not all(row.amount_minor for row in rows):
+                raise ValueError(f"is on lines {lines}: to withdraw its whole balance, list it only once")
+            plan.warnings.append(f"{first.account} is on lines {lines}, and each of them counts")
+        pending = (
+            self._skip_completed(rows, committed)
+            if first.amount_minor
+            else self._plan_payout(first, committed, balance)
+        )
+        if pending and balance.status != ACCOUNT_STATUS_ACTIVE:
+            raise ValueError("is frozen or closed: unfreeze it, or remove the row")
+        if any(row.amount_minor > PAYMENT_MAX for row in pending):
+            raise ValueError(f"has an amount above the limit of {self._money(PAYMENT_MAX)}: split the row")
+        if self._kind is Kind.WITHDRAWAL and sum(row.amount_minor for row in pending) > balance.available_minor:
+            raise ValueError(f"has only {self._money(balance.available_minor)} available: lower the amount")
+        plan.rows += pending
+
+    def _skip_completed(self, rows: list[Row], committed: list[int]) -> list[Row]:
+        pending = []
+        for row in rows:
+            if row.amount_minor in committed:
+                committed.remove(row.amount_minor)
+                self._plan.earlier_minor.append(row.amount_minor)
+            else:
+                pending.append(row)
+        if pending and committed:
+            raise ValueError(
+                f"already has a {self._kind.name.lower()} of {self._money(committed[0])} under this --id: restore"
+                " that amount and correct the difference separately, or use a new --id if this is a new batch"
+            )
+        return pending
+
+    def _plan_payout(self, row: Row, committed: list[int], balance: Balance) -> list[Row]:
+        amount_minor = 0 if committed else balance.available_minor
+        if committed:
+            self._plan.earlier_minor.append(sum(committed))
+            committed.clear()
+        elif not amount_minor:
+            self._plan.empty += 1
+        if rest_minor := balance.posted_minor - amount_minor:
+            self._plan.warnings.append(
+                f"{row.account} keeps {self._money(rest_minor)}: withdraw that later, with a new --id"
+            )
+        return [row._replace(amount_minor=amount_minor)] if amount_minor else []
+
+    def run(self, actor: str, progress: Callable[[int], None]) -> dict[Row, Reason]:
+        """Order the planned rows, and return the declined ones. ``progress`` gets the number of decided rows."""
+        reasons: dict[Row, Reason] = {}
+
+        def order_each(rows: list[Row]) -> dict[Row, Reason]:
+            return {row: Reason(self._order(row, actor).payment.reason) for row in rows}
+
+        threads = ThreadPoolExecutor(_CONCURRENT_ACCOUNTS)
+        try:
+            for done in as_completed(
+                [threads.submit(order_each, rows) for rows in _group(self._plan.rows).values()]
+            ):
+                reasons |= done.result()
+                progress(len(reasons))
+        except IdempotencyConflict as error:
+            raise CommandError("another run has used this --id: repeat the command to see what is left") from error
+        finally:
+            threads.shutdown(cancel_futures=True)
+        return {row: reason for row, reason in sorted(reasons.items()) if reason}
+
+    def _order(self, row: Row, actor: str) -> ChangeAccountResponse:
+        while True:
+            request = ChangeAccountRequest(
+                payment_id=file_payment_id(row.account, self._batch, self._attempts[row.account]),
+                kind=TransactionKind.ValueType(self._kind),
+                account=row.account,
+                amount_minor=row.amount_minor,
+                currency=self._config.currency,
+                actor=actor,
+                memo=row.reason,
+            )
+            response = confirm(partial(self._gateway.change_account, request))
+            self._attempts[row.account] += 1
+            # A decline that was recovered from a ledger has lost its kind, so the search did not find its ID.
+            if not (response.replayed and response.payment.reason):
+                return response
+
+
+def parse_reason(text: str) -> str:
+    """Return a reason on one line. Raises ValueError if the gateway would refuse it."""
+    if not (reason := " ".join(text.split())):
+        raise ValueError("the reason must not be empty")
+    try:
+        validate_memo(reason)
+    except ValueError as error:
+        raise ValueError(f"the reason {error}") from None
+    return reason
+
+
+def _match_columns(columns: list[str], cells: list[str], separator: str) -> dict[str, str]:
+    if len(cells) != len(columns) or any(cell and not column for column, cell in zip(columns, cells, strict=True)):
+        raise ValueError(f"give one value for each column, and quote a value that contains {separator!r}")
+    # In a row that lacks its last value, an unquoted 12,50 would be read as 12.
+    amount, *following = cells[columns.index("amount") :]
+    if following and _SPLIT_AMOUNT.fullmatch(joined := amount + separator + following[0]) and separator == ",":
+        raise ValueError(
+            f"if {quote(joined)} is one amount, quote it; otherwise write the amount with its decimals"
+        )
+    return dict(zip(columns, cells, strict=True))
+
+
+def _group(rows: Sequence[Row]) -> dict[str, list[Row]]:
+    by_account = defaultdict[str, list[Row]](list)
+    for row in rows:
+        by_account[row.account].append(row)
+    return by_account

@@ -1,0 +1,138 @@
+"""Deposits and withdrawals from a file, against a real coordinator and real ledgers."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from interbank import IdempotencyConflict
+from interbank.blocking import run_without_loop
+from interbank.v1 import account_pb2 as pb
+from nodes.core.coordinator import Decided
+from nodes.core.models import BY_OPERATOR
+from nodes.gateway.codecs.operator import parse_change
+from nodes.gateway.codecs.payments import payment_to_proto
+from orchestrator.admin import client, funding_file
+from orchestrator.cli.accounts import account
+from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
+
+CONFIG = "currency: INR\ngateway: {address: localhost:1000}\n"
+CONFIG += "banks: {HDFC: {address: localhost:1001}, SBI: {address: localhost:1002}}\n"
+
+
+class Operator:
+    """Runs the commands, and stands in for their connection. Only ``thread`` uses the databases."""
+
+    def __init__(self, folder, thread):
+        self.folder, self.call = folder, lambda function: thread.submit(function).result()
+        self.cluster = self.call(lambda: InProcessCluster(folder))
+        self.found, self.unavailable, self.loses_responses = {}, "", False
+
+    def change_account(self, request):
+        answer = self.call(lambda: self.cluster.submit(parse_change(request), unavailable=self.unavailable))
+        if not isinstance(answer, Decided):
+            raise IdempotencyConflict("differs")
+        payment = self.found[request.payment_id] = payment_to_proto(answer.decision, BY_OPERATOR)
+        if self.loses_responses:
+            raise RuntimeError("killed")
+        return pb.ChangeAccountResponse(payment=payment, replayed=answer.replayed)
+
+    def search_payments(self, kind, **_):
+        return [SimpleNamespace(payment=payment) for payment in self.found.values() if payment.kind == kind]
+
+    def list_accounts(self, bank):
+        listed, store = pb.ListAccountsResponse(), self.cluster.banks[bank].store
+        for found in self.call(lambda: run_without_loop(store.load_accounts({"alice", "bob"}))):
+            sums = {"posted_minor": found.posted, "available_minor": found.available}
+            listed.accounts.add(account=f"{found.name}@{bank}", status=found.status, **sums)
+        return listed
+
+    def gains(self):
+        """Return how much alice and bob have gained at HDFC."""
+        balances = sorted(self.list_accounts("HDFC").accounts, key=lambda balance: balance.account)
+        return [balance.posted_minor - OPENING_MINOR for balance in balances]
+
+    def invoke(self, *arguments, answer=""):
+        options = ["--reason", "why", "--by", "eve", "-o", "json", "-f", str(self.folder / "cluster.yaml")]
+        return CliRunner().invoke(account, [*arguments, *options], input=answer)
+
+    def run(self, *rows, verb="deposit", key="may", header="Account;Amount", answer="y\n", options=()):
+        (path := self.folder / "rows.csv").write_text("\r\n".join([header, *rows]), "utf-8-sig")
+        return self.invoke(f"{verb}-file", str(path), "--id", key, *options, answer=answer)
+
+
+@pytest.fixture
+def operator(tmp_path, monkeypatch):
+    (tmp_path / "cluster.yaml").write_text(CONFIG)
+    with ThreadPoolExecutor(1) as thread:
+        operator = Operator(tmp_path, thread)
+        monkeypatch.setattr(client, "connect_gateway", lambda _: nullcontext(operator))
+        monkeypatch.setattr(funding_file, "query_banks", lambda *_: ({"SBI": True}, {}))
+        yield operator
+        operator.call(operator.cluster.stop)
+
+
+def test_a_german_file_is_paid_once_for_each_key_and_only_after_confirmation(operator):
+    rows = "Alice@hdfc;1.200,50 ₹", "bob@HDFC;0,5", ";"
+    for unconfirmed in ({"answer": "n\n"}, {"answer": ""}, {"options": ["--dry-run", "--yes"]}):
+        assert "₹1,201.00" in operator.run(*rows, **unconfirmed).stderr
+    assert operator.gains() == [0, 0]
+    for key, times in (("may", 1), ("may", 1), ("june", 2)):
+        assert operator.run(*rows, key=key).exit_code == 0
+        assert operator.gains() == [120_050 * times, 50 * times]
+
+
+def test_a_reordered_and_corrected_file_completes_an_interrupted_run(operator):
+    operator.loses_responses = True
+    assert operator.run("alice@HDFC;1", "alice@HDFC;9", "alice@HDFC;1").exit_code
+    assert operator.gains() == [100, 0]
+    operator.loses_responses = False
+    assert operator.run("bob@HDFC;3", "alice@HDFC;2", "alice@HDFC;1", "alice@HDFC;1,00").exit_code == 0
+    assert operator.gains() == [400, 300]
+
+
+def test_a_changed_amount_of_a_completed_row_is_an_error_and_a_changed_account_gets_a_warning(operator):
+    operator.run("alice@HDFC;1")
+    assert operator.run("alice@HDFC;2", "bob@HDFC;1").exit_code
+    assert operator.gains() == [100, 0]
+    [warning] = json.loads(operator.run("bob@HDFC;1", options=["--yes"]).stdout)["warnings"]
+    assert "alice@HDFC" in warning
+
+
+def test_a_declined_row_is_tried_again_and_a_run_that_missed_another_pays_nothing_twice(operator):
+    operator.unavailable = "HDFC"
+    assert operator.run("alice@HDFC;1").exit_code == 3
+    operator.unavailable = ""
+    for _ in range(2):
+        assert (operator.run("alice@HDFC;1").exit_code, operator.gains()) == (0, [100, 0])
+        operator.found.clear()
+    assert (operator.run("alice@HDFC;2").exit_code, operator.gains()) == (1, [100, 0])
+
+
+def test_a_whole_balance_is_paid_out_once_and_an_empty_account_is_skipped(operator):
+    operator.run("bob@HDFC;10", verb="withdraw", key="earlier")
+    for deposited_minor in (0, 100):
+        assert operator.run("alice@HDFC;all", "bob@HDFC;ALL", verb="withdraw").exit_code == 0
+        assert operator.gains() == [deposited_minor - OPENING_MINOR, -OPENING_MINOR]
+        operator.run("alice@HDFC;1")
+
+
+def test_a_file_with_any_error_moves_no_money(operator):
+    def error(*rows, **options):
+        return str(operator.run(*rows, **options).exception)
+
+    for amount in ("", "0", "-1", "1.200", "1,005", "all", "5 €", "1;2", '"1', "9" * 16):
+        assert "line 3" in error("alice@HDFC;1", f"bob@HDFC;{amount}"), amount
+    for row in ("bob;1", "carol@HDFC;1", "bob@NONE;1", "bob@HDFC;10,01", "alice@HDFC;all", "alice@HDFC;9,50"):
+        assert "line" in error("alice@HDFC;1", row, verb="withdraw"), row
+    for header in ("account;sum;x", "account;amount;amount", "account;amount;kind", "account;amount;currency"):
+        assert "line" in error("alice@HDFC;1;USD", header=header), header
+    for row in ("bob@HDFC,12,50", "bob@HDFC,1," + "x" * 141):
+        assert "line 3" in error("alice@HDFC,1,", row, header="account,amount,reason"), row
+    assert "SBI" in error("alice@HDFC;1", "bob@SBI;1")
+    operator.invoke("freeze", "bob@HDFC")
+    assert "line 3" in error("alice@HDFC;1", "bob@HDFC;1")
+    assert operator.gains() == [0, 0]
