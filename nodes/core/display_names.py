@@ -4,6 +4,7 @@ A display name must be erasable, so it is not part of a `User` record, and no ha
 it. That includes error messages. See docs/reference/personal-data.md.
 """
 
+import re
 import unicodedata
 from collections.abc import Collection, Mapping
 
@@ -12,6 +13,14 @@ from nodes.core.models import Record
 from nodes.core.registry import RegistryError, User
 
 _PUNCTUATION = " .-'\u2019\u00b7\u30fb\u200c\u200d"
+_RELATION = re.compile(r"(?<= )[a-z]/[a-z]\.?(?= )", re.IGNORECASE)
+"""Matches an abbreviation such as s/o (son of), d/o or a/l, which is part of names in India and Southeast Asia."""
+_TITLES = re.compile(
+    r"(?:(?:[^\W\d]+-)?[^\W\d]{2,}\.(?:in |a |[- ])?|[a-z]\. ?"
+    r"|(?i:dr|prof|professor|professorin|doctor|doktor|pd|mr|mrs|ms|mx|miss|sir|herr|frau|mme|rev|shri|smt) )*"
+)
+"""Matches the titles before a name: every abbreviation except an initial, and some words without a full stop."""
+_SUFFIXES = re.compile(r"(?: (?:[JS]n?r|jun|sen|II|III|IV|Ph\.?D|M\.?D|MBA|Esq|[BM]\.? ?Sc|[BM]\.A|LL\.?M)\.?)+$")
 
 
 class DisplayName(Record, frozen=True):
@@ -29,7 +38,7 @@ def parse_display_name(text: str) -> str:
     Symbols and brackets are refused, because they could imitate the mark that identifies a merchant.
     """
     name = validate_merchant_name(unicodedata.normalize("NFC", text))
-    for character in name:
+    for character in _RELATION.sub("", name):
         if character not in _PUNCTUATION and not unicodedata.category(character).startswith(
             ("L", "Mn", "Mc", "Nd")
         ):
@@ -38,6 +47,23 @@ def parse_display_name(text: str) -> str:
                 f" and full stops: remove U+{ord(character):04X}"
             )
     return name
+
+
+def shorten_name(name: str) -> str:
+    """Return the form of a display name that other customers see: ``Anna S.`` for ``Dr. Anna Maria Schmidt``.
+
+    A name of one word is reduced to its initial. A name in Chinese, Japanese or Korean script begins with a family
+    name that many people share, so it is masked instead: ``王*明`` for ``王小明``, and ``*伟`` for ``王伟``.
+    """
+    wide = [letter for letter in name if letter.isalpha() and unicodedata.east_asian_width(letter) == "W"]
+    if len(wide) > 1:
+        first, *middle, last = wide
+        return f"{first if middle else ''}*{last}"
+    bare = _SUFFIXES.sub("", _TITLES.sub("", name, count=1)) or name
+    if not (words := [word for word in bare.split() if any(map(str.isalnum, word))]):
+        return ""
+    *given, family = words
+    return " ".join([*given[:1], next(filter(str.isalnum, family)) + "."])
 
 
 def refuse_merchant_names(names: Mapping[str, str], merchants: MerchantNames) -> None:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import quote
 
 import click
 
@@ -68,6 +69,10 @@ class ConsoleOptions(WebOptions):
             for number, address in enumerate(addresses, 1)
         )
         return *gateways, *self.listed_processes
+
+    def account_link(self, user: str, bank: str) -> str:
+        """Return the permanent URL at which anybody can pay the account ``user@bank``."""
+        return self.link(f"/to/{quote(user)}@{bank}")
 
     def link(self, path: str, *, is_staff: bool = False) -> str:
         """Return the URL of ``path`` at a console where a customer, or else a member of staff, can log in."""

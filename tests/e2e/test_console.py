@@ -166,6 +166,15 @@ def test_a_lost_answer_a_reload_and_the_back_button_pay_once_but_a_second_purcha
     assert outcomes(api, "lost") == ["committed"] * 2
 
 
+@pytest.mark.ci
+def test_the_first_screen_of_a_phone_shows_the_name_the_balance_the_code_and_a_payment(cluster, open_page, api):
+    send(api, "alice@HDFC", "shop@HDFC", 1)
+    for user in ("alice", "shop"):
+        page = open_page(cluster, user, viewport={"width": 390, "height": 700}, locale="de")
+        for part in ("h1", ".funds strong", ".own-code svg", ".history tr"):
+            expect(page.locator(part).first).to_be_in_viewport(ratio=1)
+
+
 def test_a_phone_shows_all_of_a_customers_pages_without_scrolling_sideways(cluster, open_page, api):
     paid = send(api, "alice@HDFC", "bob@HDFC", 1, "W" * 140)
     cluster.shell("bob", "pay alice@HDFC 999999999999 from HDFC memo yacht", expect=3)

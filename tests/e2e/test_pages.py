@@ -1106,11 +1106,30 @@ def test_a_customer_sees_nothing_of_another_but_an_auditor_does(cluster, visit):
         assert bool(re.search("localhost|process|epoch|/settlement|explain", page.text)) == (user == "eve")
 
 
-def test_only_a_registered_merchant_that_was_paid_is_shown_by_name(cluster, visit):
-    for payee, amount in (("shop@HDFC", "1"), ("shop@HDFC", "9999999"), ("bob@HDFC", "1")):
-        cluster.alice.pay("alice@HDFC", payee, amount, "INR", memo="Example Shop")
-    titles = visit("alice").get("/account").texts("td.title")[:3]
-    assert ["Example Shop" in title for title in titles] == [False, False, True]
+def test_the_wallet_names_its_owner_and_each_party_that_was_paid_and_marks_only_merchants(cluster, visit):
+    anna = add_user(cluster, "ROLE_CUSTOMER", accounts=[{"bank": "HDFC"}], display_name="Dr. Anna Schmidt")
+    wait_until(lambda: not find_user(cluster, anna).accounts[0].is_pending, "the account")
+    for payee in ("shop@HDFC", f"{anna}@HDFC"):
+        for amount in ("1", "9999999"):
+            cluster.alice.pay("alice@HDFC", payee, amount, "INR", memo="Example Shop")
+    page = visit("alice").get("/account")
+    assert page.texts(".title a")[:4] == [f"{anna}@HDFC", "Anna S.", "shop@HDFC", "Example Shop"]
+    assert [bool(row.cssselect(".merchant")) for row in page.select("tr")[:4]] == [False, False, False, True]
+    assert "Schmidt" not in page.text
+    cluster.shop.pay("shop@HDFC", f"{anna}@HDFC", "1", "INR")
+    page = log_in(cluster, anna).get("/account")
+    assert page.texts("h1, .funds strong, .title a")[:3] == ["Dr. Anna Schmidt", "₹2.00", "Example Shop"]
+    assert page.select(".own-code svg")
+    assert not re.search("paid|HDFC|merchant", " ".join(page.texts("tr")))
+
+    def lose_bank(response):
+        del response.balances[:]
+        response.unavailable_banks.append("HDFC")
+
+    with cluster.gateway.intercepting("payments.GetBalance", edit=lose_bank):
+        outage = page.visitor.get("/account")
+    assert outage.texts("h1, .own-code, tr") == page.texts("h1, .own-code, tr")
+    assert "HDFC" in outage.texts(".notice")[0]
     for path in ("/account/requests", "/account/webhooks"):
         assert not visit("alice").get(path).select(POST_FORMS)
 
@@ -1131,7 +1150,7 @@ def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster
     days = {"first": rows[0]["time"][:10], "last": rows[-1]["time"][:10]}
     page = owner.get("/account", counterparty="alice", **days)
     assert page.texts(".memo") + page.follow("[href*='after=']").texts(".memo") == memos[::-1]
-    assert (page.texts(".balances strong"), set(page.texts("td.figure"))) == (["₹126.00"], {"+₹1.00"})
+    assert (page.texts(".funds strong"), set(page.texts("td.figure"))) == (["₹126.00"], {"+₹1.00"})
     for query in ("kind=refund", "outcome=declined", "counterparty=bob", "last=2020-01-01", "first=2999-01-01"):
         assert not owner.get(f"/account?{query}").select(".memo"), query
 
@@ -1563,7 +1582,8 @@ def test_a_link_survives_previews_and_mistakes_and_every_bad_link_gets_the_same_
         refused.append(form.submit())
     assert [page.status for page in refused] == [400, 400, 503]
     assert not any("HX-Retarget" in page.headers for page in refused), "the form stays"
-    assert (form.submit().status, dict(form.visitor.cookies)) == (200, {})
+    assert not form.visitor.cookies
+    assert (form.submit().location, is_logged_in(form.visitor)) == ("/account", True)
     [(status, text)] = {(page.status, page.text) for page in (*bad, open_link(url), form.submit())}
     assert (status, user in text) == (404, False)
 
@@ -1580,6 +1600,7 @@ def test_a_link_registers_a_passkey_and_survives_one_from_another_site(cluster, 
     for device, status in ((Authenticator("https://example.org"), 403), (Authenticator(cluster.url), 200)):
         created = device.create(form.submit().response.json()["options"])
         assert form.submit({"X-Passkey-Created": created}).status == status
+        assert is_logged_in(form.visitor) == (status == 200)
     login = form.visitor.get("/login").form("/login/passkey")
     assert (login.submit(confirm(login, device)).status, log_in(cluster, user)) == (200, None)
 
@@ -1780,6 +1801,8 @@ def test_a_reversal_needs_a_second_operator_and_the_money_and_tells_both_parties
     for party in (browser, visit("alice")):
         page = party.get(f"/payments/{refund_id}")
         assert (page.texts("#reversed-by")[0].split()[0], page.texts("#memo")) == ("dave", [HOSTILE])
+        who, why = party.get("/account").texts(f"#row-{refund_id} .reversal, #row-{refund_id} .memo")
+        assert (who.split()[-1], why) == ("dave", HOSTILE)
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ import google.protobuf.descriptor
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
 import interbank.v1.access_pb2
+import interbank.v1.payment_pb2
 import sys
 import typing
 
@@ -88,6 +89,8 @@ class CheckActivationResponse(google.protobuf.message.Message):
     PASSKEY_OPTIONS_FIELD_NUMBER: builtins.int
     ROLE_FIELD_NUMBER: builtins.int
     HAS_PROVIDER_FIELD_NUMBER: builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: builtins.int
+    IS_RESET_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The name of the user whose credentials the link sets."""
     requires_passkey: builtins.bool
@@ -104,6 +107,10 @@ class CheckActivationResponse(google.protobuf.message.Message):
     """True if the user logs in through an OpenID Connect provider. The user's passkey then confirms payments and
     changes, but cannot log in.
     """
+    display_name: builtins.str
+    """The user's display name, or else the user's merchant name. It is empty if the user has neither."""
+    is_reset: builtins.bool
+    """True if the user has, or has had, a way to log in, so that using the link may revoke something."""
     def __init__(
         self,
         *,
@@ -112,8 +119,10 @@ class CheckActivationResponse(google.protobuf.message.Message):
         passkey_options: builtins.str = ...,
         role: interbank.v1.access_pb2.Role.ValueType = ...,
         has_provider: builtins.bool = ...,
+        display_name: builtins.str = ...,
+        is_reset: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["has_provider", b"has_provider", "passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["display_name", b"display_name", "has_provider", b"has_provider", "is_reset", b"is_reset", "passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user"]) -> None: ...
 
 Global___CheckActivationResponse: typing_extensions.TypeAlias = CheckActivationResponse
 
@@ -128,6 +137,7 @@ class ActivateRequest(google.protobuf.message.Message):
     NEW_PASSWORD_FIELD_NUMBER: builtins.int
     CREDENTIAL_FIELD_NUMBER: builtins.int
     NAME_FIELD_NUMBER: builtins.int
+    START_SESSION_FIELD_NUMBER: builtins.int
     token: builtins.str
     """The token from the activation link. Required."""
     code: builtins.str
@@ -140,6 +150,10 @@ class ActivateRequest(google.protobuf.message.Message):
     """
     name: builtins.str
     """The name by which the user recognizes the passkey: up to 64 characters. The default is `Passkey`."""
+    start_session: builtins.bool
+    """If true, the call also logs a customer in. It never logs in a member of staff, or a user who logs in through
+    an OpenID Connect provider.
+    """
     def __init__(
         self,
         *,
@@ -148,8 +162,9 @@ class ActivateRequest(google.protobuf.message.Message):
         new_password: builtins.str = ...,
         credential: builtins.str = ...,
         name: builtins.str = ...,
+        start_session: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "credential", b"credential", "name", b"name", "new_password", b"new_password", "token", b"token"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "credential", b"credential", "name", b"name", "new_password", b"new_password", "start_session", b"start_session", "token", b"token"]) -> None: ...
 
 Global___ActivateRequest: typing_extensions.TypeAlias = ActivateRequest
 
@@ -161,16 +176,23 @@ class ActivateResponse(google.protobuf.message.Message):
 
     USER_FIELD_NUMBER: builtins.int
     ROLE_FIELD_NUMBER: builtins.int
+    LOGIN_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The name with which the user can now log in."""
     role: interbank.v1.access_pb2.Role.ValueType
     """The role of the user."""
+    @property
+    def login(self) -> interbank.v1.payment_pb2.LoginResponse:
+        """The session that `start_session` requested. If it is not set, the user must log in as usual."""
+
     def __init__(
         self,
         *,
         user: builtins.str = ...,
         role: interbank.v1.access_pb2.Role.ValueType = ...,
+        login: interbank.v1.payment_pb2.LoginResponse | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["role", b"role", "user", b"user"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["login", b"login"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["login", b"login", "role", b"role", "user", b"user"]) -> None: ...
 
 Global___ActivateResponse: typing_extensions.TypeAlias = ActivateResponse

@@ -68,7 +68,7 @@ class ActivationServiceServicer(object):
 
     def Activate(self, request, context):
         """Uses up a link, and replaces the user's password and passkeys with one new credential. The call revokes the
-        user's sessions and API keys, and suspends the user's webhook endpoints. It does not start a session.
+        user's sessions and API keys, and suspends the user's webhook endpoints.
         It also revokes the mandates that the user has granted, unless the link was created with `keep_mandates`.
 
         The link remains valid after these errors:

@@ -94,7 +94,7 @@ class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType
 
     Activate: _ActivationServiceActivateType
     """Uses up a link, and replaces the user's password and passkeys with one new credential. The call revokes the
-    user's sessions and API keys, and suspends the user's webhook endpoints. It does not start a session.
+    user's sessions and API keys, and suspends the user's webhook endpoints.
     It also revokes the mandates that the user has granted, unless the link was created with `keep_mandates`.
 
     The link remains valid after these errors:
@@ -138,7 +138,7 @@ class ActivationServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.activation_pb2.ActivateResponse, collections.abc.Awaitable[interbank.v1.activation_pb2.ActivateResponse]]:
         """Uses up a link, and replaces the user's password and passkeys with one new credential. The call revokes the
-        user's sessions and API keys, and suspends the user's webhook endpoints. It does not start a session.
+        user's sessions and API keys, and suspends the user's webhook endpoints.
         It also revokes the mandates that the user has granted, unless the link was created with `keep_mandates`.
 
         The link remains valid after these errors:

@@ -982,7 +982,7 @@ class PaymentTrace(google.protobuf.message.Message):
     flight.
     """
     merchant_name: builtins.str
-    """The current registered name of the merchant that the calling customer paid, or that refunded them. It is empty
+    """The current registered name of the merchant that is the calling customer's counterparty. It is empty
     if the other party is not a merchant, or if the caller is not a customer.
     """
     @property

@@ -1883,6 +1883,7 @@ class ListPaymentsRequest(google.protobuf.message.Message):
     USER_FIELD_NUMBER: builtins.int
     FILTER_FIELD_NUMBER: builtins.int
     INCLUDE_MERCHANT_NAMES_FIELD_NUMBER: builtins.int
+    INCLUDE_PERSON_NAMES_FIELD_NUMBER: builtins.int
     page_size: builtins.int
     """The maximum number of transactions to return. The default is 20, and values above 500 are treated as 500."""
     page_token: builtins.str
@@ -1893,6 +1894,8 @@ class ListPaymentsRequest(google.protobuf.message.Message):
     """
     include_merchant_names: builtins.bool
     """If true, the response includes `merchant_names`."""
+    include_person_names: builtins.bool
+    """If true, the response includes `person_names`. Only the web console may set it."""
     @property
     def filter(self) -> Global___PaymentFilter:
         """The conditions that the transactions must meet. Optional. The page token stores the filter, so you can omit it
@@ -1907,9 +1910,10 @@ class ListPaymentsRequest(google.protobuf.message.Message):
         user: builtins.str = ...,
         filter: Global___PaymentFilter | None = ...,
         include_merchant_names: builtins.bool = ...,
+        include_person_names: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["filter", b"filter"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["filter", b"filter", "include_merchant_names", b"include_merchant_names", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["filter", b"filter", "include_merchant_names", b"include_merchant_names", "include_person_names", b"include_person_names", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
 
 Global___ListPaymentsRequest: typing_extensions.TypeAlias = ListPaymentsRequest
 
@@ -1996,9 +2000,26 @@ class ListPaymentsResponse(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class PersonNamesEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     PAYMENTS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     MERCHANT_NAMES_FIELD_NUMBER: builtins.int
+    PERSON_NAMES_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page.
 
@@ -2013,8 +2034,14 @@ class ListPaymentsResponse(google.protobuf.message.Message):
     @property
     def merchant_names(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """Maps the transaction ID of each transaction on this page to the current registered name of the merchant that
-        the user paid, or that refunded the user. It is set only if the request sets `include_merchant_names`. A
+        is the other party. It is set only if the request sets `include_merchant_names`. A
         declined payment is included only if it was for a payment request or under a mandate.
+        """
+
+    @property
+    def person_names(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """Maps the transaction ID of each committed transaction on this page to the shortened display name of the other
+        party, if that is a person who has one. It is set only if the request sets `include_person_names`.
         """
 
     def __init__(
@@ -2023,8 +2050,9 @@ class ListPaymentsResponse(google.protobuf.message.Message):
         payments: collections.abc.Iterable[Global___Payment] | None = ...,
         next_page_token: builtins.str = ...,
         merchant_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        person_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["merchant_names", b"merchant_names", "next_page_token", b"next_page_token", "payments", b"payments"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["merchant_names", b"merchant_names", "next_page_token", b"next_page_token", "payments", b"payments", "person_names", b"person_names"]) -> None: ...
 
 Global___ListPaymentsResponse: typing_extensions.TypeAlias = ListPaymentsResponse
 
@@ -2036,6 +2064,7 @@ class GetBalanceRequest(google.protobuf.message.Message):
 
     BANK_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
+    INCLUDE_DISPLAY_NAME_FIELD_NUMBER: builtins.int
     bank: builtins.str
     """The name of the bank to query, such as `HDFC`. If it is empty, the gateway queries every bank at which the
     user has a registered account.
@@ -2044,13 +2073,16 @@ class GetBalanceRequest(google.protobuf.message.Message):
     """The user whose balances to return. A customer can leave it empty, and cannot specify another user. An auditor
     must set it.
     """
+    include_display_name: builtins.bool
+    """If true, the response includes `display_name`. Only the web console may set it."""
     def __init__(
         self,
         *,
         bank: builtins.str = ...,
         user: builtins.str = ...,
+        include_display_name: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "include_display_name", b"include_display_name", "user", b"user"]) -> None: ...
 
 Global___GetBalanceRequest: typing_extensions.TypeAlias = GetBalanceRequest
 
@@ -2062,6 +2094,9 @@ class GetBalanceResponse(google.protobuf.message.Message):
 
     BALANCES_FIELD_NUMBER: builtins.int
     UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: builtins.int
+    display_name: builtins.str
+    """The user's full display name, if the user has one and the request sets `include_display_name`."""
     @property
     def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Balance]:
         """The balance of each of the user's accounts at the banks that responded."""
@@ -2075,8 +2110,9 @@ class GetBalanceResponse(google.protobuf.message.Message):
         *,
         balances: collections.abc.Iterable[Global___Balance] | None = ...,
         unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        display_name: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balances", b"balances", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balances", b"balances", "display_name", b"display_name", "unavailable_banks", b"unavailable_banks"]) -> None: ...
 
 Global___GetBalanceResponse: typing_extensions.TypeAlias = GetBalanceResponse
 

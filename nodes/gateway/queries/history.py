@@ -31,7 +31,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.codecs.checkout import parse_mandate_id
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.lookup import not_found, parse_id
-from nodes.gateway.queries.views import describe_payments, find_merchant_names
+from nodes.gateway.queries.views import describe_payments, find_merchant_names, find_person_names
 from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.storage.interface import GatewayStore
 from nodes.storage.origins import load_origins
@@ -78,6 +78,8 @@ async def list_payments(
         page.payments.extend(await describe_payments(store, found, user))
         if request.include_merchant_names:
             page.merchant_names.update(await find_merchant_names(store, found, user))
+        if request.include_person_names:
+            page.person_names.update(await find_person_names(store, found, user))
 
     conditions = where.counterparty, where.end_to_end_id, where.request_id, where.mandate_id
     is_combined = sum(map(bool, conditions)) > 1

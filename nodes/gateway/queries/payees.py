@@ -10,6 +10,7 @@ from cachetools import LRUCache
 
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.limits import LeakyBuckets
+from nodes.core.display_names import shorten_name
 from nodes.core.registry import User
 from nodes.rpc.errors import ResourceExhausted
 from nodes.storage.registry_tables import RegistryReader
@@ -25,14 +26,6 @@ _MERCHANT = _Allowance(burst=100, interval_s=10)
 """The operator has vouched for a merchant, and a cashier must keep up with a queue of members."""
 _MISS_COST = 2
 _REMEMBERED_MAX = 100_000
-
-
-def shorten_name(name: str) -> str:
-    """Return ``Anna S.`` for ``Anna Maria Schmidt``. A name of one word is reduced to its initial."""
-    if not name:
-        return ""
-    *given, family = name.split()
-    return " ".join([*given[:1], next(filter(str.isalnum, family), "") + "."])
 
 
 class PayeeDirectory:

@@ -11,8 +11,10 @@ from interbank.names import format_transaction_id
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.coordinator import PendingAttempt
+from nodes.core.display_names import shorten_name
 from nodes.core.kinds import WITHOUT_POSTING
 from nodes.core.models import Decision, IdempotencyKey, Kind
+from nodes.core.registry import User
 from nodes.core.validation import format_payment_id
 from nodes.gateway.codecs.checkout import request_to_proto
 from nodes.gateway.codecs.payments import payment_to_proto
@@ -89,23 +91,44 @@ async def describe_payment(store: GatewayStore, record: Decision | PendingAttemp
 async def find_merchant_names(
     store: GatewayStore, records: Iterable[Decision | PendingAttempt], user: str
 ) -> dict[str, str]:
-    """Map each transaction ID to the registered name of the merchant that ``user`` paid or was refunded by.
+    """Map each transaction ID to the registered name of ``user``'s counterparty, if that is a merchant.
 
     A plain payment that was not committed is omitted. Otherwise, anyone could discover the merchants' names at no
     cost by sending payments that are declined.
     """
-    sellers = {}
+    named = [it for it in records if it.transaction.reference or (isinstance(it, Decision) and it.is_committed)]
+    parties = await _load_counterparties(store, named, user)
+    return {transaction_id: party.merchant.name for transaction_id, party in parties.items() if party.merchant}
+
+
+async def find_person_names(store: GatewayStore, decisions: Iterable[Decision], user: str) -> dict[str, str]:
+    """Map each transaction ID to the shortened display name of ``user``'s counterparty, if that is a person.
+
+    Only a transaction that the person sees in their own history reveals the name, because the rate limit of payee
+    lookups does not apply here.
+    """
+    posted = [it for it in decisions if it.is_committed and it.transaction.kind not in WITHOUT_POSTING]
+    parties = await _load_counterparties(store, posted, user)
+    names = await store.registry.load_display_names({it.name for it in parties.values() if not it.merchant})
+    return {key: shorten_name(names[party.name]) for key, party in parties.items() if party.name in names}
+
+
+async def _load_counterparties(
+    store: GatewayStore, records: Iterable[Decision | PendingAttempt], user: str
+) -> dict[str, User]:
+    """Map each transaction ID to the party other than ``user``, if the registry lists that party's account."""
+    others = {}
     for record in records:
         transaction = record.transaction
         payer, payee = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
-        seller, bank = payer if transaction.kind is Kind.REFUND else payee
-        if seller != user and (transaction.reference or (isinstance(record, Decision) and record.is_committed)):
-            sellers[format_transaction_id(*transaction.key)] = seller, bank
-    users = await store.registry.load_users({seller for seller, _ in sellers.values()})
+        name, bank = payer if transaction.payee == user else payee
+        if name != user:
+            others[format_transaction_id(*transaction.key)] = name, bank
+    users = await store.registry.load_users({name for name, _ in others.values()})
     return {
-        transaction_id: found.merchant.name
-        for transaction_id, (seller, bank) in sellers.items()
-        if (found := users.get(seller)) and found.merchant and found.account_at(bank)
+        transaction_id: found
+        for transaction_id, (name, bank) in others.items()
+        if (found := users.get(name)) and found.account_at(bank)
     }
 
 

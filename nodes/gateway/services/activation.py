@@ -1,6 +1,7 @@
 """Issues activation links (`nodes.core.activation`), and serves the users who follow them."""
 
 import secrets
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 
@@ -15,11 +16,13 @@ from nodes.core.roles import Role
 from nodes.gateway.access import Access
 from nodes.gateway.actions.revocations import Revoker
 from nodes.gateway.actions.submitter import Submitter
+from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs.admin import check_field, parse_label
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.context import Caller, Context, current_caller
-from nodes.rpc.errors import FailedPrecondition, NotFound
+from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError
 
 
 def invite(user: User, caller: Caller, *, keeps_mandates: bool = False) -> tuple[User, pb.ActivationLink]:
@@ -38,8 +41,11 @@ def invite(user: User, caller: Caller, *, keeps_mandates: bool = False) -> tuple
 class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
     """Implements activation.proto."""
 
-    def __init__(self, engine: PaymentEngine, access: Access, submitter: Submitter) -> None:
+    def __init__(
+        self, engine: PaymentEngine, audit: PaymentAuditLog, access: Access, submitter: Submitter
+    ) -> None:
         self._engine = engine
+        self._audit = audit
         self._access = access
         self._revoker = Revoker(engine, submitter)
 
@@ -54,12 +60,15 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
             options = self._access.passkeys.begin_registration(
                 current_caller(), replace(user, passkeys=()), request.origin, link=request.token
             )
+        names = await self._engine.query(lambda state: state.store.registry.load_display_names([user.name]))
         return pb.CheckActivationResponse(
             user=user.name,
             role=access_pb2.Role.ValueType(user.role),
             requires_passkey=self._requires_passkey(user),
             passkey_options=options,
             has_provider=bool(user.identity),
+            display_name=names.get(user.name) or (user.merchant.name if user.merchant else ""),
+            is_reset=bool(user.password_digest or user.passkeys or user.identity or user.secured_at_us),
         )
 
     async def Activate(self, request: pb.ActivateRequest, context: Context) -> pb.ActivateResponse:
@@ -86,18 +95,25 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
             if not (user.activation and user.activation.keeps_mandates):
                 await self._revoker.revoke_granted_mandates(user.name, why)
 
-        async def commit(state: GatewayState) -> None:
+        async def commit(state: GatewayState) -> User:
             old = await verify(state)  # Another call may have used or voided the link in the meantime.
             changed = [(old, activate(old, passkey or password_hash))]
             hashes = {} if passkey else {old.name: password_hash}
-            await self._access.registry.commit_users(state, caller, why, changed, hashes)
+            return (await self._access.registry.commit_users(state, caller, why, changed, hashes))[0]
 
         # Before the commit, because a used link cannot be retried after a crash, and again afterwards, because the
         # old credentials may have granted a mandate in the meantime.
         await revoke_mandates()
-        await self._engine.query(commit)
+        activated = await self._engine.query(commit)
         await revoke_mandates()
-        return pb.ActivateResponse(user=user.name, role=access_pb2.Role.ValueType(user.role))
+        response = pb.ActivateResponse(user=user.name, role=access_pb2.Role.ValueType(user.role))
+        # Staff must prove their new credential in a login, and a provider must remain able to lock its users out.
+        if request.start_session and SessionScope.CUSTOMER.admits(activated) and not activated.identity:
+            with suppress(RpcError):  # The link is used up, so the user must learn that the credential works.
+                login = await self._access.sessions.log_in_verified(activated, caller, SessionScope.CUSTOMER)
+                self._audit.record(caller, "login", user=user.name, session=login.token_id)
+                response.login.CopyFrom(login.to_proto())
+        return response
 
     def _requires_passkey(self, user: User) -> bool:
         return bool(user.identity) or (self._access.requires_staff_passkeys and user.role != Role.CUSTOMER)

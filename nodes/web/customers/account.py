@@ -100,7 +100,7 @@ class _History(BaseModel):
 async def account(
     request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_History, Query()]
 ) -> Response:
-    """Show the balances and a page of the history."""
+    """Show the wallet: the user's name, balances and code, and a page of the history."""
     if session.role == "auditor" and not search.user:
         return redirect("/accounts")
     activity = await _read_activity(console, session, search)
@@ -127,9 +127,10 @@ async def _read_activity(console: Console, session: Session, search: _History) -
     options: dict[str, Any] = {"metadata": session.metadata, "timeout": deadlines.call_s}
     where = search.to_filter(ZoneInfo(console.config.time_zone))
     query = pb.ListPaymentsRequest(page_token=search.after, user=search.user, filter=where)
-    query.include_merchant_names = True
+    query.include_merchant_names = query.include_person_names = True
+    owner = pb.GetBalanceRequest(user=search.user, include_display_name=True)
     with console.gateway.connect() as gateway:
-        balances = await gateway.payments.GetBalance(pb.GetBalanceRequest(user=search.user), **options)
+        balances = await gateway.payments.GetBalance(owner, **options)
         history = await gateway.payments.ListPayments(query, **options)
     return {
         "user": search.user,
@@ -137,6 +138,8 @@ async def _read_activity(console: Console, session: Session, search: _History) -
         "funds": Balances.from_proto(balances),
         "history": Page.from_proto(history),
         "merchant_names": dict(history.merchant_names),
+        "person_names": dict(history.person_names),
+        "display_name": balances.display_name,
     }
 
 

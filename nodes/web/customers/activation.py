@@ -1,8 +1,8 @@
 """The activation page, on which the holder of an activation link chooses a password or a passkey.
 
 The link's token is in the fragment of its URL, so a GET request never contains it. static/activation.js copies the
-token into a form, and each step passes it on in the body of a POST request. The page uses no session, and the
-gateway verifies the token and the activation code again at every step.
+token into a form, and each step passes it on in the body of a POST request. The page needs no session, and the
+gateway verifies the token and the activation code again at every step. The last step logs a customer in.
 """
 
 from typing import Annotated
@@ -20,9 +20,9 @@ from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
 from nodes.web.customers.i18n import _
-from nodes.web.customers.pages import page
+from nodes.web.customers.pages import load_page, page
 from nodes.web.customers.problems import TRANSLATED, FormError, localize
-from nodes.web.customers.sessions import call_as_visitor, source_address
+from nodes.web.customers.sessions import adopt_session, call_as_visitor, source_address
 from nodes.web.customers.state import Console, CurrentConsole
 
 _Header = Annotated[str, Header()]
@@ -102,8 +102,11 @@ async def _activate(
     request: Request, console: Console, order: pb.ActivateRequest, checked: pb.CheckActivationResponse
 ) -> Response:
     metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
+    order.start_session = True
     with console.gateway.connect() as gateway:
-        await gateway.activation.Activate(order, metadata=metadata, timeout=deadlines.login_s)
+        done = await gateway.activation.Activate(order, metadata=metadata, timeout=deadlines.login_s)
+    if done.HasField("login"):
+        return adopt_session(request, console, done.login, load_page("/account"), "/account")
     return _step(request, "done", checked=checked, has_passkey=bool(order.credential))
 
 

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 from urllib.parse import urlencode, urlsplit
 from zoneinfo import ZoneInfo
 
@@ -50,6 +51,7 @@ def _format_time(
     return formats.format_time(at.astimezone(ZoneInfo(context["config"].time_zone)), form)
 
 
+@lru_cache(maxsize=1024)  # An open wallet is rendered every second.
 def _to_qr_code(url: str) -> str:
     """Return a QR code as SVG, or nothing for a link that is only a path."""
     if not url.startswith("http"):

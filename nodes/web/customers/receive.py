@@ -7,7 +7,6 @@ after the user's event feed has reported a change.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Annotated, Any
-from urllib.parse import quote
 
 from fastapi import APIRouter, Depends, Form, Request, Response
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -91,7 +90,7 @@ async def receive(
         "account_receive.html.j2",
         payment_id=new_payment_id(),
         banks=banks,
-        url=_permanent_link(console, session, banks[0]) if banks else "",
+        url=console.config.account_link(session.user, banks[0]) if banks else "",
         session_end=Timestamp(seconds=int(session.expires_at)),
         idle_timeout_s=console.config.idle_timeout,
         **await _read_received(console, session, request_id),
@@ -129,7 +128,7 @@ async def poster(request: Request, console: CurrentConsole, session: CurrentSess
     banks = await _read_banks(console, session)
     if (bank := bank or next(iter(banks), "")) not in banks:
         raise NotFound("you have no such account")
-    url = _permanent_link(console, session, bank)
+    url = console.config.account_link(session.user, bank)
     return page(request, "account_poster.html.j2", banks=banks, bank=bank, url=url)
 
 
@@ -145,10 +144,6 @@ async def request_live(
         return render(request, "account_requested_state.html.j2", created=created)
 
     return await watch.stream(request, fragment)
-
-
-def _permanent_link(console: Console, session: Session, bank: str) -> str:
-    return console.config.link(f"/to/{quote(session.user)}@{bank}")
 
 
 async def _read_banks(console: Console, session: Session) -> list[str]:

@@ -602,7 +602,7 @@ class FuzzCluster:
             CustomerService(self.gateway, self.access), services
         )
         activation_pb2_grpc.add_ActivationServiceServicer_to_server(
-            ActivationService(self.gateway, self.access, submitter), services
+            ActivationService(self.gateway, audit_log, self.access, submitter), services
         )
         oidc_pb2_grpc.add_OidcServiceServicer_to_server(OidcService(audit_log, self.access), services)
         passkey_pb2_grpc.add_PasskeyServiceServicer_to_server(

@@ -70,7 +70,7 @@ class Services(Switch):
         gateway = self.gateway
         services = {
             passkey_pb2: PasskeyService(gateway.engine, gateway.audit, gateway.access),
-            activation_pb2: ActivationService(gateway.engine, gateway.access, gateway.submitter),
+            activation_pb2: ActivationService(gateway.engine, gateway.audit, gateway.access, gateway.submitter),
             api_key_pb2: ApiKeyService(gateway.engine, gateway.access),
             account_pb2: AccountService(gateway.engine, gateway.submitter),
             file_pb2: FileService(gateway.engine, gateway.audit, gateway.registry, "INR", UTC),

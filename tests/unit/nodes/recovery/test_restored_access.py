@@ -142,7 +142,7 @@ def test_a_used_link_stays_used_and_an_unused_one_ends(folder, monkeypatch, comm
 
     async def use(token):
         async with running(folder) as gateway:
-            service = ActivationService(gateway.engine, gateway.access, gateway.submitter)
+            service = ActivationService(gateway.engine, gateway.audit, gateway.access, gateway.submitter)
             try:
                 return (await service.Activate(ActivateRequest(token=token, new_password=NEW), None)).user
             except NotFound:

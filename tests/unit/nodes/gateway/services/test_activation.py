@@ -209,3 +209,15 @@ async def test_a_disabled_user_gets_a_link_only_together_with_being_enabled(link
     await links.gateway.change("alice", is_disabled=True)
     assert await refusal(links.invite()) == "FAILED_PRECONDITION"
     assert (await links.check((await links.invite(is_disabled=False)).token)).user == "alice"
+
+
+@pytest.mark.parametrize("role", [Role.CUSTOMER, Role.AUDITOR, Role.OPERATOR])
+async def test_a_link_greets_its_user_and_logs_in_only_a_customer(links, role):
+    added = await links.call(
+        OPERATOR, "AddUser", name="nina", role=role, invite=True, display_name="Nina Roth", **WHY
+    )
+    checked = await links.check(added.link.token)
+    assert (checked.display_name, checked.is_reset) == ("Nina Roth", False)
+    done = await links.choose_password(added.link.token, start_session=True)
+    assert bool(done.login.token and links.as_token(done.login.token)) == (role == Role.CUSTOMER)
+    assert (await links.check((await links.invite("nina")).token)).is_reset

@@ -127,7 +127,9 @@ async def test_a_providers_user_replaces_a_lost_passkey_through_an_activation_li
     order = admin_pb2.ChangeUserRequest(name="carol", invite=True, actor="priya", reason="lost phone")
     token = (await switch.gateway.call("ChangeUser", order)).link.token
     checked = await switch.call(CONSOLE, "CheckActivation", token=token, origin=ORIGIN)
-    await switch.call(CONSOLE, "Activate", new.create(checked.passkey_options), token=token, name="Phone")
+    created = new.create(checked.passkey_options)
+    done = await switch.call(CONSOLE, "Activate", created, token=token, name="Phone", start_session=True)
+    assert not done.HasField("login")
     with pytest.raises(Unauthenticated):
         switch.as_token(on_lost_phone.token)
     carol = switch.as_token(await switch.enrolling.log_in("HDFC", "subject"))

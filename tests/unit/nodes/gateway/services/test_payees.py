@@ -5,8 +5,10 @@ import pytest
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.registry import Merchant, User, UserAccount
 from nodes.core.roles import Role
-from nodes.gateway.queries.payees import PayeeDirectory, shorten_name
+from nodes.gateway.queries.payees import PayeeDirectory
 from nodes.rpc.errors import InvalidArgument, NotFound, ResourceExhausted
+from tests.support.gateway.calling import refusal
+from tests.support.gateway.engine import OPERATOR
 
 
 class Campus:
@@ -29,13 +31,6 @@ class Campus:
     async def look_up(self, user, bank="UNI", payer="mallory"):
         found = await self._directory.look_up(self, payer, user, bank)
         return found.kind, found.name
-
-
-@pytest.mark.parametrize(
-    ("name", "shown"), [("Anna Maria Schmidt", "Anna S."), ("Jan 'Hooft", "Jan H."), ("王小明", "王."), ("", "")]
-)
-def test_a_full_name_is_never_shown(name, shown):
-    assert shorten_name(name) == shown
 
 
 async def test_a_name_is_not_shown_for_the_same_user_name_at_another_bank():
@@ -75,3 +70,10 @@ async def test_looking_up_ones_own_account_works_after_the_limit():
     for number in range(30):
         await campus.look_up(f"m{number}")
     assert await campus.look_up("mallory") == (pb.PAYEE_KIND_PERSON, "Anna S.")
+
+
+async def test_a_program_cannot_read_names_without_a_lookup(services):
+    session = await services.log_in("alice")
+    program = session._replace(identity=OPERATOR.identity)
+    for method, field in ("ListPayments", "include_person_names"), ("GetBalance", "include_display_name"):
+        assert await refusal(services.call(program, method, **{field: True})) == "PERMISSION_DENIED"
