@@ -41,12 +41,13 @@ PAGES = sorted(
     | {*ROOT.glob("integrations/shops/*/README.md")}
 )
 PAGES = [page for page in PAGES if not page.parent.name.startswith(".")]
+CI_PAGES = ROOT / "README.md", ROOT / "docs/how-to/closed-loop.md"
 
 
 def pages_with(*languages, but=()):
     pages = [page for page in PAGES if any(language in languages for language, _ in code_blocks(page))]
     pages = [page for page in pages if page.name not in but]
-    cases = [pytest.param(page, marks=pytest.mark.ci if page == ROOT / "README.md" else ()) for page in pages]
+    cases = [pytest.param(page, marks=pytest.mark.ci if page in CI_PAGES else ()) for page in pages]
     return pytest.mark.parametrize("page", cases, ids=lambda page: str(page.relative_to(ROOT)))
 
 

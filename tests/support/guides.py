@@ -87,6 +87,8 @@ class Reader:
         for command, expected in re.findall(r"^\$ (.*(?:\n    .*)*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE):
             status = re.search(r"# exits (\d+)", command)
             script = definitions + self.cluster.with_own_ports(command)
+            # A real installation has the default ports, for which parallel tests would compete.
+            script = re.sub(r"cluster init (?=\S+ --name )", r"\g<0>--free-ports ", script)
             is_lasting = re.match(r"\w+\(\) |cd \S+$|(export|unset) ", command)
             if is_lasting or re.match(r"\w+=\$\(", command):
                 definitions = f"{script}\n"
