@@ -363,7 +363,7 @@ def test_without_the_gateway_staff_can_only_watch_the_cluster_and_an_operator_un
 @pytest.mark.ci
 def test_the_help_desk_finds_a_person_and_her_top_up_and_the_overview_counts_it(cluster, visit):
     def read_figures():
-        texts = eve.get("/overview/figures").texts(".stats strong")
+        texts = eve.get("/overview/figures/live").texts(".stats strong")
         return [int(re.sub(r"\D", "", text)) for text in texts]
 
     eve, accounts = visit("eve"), [{"bank": "ICICI", "opening_minor": 900}]
@@ -386,9 +386,9 @@ def test_the_help_desk_finds_a_person_and_her_top_up_and_the_overview_counts_it(
     assert not any(b"MUELLER" in log.read_bytes() for log in (cluster.folder / "logs").rglob("*.log"))
 
     with cluster.gateway.intercepting("operator.GetFigures", edit=lambda it: it.unavailable_banks.append("SBI")):
-        assert "SBI" in eve.get("/overview/figures").texts("#outstanding")[0]
+        assert "SBI" in eve.get("/overview/figures/live").texts("#outstanding")[0]
     with cluster.gateway.down():
-        assert eve.get("/overview/figures").texts(".stats strong") == ["\u2013"] * 4
+        assert eve.get("/overview/figures/live").texts(".stats strong") == ["\u2013"] * 4
 
 
 # -- receiving ------------------------------------------------------------------

@@ -36,7 +36,7 @@ async def overview(request: Request, console: CurrentStaffConsole) -> Response:
     return show_cluster(request, console, "overview", figures=GetFiguresResponse(), missing="Loading")
 
 
-@router.get("/overview/figures")
+@router.get("/overview/figures/live")
 async def figures_stream(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
     """Stream the sales, the top-ups, the money outstanding and the number of members."""
 
