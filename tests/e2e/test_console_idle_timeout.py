@@ -53,17 +53,17 @@ def test_typing_in_one_tab_keeps_another_current_after_the_first_cookie_has_expi
     watching = open_page(cluster, "bob", "/account")
     first = {cookie["name"]: cookie["value"] for cookie in watching.context.cookies()}
     typing = watching.context.new_page()
-    typing.goto("/account")
+    typing.goto("/account/api-keys")
 
     def type_and_check(condition):
-        typing.get_by_label("Memo").press("x")
+        typing.locator("[name=name]").press("x")
         return condition()
 
     with httpx.Client(base_url=cluster.console_url, cookies=first, trust_env=False, timeout=DEADLINE_S) as copy:
         wait_until(lambda: type_and_check(lambda: copy.get("/activity").status_code == 401), "the copy to expire")
     cluster.shell("charlie", "pay bob@HDFC 1 from ICICI memo later")
     wait_until(lambda: type_and_check(watching.get_by_text("later").count), "the stream to show the payment")
-    assert typing.get_by_label("Memo").input_value().startswith("x")
+    assert typing.locator("[name=name]").input_value().startswith("x")
 
 
 def test_a_stall_that_nobody_touches_outlasts_the_timeout(cluster, open_page):
