@@ -12,6 +12,7 @@ import click
 from interbank.csv_writer import CsvWriter, Dialect
 from nodes.common.errors import CommandError
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
+from orchestrator.output.console import print_result
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE
 
@@ -137,8 +138,9 @@ def show(*, number: int | None, output: str, folder: ClusterFolder) -> None:
     show_default=True,
     help="The format of the file. `de` has semicolons and decimal commas, for a German spreadsheet program.",
 )
+@output_option
 @folder_option
-def export(*, number: int, path: Path, dialect: Dialect, folder: ClusterFolder) -> None:
+def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: ClusterFolder) -> None:
     """Write a CSV file with a row for each account in a settlement window.
 
     A row contains the account's opening balance, the money that came in and went out, and its closing balance.
@@ -165,7 +167,7 @@ def export(*, number: int, path: Path, dialect: Dialect, folder: ClusterFolder) 
         if not gateway.get_window(number).HasField("closed_at"):
             click.echo(f"Window {number} is still open, so its figures can change.", err=True)
         atomic_write(path, encode(gateway))
-    click.echo(f"Wrote the accounts of window {number} to {path}.")
+    print_result(output, f"Wrote the accounts of window {number} to {path}.", window=number, path=str(path))
 
 
 @settlement.command()

@@ -57,7 +57,7 @@ async def verify_login(
     """
     try:
         if not (credential := request.headers.get(PASSKEY_CREDENTIAL_KEY)):
-            query = pb.BeginPasskeyLoginRequest(origin=request.headers.get("origin"), approval=approval)
+            query = pb.BeginPasskeyLoginRequest(origin=request.headers.get("origin", ""), approval=approval)
             begun = await call_as_visitor(
                 request, console, lambda gateway: gateway.passkeys.BeginPasskeyLogin, query
             )

@@ -138,7 +138,7 @@ async def pair(
 async def show(request: Request, console: CurrentConsole, till: _CurrentTill, request_id: str = "") -> Response:
     """Show the Receive screen of a till, with the one-time code of the sale ``request_id``, if any."""
     view = await till.read(console, request_id)
-    context = _describe(view) | {"banks": view.banks, "csrf_token": till.caller.csrf_token}
+    context: dict[str, Any] = _describe(view) | {"banks": view.banks, "csrf_token": till.caller.csrf_token}
     response = page(request, "till.html.j2", payment_id=new_payment_id(), request_id=request_id, **context)
     return till.save(request, console, response)
 
