@@ -12,8 +12,8 @@ import click
 from interbank.csv_writer import CsvWriter, Dialect
 from nodes.common.errors import CommandError
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
-from orchestrator.output.console import print_result
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.console import print_result
 from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE
 
 if TYPE_CHECKING:

@@ -10,13 +10,13 @@ from interbank.v1.payment_pb2 import ListPaymentsRequest
 from nodes.core.kinds import REFUNDABLE
 from nodes.core.models import Decision, Kind
 from nodes.core.roles import Scope
-from nodes.gateway.auth.tills import require_own_key, require_stall_name, sale_id
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs.payments import payment_id_from_request, timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.history import read_page, searching
 from nodes.gateway.queries.sales import DailySales
 from nodes.gateway.queries.views import describe_payments, describe_requests
+from nodes.gateway.registry.tills import require_own_key, require_stall_name, sale_id
 from nodes.rpc.context import Principal
 from nodes.storage.interface import GatewayStore
 from nodes.storage.search import terms

@@ -4,4 +4,5 @@
 admitted banks, `opening` opens the accounts, and `limits` configures the payment limits.
 
 `idempotency` recognizes a repeated request to change a user, and `users_page` plans what users.json changes.
+`tills` restricts the API keys with which a stall has paired its tills.
 """
