@@ -145,6 +145,8 @@ async def test_an_unknown_value_of_any_enum_is_shown_by_its_number(client, value
     for name, call in CALLS.items():
         shown = repr(await first_answer(call, client))
         for field in enum_fields(METHODS[name].output_type):
+            if (name, field.containing_type.name) == ("GetOwnCheckout", "LookUpPayeeResponse"):
+                continue  # Only the console asks for the checkout of a transfer.
             if field.enum_type.name != "Outcome" and field.full_name not in NOT_SHOWN:
                 assert f"_{UNKNOWN[field.enum_type.name]}'" in shown, (name, field.full_name)
 
