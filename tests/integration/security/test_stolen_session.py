@@ -427,6 +427,9 @@ def propose_deposit(gateway):
 
 @pytest.mark.parametrize(("user", "role"), [("dave", Role.OPERATOR), ("eve", Role.AUDITOR)])
 def test_staff_can_only_add_the_required_passkey_and_then_change_nothing_else_without_it(gateway, user, role):
+    paid = gateway.ask(gateway.log_in("bob").token, "PaymentService/Pay", **payment("bob", "alice"))
+    reversal = {**new_id(), "original_id": paid.transaction_id, "memo": "why"}
+    requests = OPERATOR_CHANGES | {"AccountService/ReversePayment": [reversal]}
     login, before = gateway.log_in(user), gateway.target.state()[0]
     allowed = names("""
         PaymentService/Logout PaymentService/ListSessions
@@ -443,7 +446,7 @@ def test_staff_can_only_add_the_required_passkey_and_then_change_nothing_else_wi
     assert gateway.ask(session, "AdminService/ListUsers").users
     changes = sorted(gateway.open_to(role) - gateway.open_to(Role.AUDITOR) - PROTECTIVE - {ACCEPT})
     for rpc in changes:
-        for fields in OPERATOR_CHANGES.get(rpc, [{}]):
+        for fields in requests.get(rpc, [{}]):
             assert (rpc, fields, outcome(gateway.call(session, rpc, fields))) == (rpc, fields, CHALLENGED)
     if changes:
         assert outcome(gateway.call(session, ACCEPT, {"id": propose_deposit(gateway)})) == CHALLENGED
