@@ -30,9 +30,9 @@ from interbank.payment_files import file_payment_id
 from interbank.sanitize import quote, validate_memo
 from interbank.spreadsheets import LocalAmounts, fold_column_name
 from interbank.v1.account_pb2 import ChangeAccountRequest, ChangeAccountResponse
-from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE, OUTCOME_COMMITTED, Balance, TransactionKind
+from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE, OUTCOME_COMMITTED, Balance, Payment, TransactionKind
 from nodes.common.errors import CommandError
-from nodes.core.models import Kind, Reason
+from nodes.core.models import BY_OPERATOR, Kind, Reason
 from orchestrator.admin.client import AdminClient, query_banks
 from orchestrator.admin.csv_files import read_csv
 from orchestrator.admin.users import confirm
@@ -150,7 +150,7 @@ class FundingFile:
         committed = defaultdict[str, list[int]](list)
         for found in self._gateway.search_payments(kind=self._kind, page_size=_SEARCH_PAGE):
             payment = found.payment
-            account = payment.payee_account if self._kind is Kind.DEPOSIT else payment.payer_account
+            account = self._account_of(payment)
             attempt = int(payment.payment_id[-8:], 16)
             if payment.payment_id == file_payment_id(account, self._batch, attempt):
                 self._attempts[account] = max(self._attempts[account], attempt + 1)
@@ -256,11 +256,27 @@ class FundingFile:
                 actor=actor,
                 memo=row.reason,
             )
-            response = confirm(partial(self._gateway.change_account, request))
             self._attempts[row.account] += 1
+            try:
+                response = confirm(partial(self._gateway.change_account, request))
+            except IdempotencyConflict:
+                if self._is_used_for_something_else(request):
+                    continue
+                raise
             # A decline that was recovered from a ledger has lost its kind, so the search did not find its ID.
             if not (response.replayed and response.payment.reason):
                 return response
+
+    def _is_used_for_something_else(self, request: ChangeAccountRequest) -> bool:
+        # An operator who guesses the key can use an ID for a freeze, which must not block the batch.
+        return any(
+            found.initiator == BY_OPERATOR
+            and (found.payment.kind != request.kind or self._account_of(found.payment) != request.account)
+            for found in self._gateway.search_payments(payment_id=request.payment_id)
+        )
+
+    def _account_of(self, payment: Payment) -> str:
+        return payment.payee_account if self._kind is Kind.DEPOSIT else payment.payer_account
 
 
 def parse_reason(text: str) -> str:

@@ -10,6 +10,8 @@ from click.testing import CliRunner
 
 from interbank import IdempotencyConflict
 from interbank.blocking import run_without_loop
+from interbank.names import payment_id_from_key
+from interbank.payment_files import file_payment_id
 from interbank.v1 import account_pb2 as pb
 from nodes.core.coordinator import Decided
 from nodes.core.models import BY_OPERATOR
@@ -40,8 +42,9 @@ class Operator:
             raise RuntimeError("killed")
         return pb.ChangeAccountResponse(payment=payment, replayed=answer.replayed)
 
-    def search_payments(self, kind, **_):
-        return [SimpleNamespace(payment=payment) for payment in self.found.values() if payment.kind == kind]
+    def search_payments(self, kind=None, payment_id=None, **_):
+        matches = [each for each in self.found.values() if each.kind == kind or each.payment_id == payment_id]
+        return [SimpleNamespace(payment=payment, initiator=BY_OPERATOR) for payment in matches]
 
     def list_accounts(self, bank):
         listed, store = pb.ListAccountsResponse(), self.cluster.banks[bank].store
@@ -110,6 +113,13 @@ def test_a_declined_row_is_tried_again_and_a_run_that_missed_another_pays_nothin
         assert (operator.run("alice@HDFC;1").exit_code, operator.gains()) == (0, [100, 0])
         operator.found.clear()
     assert (operator.run("alice@HDFC;2").exit_code, operator.gains()) == (1, [100, 0])
+
+
+def test_a_freeze_under_the_id_of_a_row_does_not_block_the_batch(operator):
+    taken = file_payment_id("alice@HDFC", f"DEPOSIT {payment_id_from_key('may')}", 0)
+    assert operator.invoke("freeze", "bob@HDFC", "--id", taken).exit_code == 0
+    for _ in range(2):
+        assert (operator.run("alice@HDFC;1").exit_code, operator.gains()) == (0, [100, 0])
 
 
 def test_a_whole_balance_is_paid_out_once_and_an_empty_account_is_skipped(operator):
