@@ -833,6 +833,7 @@ def test_a_declined_transfer_keeps_its_entries_and_is_tried_again_once_in_all_ta
     for tab, amount in zip(tabs, "12", strict=True):
         assert (len(tab.select(".notice.red")), tab.form().fields["memo"]) == (1, [HOSTILE])
         assert state(tab.form().submit(amount=amount)) == "receipt"
+    assert state(reload(page)) == "receipt"
     assert balance(cluster, f"{newcomer}@ICICI") == 9900
 
 

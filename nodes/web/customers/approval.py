@@ -69,6 +69,7 @@ from nodes.web.customers.sessions import (
 from nodes.web.customers.state import Console, CurrentConsole
 
 _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
+_RETRIES_FOLLOWED_MAX = 20
 _TIMEOUT_S = 5.0
 """How long to wait for the gateway before showing the payer a page that explains the delay."""
 _NO_FRESH_LOGIN = N_("your bank's login cannot confirm recurring payments: ask the bank, or use another account")
@@ -320,11 +321,11 @@ async def _show_to_customer(
 async def _advance_checkout(
     request: Request, console: Console, session: Session, link: Link, order: pb.ApproveRequest | None
 ) -> Response:
-    async def read() -> pb.GetOwnCheckoutResponse:
+    async def read(link: Link) -> pb.GetOwnCheckoutResponse:
         query = pb.GetOwnCheckoutRequest(link=link.secret, transfer=link.transfer)
         return await session.call(console, lambda gateway: gateway.checkout.GetOwnCheckout, query, _TIMEOUT_S)
 
-    view = await read()
+    view = await read(link)
     failure: str | None = ""
     duplicate = None
     if order and not order.payer_account:
@@ -339,7 +340,12 @@ async def _advance_checkout(
                 raise
             failure = "unconfirmed"
         if not view.HasField("payment"):
-            view = await read()
+            view = await read(link)
+    for _retry in range(_RETRIES_FOLLOWED_MAX):  # An old tab must not report a decline that a retry has overcome.
+        is_declined = link.payee and view.payment.outcome == payment_pb2.OUTCOME_DECLINED
+        if not is_declined or not (later := await read(link.after_decline())).HasField("payment"):
+            break
+        link, view = link.after_decline(), later
     response = await _show_view(request, console, link, view, _Try(order, failure, duplicate))
     is_open = failure in (None, "unconfirmed") or view.HasField("payment")
     is_committed = view.payment.outcome == payment_pb2.OUTCOME_COMMITTED
