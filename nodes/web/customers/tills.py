@@ -1,6 +1,5 @@
 """The screen on which a stall's owner pairs and unpairs tills. `nodes.web.customers.till` serves the tills."""
 
-from contextlib import suppress
 from typing import Annotated
 
 from fastapi import APIRouter, Form, Request, Response
@@ -20,10 +19,12 @@ router = APIRouter(prefix="/account/tills", dependencies=[requires_role_for("Api
 
 
 @router.get("")
-async def list_tills(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+async def list_tills(
+    request: Request, console: CurrentConsole, session: CurrentSession, *, was_used: bool = False
+) -> Response:
     """Show the paired tills and the unused codes, and the form for another code."""
     listed = await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
-    return page(request, "tills.html.j2", keys=[*map(ApiKey.from_proto, listed.api_keys)])
+    return page(request, "tills.html.j2", keys=[*map(ApiKey.from_proto, listed.api_keys)], was_used=was_used)
 
 
 @router.post("")
@@ -47,8 +48,9 @@ async def create_code(
 @router.post("/{key_id}/unpair")
 async def unpair(console: CurrentConsole, session: CurrentSession, key_id: str) -> Response:
     """Revoke a till or an unused code."""
-    # A code that has just been used no longer exists. The list then shows the till that has replaced it.
-    with suppress(NotFound):
-        order = pb.RevokeApiKeyRequest(id=key_id)
+    order = pb.RevokeApiKeyRequest(id=key_id)
+    try:
         await session.call(console, lambda gateway: gateway.api_keys.RevokeApiKey, order)
+    except NotFound:  # The code has been used since the list was shown, and a working till has replaced it.
+        return load_page(f"{router.prefix}?was_used=true")
     return load_page(router.prefix)
