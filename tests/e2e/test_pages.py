@@ -1783,7 +1783,10 @@ def test_a_reversal_needs_a_second_operator_and_the_money_and_tells_both_parties
     stall.pay(f"{name}@HDFC", f"{name}@ICICI", "43", "INR")
     path = f"/payments/{paid.transaction_id}"
     assert not visit("eve").get(path).select("[href^='/reversals']")
-    waiting = dave.get(path).follow("[href^='/reversals']").form(reason=HOSTILE).submit()
+    form = dave.get(path).follow("[href^='/reversals']")
+    assert "₹12.00" in form.texts("#available")[0]
+    assert form.select("#shortfall")
+    waiting = form.form(reason=HOSTILE).submit()
     proposal = second_operator.get(waiting.attribute("a", "href"))
     assert {"alice@ICICI", f"{name}@HDFC", "₹35.00", HOSTILE} <= set(proposal.texts("dd"))
     assert "₹12.00" in proposal.form("/accept").submit().follow().texts(".notice.red")[0]
@@ -1799,6 +1802,9 @@ def test_a_reversal_needs_a_second_operator_and_the_money_and_tells_both_parties
     assert balance(cluster, f"{name}@HDFC") == 2000
     assert not dave.get(path).select("[href^='/reversals']")
     [refund_id] = stall.payment(paid.transaction_id).refund_transaction_ids
+    [row] = read_csv(dave.get(f"/payments/export?q={name}&kind=refund&outcome=committed"))
+    assert (row["reversed_by"], row["receipt_reference"][0].isalpha()) == ("dave", True)
+    assert row in read_csv(dave.get("/payments/export", q=row["receipt_reference"]))
     for party in (browser, visit("alice")):
         page = party.get(f"/payments/{refund_id}")
         assert (page.texts("#reversed-by")[0].split()[0], page.texts("#memo")) == ("dave", [HOSTILE])

@@ -26,6 +26,7 @@ from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Kind, Reason, Transaction
 from nodes.core.registry import NO_LIMITS, User
 from nodes.core.roles import Role
+from nodes.core.short_references import short_reference
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs import admin as codec
@@ -48,7 +49,7 @@ from nodes.wire.codec import hold_from_proto
 _Detail = tuple[str, str]
 
 DISPLAY_NAME_LABEL = "Display name"
-"""The label of the only detail whose text must not be logged."""
+"""The label of the only details whose text must not be logged."""
 _DUPLICATE_AGE_MAX_US = 24 * 3600 * 10**6
 _DUPLICATE_SEARCH_MAX = 100
 _ACCOUNT_CHANGES = {
@@ -125,9 +126,12 @@ async def _describe_reversal(request: ReversePaymentRequest, engine: PaymentEngi
     source, target = f"{refund.payer}@{refund.payer_bank}", f"{refund.payee}@{refund.payee_bank}"
     details = [
         ("Taken from", source),
+        *await engine.query(partial(_describe_names, refund.payer)),
         ("Returned to", target),
+        *await engine.query(partial(_describe_names, refund.payee)),
         ("Amount", amount),
         ("Payment", format_transaction_id(*original.key)),
+        ("Reference", short_reference(format_transaction_id(*original.key))),
         ("Paid", money(original.amount_minor)),
         ("Already refunded", money(original.amount_minor - rest_minor)),
         (
@@ -138,6 +142,13 @@ async def _describe_reversal(request: ReversePaymentRequest, engine: PaymentEngi
         ("Reason", refund.memo),
     ]
     return Description(f"Reverse a payment: return {amount} from {source} to {target}", details)
+
+
+async def _describe_names(name: str, state: GatewayState) -> list[_Detail]:
+    registry = state.store.registry
+    names, users = await registry.load_display_names([name]), await registry.load_users([name])
+    details = [(DISPLAY_NAME_LABEL, text) for text in names.values()]
+    return details + [("Merchant name", user.merchant.name) for user in users.values() if user.merchant]
 
 
 async def find_duplicates(change: Transaction, state: GatewayState) -> set[str]:

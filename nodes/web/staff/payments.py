@@ -24,7 +24,7 @@ from interbank.names import (
 from interbank.v1 import operator_pb2
 from nodes.core.kinds import BALANCE_CHANGES
 from nodes.core.models import Kind, Outcome
-from nodes.core.short_references import parse_short_reference
+from nodes.core.short_references import parse_short_reference, short_reference
 from nodes.http_server.problems import invalid_request
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation.explain import WITHOUT_PAYER, describe_request_state
@@ -38,6 +38,7 @@ _PAGE_SIZE = 25
 _EXPORT_PAGE_SIZE = 500
 _CSV_HEADER = "time payment_id initiator kind outcome reason payer payee amount currency end_to_end_id memo"
 _CSV_HEADER += " transaction_id original_transaction_id request_id mandate_id request_state stated_amount"
+_CSV_HEADER += " receipt_reference reversed_by"
 _Number = Annotated[int, BeforeValidator(lambda text: text or 0), Field(ge=0, lt=2**63)]
 
 router = APIRouter(prefix="/payments")
@@ -136,7 +137,9 @@ def _to_row(found: operator_pb2.FoundPayment, zone: ZoneInfo) -> Row:
     cells = it.decided_at.ToDatetime(zone), it.payment_id, found.initiator, *state, payer, it.payee_account, moved
     ids = it.transaction_id, it.original_transaction_id, it.request_id, it.mandate_id or it.original_mandate_id
     request_state = describe_request_state(found.payment_request) if found.HasField("payment_request") else ""
-    return *cells, it.currency, it.end_to_end_id, it.memo or it.description, *ids, request_state, stated
+    # Without the prefix, a spreadsheet could read 001-002 as a date.
+    receipt = f"Ref {short_reference(it.transaction_id)}" if has_moved else "", it.reversed_by
+    return *cells, it.currency, it.end_to_end_id, it.memo or it.description, *ids, request_state, stated, *receipt
 
 
 def _filters(console: Console, search: Search) -> dict[str, Any]:

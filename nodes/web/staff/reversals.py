@@ -10,7 +10,7 @@ from interbank import ClientError, NotFound, PaymentView, PermissionDenied, Unau
 from interbank.deadlines import deadlines
 from interbank.models import new_payment_id
 from interbank.money import format_amount
-from interbank.v1.account_pb2 import ReversePaymentRequest
+from interbank.v1.account_pb2 import ListAccountsRequest, ReversePaymentRequest
 from interbank.v1.operator_pb2 import TracePaymentRequest
 from nodes.http_server.problems import to_problem
 from nodes.web.customers.pages import page, receipt
@@ -18,6 +18,7 @@ from nodes.web.customers.payment import reversible_minor
 from nodes.web.customers.sessions import CurrentSession, requires_role_for
 from nodes.web.customers.state import CurrentConsole
 from nodes.web.staff.accounts import parse_positive_amount
+from nodes.web.staff.users import find_user
 
 router = APIRouter(prefix="/reversals")
 _FOR_OPERATORS = [requires_role_for("AccountService/ReversePayment")]
@@ -34,7 +35,20 @@ async def show_form(
     if payment.transaction_id != transaction_id or not rest_minor:
         raise NotFound("this is not the ID of a payment of which anything is left to refund")
     amount = format_amount(rest_minor, payment.currency).replace(",", "")
-    return page(request, "reversals.html.j2", payment=payment, amount=amount, payment_id=new_payment_id())
+    payee, _, bank = payment.payee_account.partition("@")
+    account = ListAccountsRequest(user=payee, bank=bank, page_size=1)
+    listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, account)
+    return page(
+        request,
+        "reversals.html.j2",
+        payment=payment,
+        amount=amount,
+        rest_minor=rest_minor,
+        payer=await find_user(console, session, payment.payer_account.partition("@")[0]),
+        payee=await find_user(console, session, payee),
+        balance=next((each for each in listed.accounts if each.account == payment.payee_account), None),
+        payment_id=new_payment_id(),
+    )
 
 
 class _Order(BaseModel):

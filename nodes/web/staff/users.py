@@ -50,7 +50,8 @@ async def list_users(
     return page(request, "users.html.j2", q=q, after=after, users=listed.users, next_query=next_query)
 
 
-async def _find_user(console: Console, session: Session, name: str) -> pb.User | None:
+async def find_user(console: Console, session: Session, name: str) -> pb.User | None:
+    """Return the user who has exactly this login name, if any. Raises `ClientError`."""
     query = pb.ListUsersRequest(prefix=name, page_size=1)
     listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
     return next((user for user in listed.users if user.name == name), None)
@@ -141,7 +142,7 @@ async def new_user(
     """Ask for a new user's name, role and accounts, and then show the form that adds the user."""
     try:
         name = _parse_name(change.name) if change.verb else ""
-        if await _find_user(console, session, name):
+        if await find_user(console, session, name):
             raise InvalidArgument(f"there is already a user {name}, and user names are never reused")
         preview = _preview(console, change)
     except InvalidArgument as error:
@@ -170,7 +171,7 @@ async def show_user(
     change: Annotated[_Shown, Query()],
 ) -> Response:
     """Show a user. If the query selects a change, also explain its effect and show the form to confirm it."""
-    if (user := await _find_user(console, session, name)) is None:
+    if (user := await find_user(console, session, name)) is None:
         raise NotFound("there is no such user")
     query = api_key_pb2.ListUserApiKeysRequest(user=name)
     listed = await session.call(console, lambda gateway: gateway.api_key_admin.ListUserApiKeys, query)

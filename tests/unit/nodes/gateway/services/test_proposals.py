@@ -22,6 +22,7 @@ from interbank.v1.payment_pb2 import (
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Reason, VoteKind
 from nodes.core.roles import Role
+from nodes.core.short_references import short_reference
 from nodes.core.totals import Flow
 from nodes.gateway.auth.second_approver import may_need_approval
 from nodes.gateway.services.proposals import (
@@ -400,6 +401,16 @@ async def create_revocable(desk, method):
         await switch.connect()
         return {"mandate_id": await switch.grant()}
     return {}
+
+
+async def test_a_reversal_names_both_parties_to_the_approver_but_no_person_to_the_audit_log(desk):
+    paid = await create_revocable(desk, "ReversePayment")
+    await desk.gateway.change("alice", display_name="Alice Quillfeather")
+    await desk.gateway.change("bob", merchant={"name": "Shop"})
+    proposal = await desk.propose("ReversePayment", payment_id=str(uuid4()), memo="why", **paid)
+    expected = {"Alice Quillfeather", "Shop", short_reference(paid["original_id"])}
+    assert expected <= {detail.text for detail in proposal.details}
+    assert "Quillfeather" not in str(desk.gateway.audit.mock_calls)
 
 
 def with_field(fields, path, value):
