@@ -161,6 +161,8 @@ def _split_number(text: str, currency: str) -> tuple[str, str]:
 
 
 def _not_an_amount(text: str, number: str) -> ValueError:
+    if re.match(r"\s*[-\u2212][0-9]", text):
+        return ValueError(f"{quote(text)} is not an amount: it is negative; write a positive amount in digits")
     stray = re.search(r"(?<=[0-9])[^0-9.,]", number) or re.search(r"[^0-9.,]", number)
     problem = f": it contains {describe_character(stray[0])}" if stray else ""
     return ValueError(

@@ -116,6 +116,7 @@ class Counters(TypedDict, total=False):
     in_doubt: int
     oldest_in_doubt_ms: int
     net_due_minor: int
+    ceiling_room_minor: int
     own_ledger: OwnLedgerCounters
 
 

@@ -275,7 +275,9 @@ def _counters_from_proto(status: operator_pb2.GetStatusResponse, role: str) -> M
         raise ValueError("unknown currency")
     detail = getattr(status, kind)
     values = {
-        field.name: getattr(detail, field.name) for field in detail.DESCRIPTOR.fields if field.message_type is None
+        field.name: getattr(detail, field.name)
+        for field in detail.DESCRIPTOR.fields
+        if field.message_type is None and (not field.has_presence or detail.HasField(field.name))
     }
     if status.bank.HasField("own_ledger"):
         outside = status.bank.own_ledger

@@ -30,6 +30,7 @@ from interbank.payment_files import file_payment_id
 from interbank.sanitize import quote, validate_memo
 from interbank.spreadsheets import LocalAmounts, fold_column_name
 from interbank.v1.account_pb2 import ChangeAccountRequest, ChangeAccountResponse
+from interbank.v1.operator_pb2 import BankStatus
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE, OUTCOME_COMMITTED, Balance, Payment, TransactionKind
 from nodes.common.errors import CommandError
 from nodes.core.models import BY_OPERATOR, Kind, Reason
@@ -45,6 +46,7 @@ _WHOLE_BALANCE = "all"
 _SPLIT_AMOUNT = re.compile(r"[^\d,]*\d+,\d{1,3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s])?")
 _CONCURRENT_ACCOUNTS = 16
 _SEARCH_PAGE = 500
+_EXAMPLES_MAX = 5
 
 
 class Row(NamedTuple):
@@ -80,6 +82,8 @@ class FundingFile:
         self._plan = Plan()
         self._errors: list[tuple[int, str]] = []
         self._attempts = Counter[str]()
+        self._room_minor: dict[str, int] = {}
+        """The room under the ceiling of each bank that has reported one."""
 
     def read(self, source: Path, encoding: str, reason: str) -> Plan:
         """Compare the file with the cluster, and change nothing. Raises `CommandError` with all of its errors.
@@ -94,8 +98,12 @@ class FundingFile:
                 self._plan_account(rows, committed[account], balances.get(account))
             except ValueError as error:
                 self._errors.append((rows[0].line, f"{account} {error}"))
+        if self._kind is Kind.DEPOSIT:
+            self._check_ceilings()
         if errors := [f"{source}, line {line}: {error}" for line, error in sorted(self._errors)]:
             raise CommandError("\n".join(["no money was moved, because the file has errors:", *errors]))
+        if repeated := [f"{name} ({_list_lines(rows)})" for name, rows in by_account.items() if len(rows) > 1]:
+            self._plan.warnings.append(f"these accounts are repeated, and every row counts: {_shorten(repeated)}")
         self._plan.warnings += [
             f"{self._money(minor)} for {account} is no longer in the file, but was completed and is not undone"
             for account, amounts in committed.items()
@@ -164,26 +172,35 @@ class FundingFile:
             listed = self._gateway.list_accounts(bank=bank)
             if listed.unavailable_banks:
                 raise CommandError(f"no money was moved, because {bank} is unavailable: repeat the command later")
-            has_ledger, _ = query_banks(
-                self._config, lambda node: node.status().bank.HasField("own_ledger"), [bank]
-            )
-            if self._config.banks[bank].ledger or has_ledger.get(bank):
+            statuses, _ = query_banks(self._config, lambda node: node.status().bank, [bank])
+            # A remote bank may accept calls only from the gateway. It still enforces both rules in its votes.
+            status = statuses.get(bank, BankStatus())
+            if status.HasField("ceiling_room_minor"):
+                self._room_minor[bank] = status.ceiling_room_minor
+            if self._config.banks[bank].ledger or status.HasField("own_ledger"):
                 raise CommandError(
                     f"no money was moved, because {bank} has its own ledger: remove its rows, and enter them there"
                 )
             balances.update((balance.account, balance) for balance in listed.accounts)
         return balances
 
+    def _check_ceilings(self) -> None:
+        for bank, room_minor in self._room_minor.items():
+            rows = [row for row in self._plan.rows if row.account.endswith(f"@{bank}")]
+            if (total_minor := sum(row.amount_minor for row in rows)) > room_minor:
+                problem = (
+                    f"the deposits at {bank} add up to {self._money(total_minor)}, but its ceiling leaves room for"
+                    f" only {self._money(room_minor)}: lower the amounts, or raise the ceiling"
+                )
+                self._errors.append((max(rows, key=lambda row: row.amount_minor).line, problem))
+
     def _plan_account(self, rows: list[Row], committed: list[int], balance: Balance | None) -> None:
         """Plan one account's rows, and remove their amounts from ``committed``. Raises ValueError."""
         plan, first = self._plan, rows[0]
         if balance is None:
             raise ValueError("does not exist: `cluster account ls` lists the accounts")
-        if len(rows) > 1:
-            lines = ", ".join(str(row.line) for row in rows)
-            if not all(row.amount_minor for row in rows):
-                raise ValueError(f"is on lines {lines}: to withdraw its whole balance, list it only once")
-            plan.warnings.append(f"{first.account} is on lines {lines}, and each of them counts")
+        if len(rows) > 1 and not all(row.amount_minor for row in rows):
+            raise ValueError(f"is on {_list_lines(rows)}: to withdraw its whole balance, list it only once")
         pending = (
             self._skip_completed(rows, committed)
             if first.amount_minor
@@ -300,6 +317,15 @@ def _match_columns(columns: list[str], cells: list[str], separator: str) -> dict
             f"if {quote(joined)} is one amount, quote it; otherwise write the amount with its decimals"
         )
     return dict(zip(columns, cells, strict=True))
+
+
+def _list_lines(rows: Sequence[Row]) -> str:
+    return f"lines {_shorten([str(row.line) for row in rows])}"
+
+
+def _shorten(items: Sequence[str]) -> str:
+    rest = len(items) - _EXAMPLES_MAX
+    return ", ".join(items[:_EXAMPLES_MAX]) + (f" and {rest:,} more" if rest > 0 else "")
 
 
 def _group(rows: Sequence[Row]) -> dict[str, list[Row]]:

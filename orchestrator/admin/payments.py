@@ -28,14 +28,16 @@ def read_latest(folder: ClusterFolder, count: int, user: str = "") -> list[dict[
     return [json.loads(line) for line in lines]
 
 
-def fetch_latest(config: ClusterConfig, count: int, user: str = "") -> list[dict[str, Any]]:
+def fetch_latest(config: ClusterConfig, count: int, user: str = "", reference: str = "") -> list[dict[str, Any]]:
     """Return the latest payments as `read_latest` does, but query the gateway instead of reading the log.
 
     The results omit the epoch and the terms of follow-ups. If ``user`` is given, they come from that user's
-    history, which does not include declined payments to the user. Raises `ClientError`.
+    history, which does not include declined payments to the user. A ``reference`` selects the payments whose
+    receipts show it. Raises `ClientError`.
     """
     with connect_gateway(config) as gateway:
-        return list(map(_to_line, islice(gateway.search_payments(user=user, page_size=min(count, 500)), count)))
+        found = gateway.search_payments(user=user, short_reference=reference, page_size=min(count, 500))
+        return list(map(_to_line, islice(found, count)))
 
 
 def _to_line(found: FoundPayment) -> dict[str, Any]:

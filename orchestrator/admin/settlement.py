@@ -14,7 +14,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
-from orchestrator.output.local_time import format_local
+from orchestrator.output.local_time import format_with_offset
 
 _BILATERAL_COLUMNS_MAX = 10
 _ATTEMPTS = 3
@@ -112,7 +112,7 @@ def _period(window: pb.Window) -> tuple[str, str]:
 
 
 def _local(at: Timestamp) -> str:
-    return format_local(at.ToDatetime(UTC)) if at.seconds else ""
+    return format_with_offset(at.ToDatetime(UTC)) if at.seconds else ""
 
 
 def _signed(amount_minor: int, currency: str) -> str:

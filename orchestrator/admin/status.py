@@ -263,9 +263,9 @@ def _describe_limits(nodes: Nodes) -> Iterator[str]:
     uses = {"net debit cap": counters.get("net_debit_caps", []), "daily limit": counters.get("daily_limits", [])}
     for title, limits in uses.items():
         for each in limits:
-            used_minor, limit_minor = each["used_minor"], each["limit_minor"]
+            used_minor, limit_minor = max(0, each["used_minor"]), each["limit_minor"]
             used, limit = (format_amount(minor, counters["currency"]) for minor in (used_minor, limit_minor))
-            share = f" ({max(0, used_minor) * 100 // limit_minor} %)" if limit_minor else ""
+            share = f" ({used_minor * 100 // limit_minor} %)" if limit_minor else ""
             yield f"{each['name']}: {used} used of the {title} of {limit}{share}"
 
 

@@ -113,8 +113,8 @@ def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dic
                 time.sleep(deadline.pause_s)
                 [user] = gateway.list_users(prefix=user.name, page_size=1).users
     notes += [
-        f"{user.name}@{bank} is not open yet: {bank} will open the account when the bank is available; see"
-        " `cluster status`"
+        f"{user.name}@{bank} is not open yet: either {bank} is unavailable and will open it later, or it has"
+        " refused, for example because the opening balance exceeds its ceiling; `cluster status` says which"
         for bank in _pending(user, banks)
     ]
     return notes, link

@@ -19,6 +19,7 @@ from interbank.names import (
 from nodes.common.errors import CommandError
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import BY_OPERATOR, Kind, Reason
+from nodes.core.short_references import parse_short_reference
 from orchestrator.cli.funding_files import deposit_file, withdraw_file
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
@@ -195,19 +196,29 @@ def payment_refund(*, amount: str | None, output: str, folder: ClusterFolder, **
     """Reverse a payment, by refunding it on behalf of its payee.
 
     ID is the payment's transaction ID, which `cluster payment ls` shows. By default, everything that has not been
-    refunded yet is returned, so repeating the command cannot repay twice. Both parties see your name and reason.
+    refunded yet is returned, so repeating the command cannot repay twice.
+
+    Both parties see your reason and your name, so pass `--by`. Otherwise they see your login, such as root.
+
+    No second approver is needed, because the command uses the operator's certificate, whose holder administers the
+    cluster and could switch that safeguard off.
 
     The exit code is 0 if the refund is committed, and 3 if it is declined, for example because the payee has too
     little money or the payment has already been refunded.
 
     \b
     Examples:
-      cluster payment refund txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU --reason "wrong stall"
+      cluster payment refund txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU --reason "wrong stall" --by olga
     """
     from interbank.v1.account_pb2 import ReversePaymentRequest
     from orchestrator.admin.client import connect_gateway
     from orchestrator.config.cluster_yaml import load_config
 
+    if reference := parse_short_reference(fields["original_id"]):
+        raise click.UsageError(
+            f"{reference} is a receipt's reference, which several payments can share:"
+            f" find the payment's ID with `cluster payment ls --reference {reference}`"
+        )
     if amount is not None and not fields["payment_id"]:
         raise click.UsageError("--amount needs --id, so that repeating the command cannot return the amount twice")
     config = load_config(folder.config)

@@ -1,7 +1,5 @@
 """`cluster customer`: the commands with which a bank manages its own customers."""
 
-import csv
-import io
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -10,13 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from interbank.names import is_address_list, normalize_bank, normalize_user
-from interbank.spreadsheets import (
-    EncodingError,
-    blank_if_marker,
-    choose_encoding,
-    detect_separator,
-    fold_column_name,
-)
+from interbank.spreadsheets import fold_column_name
 from nodes.common.errors import CommandError
 from nodes.core.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
 from orchestrator.cli.options import Group, adopt_deadlines, display_name_option, output_option
@@ -243,26 +235,17 @@ def _read_customers(
 ) -> dict[int, dict[str, str]]:
     """Map each line number to its name and subjects, by column. All are checked before any is sent."""
     from nodes.core.display_names import parse_display_name
+    from orchestrator.admin.csv_files import read_csv
 
-    content = file.read_bytes()
-    try:
-        codec = choose_encoding(content, encoding, "`--encoding windows-1252`")
-    except EncodingError as error:
-        raise CommandError(f"{file}, line {error.line}: the file {error}") from error
-    lines = io.TextIOWrapper(io.BytesIO(content), codec).readlines()
-    rows = csv.reader(
-        (blank_if_marker(line, number) for number, line in enumerate(lines, 1)),
-        delimiter=detect_separator("".join(lines)),
-        skipinitialspace=True,
-    )
-    filled_rows = filter(any, ([cell.strip() for cell in row] for row in rows))
+    _, rows = read_csv(file, encoding)
+    line, titles = rows[0] if rows else (1, [])
     customers, first_lines = {}, dict[tuple[str, str], int]()
     try:
-        header = [fold_column_name(cell) for cell in next(filled_rows, [])]
+        header = [fold_column_name(cell) for cell in titles]
         optional = ["displayname"] if allows_names and "displayname" in header else []
         if sorted(filter(None, header)) != sorted(map(fold_column_name, columns + optional)):
             raise ValueError(f"must be the header `{','.join(columns)}`")
-        for row in filled_rows:
+        for line, row in rows[1:]:
             cells = dict(zip(header, row, strict=False))
             display_name = cells.get("displayname", "")
             name, *subjects = (cells.get(fold_column_name(column), "") for column in columns)
@@ -273,14 +256,14 @@ def _read_customers(
                 raise ValueError(f"must have a name and {wanted} of {IDENTIFIER_RULE}")
             if _ROUNDED_NUMBER.fullmatch(subject := cells["subject"]):
                 raise ValueError(f"a spreadsheet has rounded the subject to {subject}; format its column as text")
-            fields = customers[rows.line_num] = dict(zip(columns, [normalize_user(name), *subjects], strict=True))
+            fields = customers[line] = dict(zip(columns, [normalize_user(name), *subjects], strict=True))
             for column in ("name", "subject"):
-                if (first := first_lines.setdefault((column, fields[column]), rows.line_num)) != rows.line_num:
+                if (first := first_lines.setdefault((column, fields[column]), line)) != line:
                     raise ValueError(f"the same {column} is also on line {first}: list each customer only once")
             if display_name:
                 fields["display_name"] = parse_display_name(display_name)
-    except (ValueError, csv.Error) as error:
-        raise CommandError(f"{file}, line {max(rows.line_num, 1)}: {error}") from error
+    except ValueError as error:
+        raise CommandError(f"{file}, line {line}: {error}") from error
     return customers
 
 

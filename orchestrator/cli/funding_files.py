@@ -99,7 +99,7 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
                 declined = batch.run(options["actor"], show)
         committed = [row.amount_minor for row in plan.rows if row not in declined]
         lines = [
-            f"{file}, line {row.line}: {row.account} declined: {reason.name.lower().replace('_', ' ')}"
+            f"{file}, line {row.line}: {row.account} declined: {_describe_decline(reason)}"
             for row, reason in declined.items()
         ]
         lines.append(f"committed: {_total(committed, config.currency)}")
@@ -109,6 +109,12 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
         sys.exit(DECLINED if declined else OK)
 
     return command
+
+
+def _describe_decline(reason: Reason) -> str:
+    if reason is Reason.BALANCE_LIMIT_EXCEEDED:
+        return "the bank would exceed its ceiling"
+    return reason.name.lower().replace("_", " ")
 
 
 def _total(amounts_minor: Sequence[int], currency: str) -> str:

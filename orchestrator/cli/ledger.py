@@ -29,7 +29,7 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import AUDIT_FAILED, FAILED, INCOMPLETE, OK
-from orchestrator.output.local_time import format_local, to_local
+from orchestrator.output.local_time import format_with_offset, to_local
 from orchestrator.output.pipes import exit_with_reader
 
 if TYPE_CHECKING:
@@ -182,9 +182,15 @@ payment.add_command(payment_void)
     metavar="USER",
     help="List only the payments that this user sent or received.",
 )
+@click.option(
+    "--reference",
+    default="",
+    metavar="DIGITS",
+    help="List only the payments with this receipt reference, such as 664-846. The cluster must be running.",
+)
 @output_option
 @folder_option
-def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> None:
+def payment_ls(*, count: int, user: str, reference: str, output: str, folder: ClusterFolder) -> None:
     """List the most recent payments, including those that were declined.
 
     The list includes every kind of transaction, such as refunds and deposits. For a settlement, it shows which
@@ -202,16 +208,16 @@ def payment_ls(*, count: int, user: str, output: str, folder: ClusterFolder) -> 
     from orchestrator.admin.payments import fetch_latest, read_latest
     from orchestrator.config.cluster_yaml import load_config
 
-    is_deployed = folder.read_deployment()
-    payments = (
-        fetch_latest(load_config(folder.config), count, user) if is_deployed else read_latest(folder, count, user)
-    )
+    if reference or folder.read_deployment():
+        payments = fetch_latest(load_config(folder.config), count, user, reference)
+    else:
+        payments = read_latest(folder, count, user)
     if output == "json":
         click.echo(json.dumps({"payments": payments}, indent=2))
         return
     rows = [
         (
-            format_local(datetime.fromisoformat(each["decided_at"])),
+            format_with_offset(datetime.fromisoformat(each["decided_at"])),
             each.get("transaction_id", each["payment_id"]),
             each.get("kind", "payment"),
             "-" if each.get("kind") in WITHOUT_PAYER else each.get("debtor", each["payer"]),

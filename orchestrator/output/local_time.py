@@ -46,6 +46,11 @@ def format_local(at: datetime) -> str:
     return f"{to_local(at):%Y-%m-%d %H:%M:%S}"
 
 
+def format_with_offset(at: datetime) -> str:
+    """Return a local time as ``2026-04-01 17:00:00+02:00``, for comparison with times in the cluster's zone."""
+    return to_local(at).isoformat(" ", "seconds")
+
+
 def from_local(wall: datetime) -> datetime:
     """Return the first instant at which local clocks show the naive time ``wall``, or jump past it."""
     load_zone()

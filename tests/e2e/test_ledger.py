@@ -10,6 +10,7 @@ from click.testing import CliRunner
 
 from interbank import MandateTerms, Outbox, PaymentOrder, Unavailable, new_payment_id
 from nodes.common.errors import CommandError
+from nodes.core.short_references import short_reference
 from orchestrator.admin.payments import fetch_latest
 from orchestrator.cli.main import cluster as cluster_command
 from orchestrator.config.cluster_yaml import load_config
@@ -95,6 +96,8 @@ def test_a_payment_is_listed_and_shown(cluster, transaction_id):
         f"{transaction_id} +payment +alice@ICICI +bob@HDFC +₹1,000.00 +committed",
         cluster.run("payment", "ls").stdout,
     )
+    found = cluster.run("payment", "ls", "--reference", short_reference(transaction_id)).stdout
+    assert re.findall(r"[+-]\d\d:\d\d +(txn_\S+)", found) == [transaction_id]
     shown = cluster.run("payment", "show", transaction_id).stdout
     assert re.findall(r"^(\w+): +committed", shown, re.MULTILINE) == ["gateway", "HDFC", "ICICI"]
 

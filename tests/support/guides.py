@@ -13,6 +13,7 @@ from tests.support.running_cluster import DEADLINE_S, environment, forked_comman
 
 VARIABLE = re.compile(
     r"(?P<amount>\d[\d,]*\.\d\d\b(?! s))|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|txn_[\w-]{27,}|\d+([,.]\d+)*"
+    r"|[+-]\d\d:\d\d"
 )
 
 

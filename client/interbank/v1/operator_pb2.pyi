@@ -819,6 +819,7 @@ class BankStatus(google.protobuf.message.Message):
     NET_DUE_MINOR_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
     OWN_LEDGER_FIELD_NUMBER: builtins.int
+    CEILING_ROOM_MINOR_FIELD_NUMBER: builtins.int
     in_doubt: builtins.int
     """The number of transactions for which the bank has voted yes but has not received the decision."""
     oldest_in_doubt_ms: builtins.int
@@ -831,6 +832,10 @@ class BankStatus(google.protobuf.message.Message):
     """The net amount that this bank owes the other banks, in minor units. It is negative if the bank is owed money."""
     currency: builtins.str
     """The currency of `net_due_minor`, as an ISO 4217 code such as `INR`."""
+    ceiling_room_minor: builtins.int
+    """How much more the bank may owe its customers before it reaches its ceiling, in minor units. It is set only if
+    the bank has a ceiling.
+    """
     @property
     def own_ledger(self) -> Global___OwnLedgerStatus:
         """The state of the connection to the bank's own ledger. It is set only if the bank keeps its own ledger."""
@@ -845,9 +850,11 @@ class BankStatus(google.protobuf.message.Message):
         net_due_minor: builtins.int = ...,
         currency: builtins.str = ...,
         own_ledger: Global___OwnLedgerStatus | None = ...,
+        ceiling_room_minor: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["own_ledger", b"own_ledger"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms", "own_ledger", b"own_ledger"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "own_ledger", b"own_ledger"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms", "own_ledger", b"own_ledger"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor"]) -> typing.Literal["ceiling_room_minor"] | None: ...
 
 Global___BankStatus: typing_extensions.TypeAlias = BankStatus
 

@@ -357,7 +357,7 @@ def test_a_replica_whose_token_key_differs_from_the_leaders_is_named():
     ("used_minor", "limit_minor", "text"),
     [
         (799, 1000, "7.99 used of the net debit cap of 10.00 (79 %)"),
-        (-500, 1000, "-5.00 used of the net debit cap of 10.00 (0 %)"),
+        (-500, 1000, "0.00 used of the net debit cap of 10.00 (0 %)"),
         (500, 0, "5.00 used of the net debit cap of 0.00"),
     ],
 )

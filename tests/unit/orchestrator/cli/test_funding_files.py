@@ -13,12 +13,13 @@ from interbank.blocking import run_without_loop
 from interbank.names import payment_id_from_key
 from interbank.payment_files import file_payment_id
 from interbank.v1 import account_pb2 as pb
+from interbank.v1.operator_pb2 import BankStatus
 from nodes.core.coordinator import Decided
 from nodes.core.models import BY_OPERATOR
 from nodes.gateway.codecs.operator import parse_change
 from nodes.gateway.codecs.payments import payment_to_proto
 from orchestrator.admin import client, funding_file
-from orchestrator.cli.accounts import account
+from orchestrator.cli.accounts import account, payment_refund
 from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
 
 CONFIG = "currency: INR\ngateway: {address: localhost:1000}\n"
@@ -32,6 +33,7 @@ class Operator:
         self.folder, self.call = folder, lambda function: thread.submit(function).result()
         self.cluster = self.call(lambda: InProcessCluster(folder))
         self.found, self.unavailable, self.loses_responses = {}, "", False
+        self.statuses = {"SBI": BankStatus(own_ledger={})}
 
     def change_account(self, request):
         answer = self.call(lambda: self.cluster.submit(parse_change(request), unavailable=self.unavailable))
@@ -73,7 +75,7 @@ def operator(tmp_path, monkeypatch):
     with ThreadPoolExecutor(1) as thread:
         operator = Operator(tmp_path, thread)
         monkeypatch.setattr(client, "connect_gateway", lambda _: nullcontext(operator))
-        monkeypatch.setattr(funding_file, "query_banks", lambda *_: ({"SBI": True}, {}))
+        monkeypatch.setattr(funding_file, "query_banks", lambda *_: (operator.statuses, {}))
         yield operator
         operator.call(operator.cluster.stop)
 
@@ -128,6 +130,26 @@ def test_a_whole_balance_is_paid_out_once_and_an_empty_account_is_skipped(operat
         assert operator.run("alice@HDFC;all", "bob@HDFC;ALL", verb="withdraw").exit_code == 0
         assert operator.gains() == [deposited_minor - OPENING_MINOR, -OPENING_MINOR]
         operator.run("alice@HDFC;1")
+
+
+def test_the_remaining_deposits_must_fit_under_the_ceiling_together(operator):
+    operator.statuses["HDFC"] = BankStatus(ceiling_room_minor=200)
+    assert "ceiling" in str(operator.run("alice@HDFC;2", "bob@HDFC;2").exception)
+    assert operator.gains() == [0, 0]
+    operator.run("alice@HDFC;2")
+    operator.run("alice@HDFC;2", "bob@HDFC;2")
+    operator.run("bob@HDFC;3", verb="withdraw")
+    assert operator.gains() == [200, -100]
+
+
+def test_the_warning_about_repeated_accounts_stays_short(operator):
+    [warning] = json.loads(operator.run(*["bob@HDFC;1"] * 200, options=["--dry-run"]).stdout)["warnings"]
+    assert len(warning) < 200
+
+
+def test_a_receipts_reference_is_not_reversed_but_leads_to_the_search(operator):
+    options = ["--reason", "why", "-f", str(operator.folder / "cluster.yaml")]
+    assert "ls --reference 666-925" in CliRunner().invoke(payment_refund, ["666 925", *options]).stderr
 
 
 def test_a_file_with_any_error_moves_no_money(operator):
