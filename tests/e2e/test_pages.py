@@ -502,8 +502,48 @@ def test_a_pairing_link_needs_a_confirmation_and_replaces_neither_a_login_nor_a_
     with cluster.gateway.down():
         page = member.get("/till", HTML)
     assert (page.status, "refresh" in page.headers, "gateway.internal" in page.text) == (503, True, False)
+    assert len(stall.get("/account/tills").select(".tills li")) == 2
     screen.form("/till/leave").submit()
+    assert len(stall.get("/account/tills").select(".tills li")) == 1
     assert (member.get("/till").status, is_logged_in(member)) == (401, True)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_an_owner_who_unpairs_a_code_too_late_is_told_that_its_till_still_works(cluster, trader):
+    name, _, stall = trader
+    phone, code = Visitor(cluster.url), pairing_code(name, stall)
+    page = stall.get("/account/tills")
+    phone.post("/till/pair", token=code, is_confirmed="true")
+    for notices, status in (1, 200), (0, 401):
+        page = page.form("/unpair").submit().follow()
+        assert (len(page.select("main .notice.red")), phone.get("/till").status) == (notices, status)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_stall_sees_a_payers_short_name_on_every_page_and_its_till_sees_no_user_name(cluster, trader):
+    name, client, stall = trader
+    phone, accounts = Visitor(cluster.url), [{"bank": "HDFC", "opening_minor": 100}]
+    phone.post("/till/pair", token=pairing_code(name, stall), is_confirmed="true")
+    anna = add_user(cluster, "ROLE_CUSTOMER", accounts=accounts, display_name="Anna Schmidt")
+    wait_until(lambda: not find_user(cluster, anna).accounts[0].is_pending, "the account")
+    with cluster.client(anna) as member:
+        paid = member.pay(f"{anna}@HDFC", f"{name}@HDFC", "1", "INR").transaction_id
+    details, till = stall.get(f"/payments/{paid}"), phone.get("/till")
+    for page, selector in (
+        (details, "#summary"),
+        (details, ".order"),
+        (stall.get("/account/statement", first="2020-01-01"), "td.title"),
+        (stall.get("/account/receive"), ".received"),
+        (till, ".received"),
+    ):
+        assert ("Anna S." in " ".join(page.texts(selector)), "Schmidt" in page.text) == (True, False), selector
+    assert (anna in till.text, paid in till.text) == (False, False)
+    declined = client.pay(f"{name}@HDFC", f"{anna}@HDFC", "999", "INR").transaction_id
+    for path in (f"/payments/{declined}", "/account/statement?output=xml&bank=HDFC"):
+        assert "Anna S." not in stall.get(path).text
+    assert not stall.get(details.attribute("[hx-get*=attempts]", "hx-get")).text.strip()
 
 
 @pytest.mark.slow
@@ -830,6 +870,7 @@ def test_declined_transfers_reveal_no_more_accounts_than_lookups_do(cluster, new
 def test_a_declined_transfer_keeps_its_entries_and_is_tried_again_once_in_all_tabs(cluster, newcomer):
     page = open_transfer(log_in(cluster, newcomer), "bob@HDFC")
     tabs = page.form(amount="1234.50", memo=HOSTILE).submit(), reload(page)
+    assert not re.search("(?i)choose (an|another) account", tabs[0].text), "this payer has only one"
     for tab, amount in zip(tabs, "12", strict=True):
         assert (len(tab.select(".notice.red")), tab.form().fields["memo"]) == (1, [HOSTILE])
         assert state(tab.form().submit(amount=amount)) == "receipt"
@@ -1156,6 +1197,7 @@ def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster
         assert not owner.get(f"/account?{query}").select(".memo"), query
 
     assert owner.get("/account/statement", **days).texts("td.figure")[-27:] == ["+₹1.00"] * 26 + ["₹126.00"]
+    assert len(owner.get("/account/statement", **days).select("section ~ details [name=output]")) == 2
     rows = read_csv(owner.get("/account/statement", output="csv", **days))
     assert [row["memo"] for row in rows if row["amount"] == "1.00"] == exported
     document = owner.get("/account/statement", output="xml", version="08", bank="ICICI", **days).text

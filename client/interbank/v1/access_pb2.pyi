@@ -121,7 +121,7 @@ class _ScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumType
     SCOPE_PAY: _Scope.ValueType  # 6
     """Allows looking up payees, and sending payments and creating authorizations, up to the key's daily limit."""
     SCOPE_TILL: _Scope.ValueType  # 7
-    """Makes the key a till, which can only ask for an amount and call `FeedService.WatchTill`. Only
+    """Makes the key a till, which can only ask for an amount, call `FeedService.WatchTill` and revoke itself. Only
     `ApiKeyService.PairTill` creates a key with this scope.
     """
     SCOPE_PAIRING: _Scope.ValueType  # 8
@@ -148,7 +148,7 @@ SCOPE_WEBHOOKS: Scope.ValueType  # 5
 SCOPE_PAY: Scope.ValueType  # 6
 """Allows looking up payees, and sending payments and creating authorizations, up to the key's daily limit."""
 SCOPE_TILL: Scope.ValueType  # 7
-"""Makes the key a till, which can only ask for an amount and call `FeedService.WatchTill`. Only
+"""Makes the key a till, which can only ask for an amount, call `FeedService.WatchTill` and revoke itself. Only
 `ApiKeyService.PairTill` creates a key with this scope.
 """
 SCOPE_PAIRING: Scope.ValueType  # 8

@@ -100,7 +100,8 @@ class ApiKeyServiceServicer(object):
         """Permanently revokes one of the caller's API keys. Streams that were opened with the key are closed, and
         webhook endpoints that were set up with it are suspended.
 
-        The call fails with `NOT_FOUND` if the caller has no key with this ID.
+        The call fails with `NOT_FOUND` if the caller has no key with this ID. A till can revoke only itself, and
+        receives `PERMISSION_DENIED` for any other ID.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -207,7 +207,8 @@ class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeySe
     """Permanently revokes one of the caller's API keys. Streams that were opened with the key are closed, and
     webhook endpoints that were set up with it are suspended.
 
-    The call fails with `NOT_FOUND` if the caller has no key with this ID.
+    The call fails with `NOT_FOUND` if the caller has no key with this ID. A till can revoke only itself, and
+    receives `PERMISSION_DENIED` for any other ID.
     """
 
     GetCurrentApiKey: _ApiKeyServiceGetCurrentApiKeyType
@@ -303,7 +304,8 @@ class ApiKeyServiceServicer(metaclass=abc.ABCMeta):
         """Permanently revokes one of the caller's API keys. Streams that were opened with the key are closed, and
         webhook endpoints that were set up with it are suspended.
 
-        The call fails with `NOT_FOUND` if the caller has no key with this ID.
+        The call fails with `NOT_FOUND` if the caller has no key with this ID. A till can revoke only itself, and
+        receives `PERMISSION_DENIED` for any other ID.
         """
 
     @abc.abstractmethod

@@ -273,6 +273,7 @@ class GetStatementsRequest(google.protobuf.message.Message):
     INCLUDE_OWN_LEDGERS_FIELD_NUMBER: builtins.int
     OWN_LEDGERS_LAST_FIELD_NUMBER: builtins.int
     MOVEMENT_LIMIT_FIELD_NUMBER: builtins.int
+    INCLUDE_PERSON_NAMES_FIELD_NUMBER: builtins.int
     first_date: builtins.str
     """The first day of the statement period, written as `2026-04-01`. Set both `first_date` and `last_date`, or
     leave both empty for the current month.
@@ -306,6 +307,10 @@ class GetStatementsRequest(google.protobuf.message.Message):
     """The maximum number of movements to send for each account. If it is 0, all movements are sent. Each account's
     summary covers the whole period regardless of this limit.
     """
+    include_person_names: builtins.bool
+    """If true, `counterparty_name` contains the shortened display name of a person who has one. Only the web console
+    may set it.
+    """
     def __init__(
         self,
         *,
@@ -317,8 +322,9 @@ class GetStatementsRequest(google.protobuf.message.Message):
         include_own_ledgers: builtins.bool = ...,
         own_ledgers_last: builtins.bool = ...,
         movement_limit: builtins.int = ...,
+        include_person_names: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "first_date", b"first_date", "include_own_ledgers", b"include_own_ledgers", "last_date", b"last_date", "movement_limit", b"movement_limit", "own_ledgers_last", b"own_ledgers_last", "time_zone", b"time_zone", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "first_date", b"first_date", "include_own_ledgers", b"include_own_ledgers", "include_person_names", b"include_person_names", "last_date", b"last_date", "movement_limit", b"movement_limit", "own_ledgers_last", b"own_ledgers_last", "time_zone", b"time_zone", "user", b"user"]) -> None: ...
 
 Global___GetStatementsRequest: typing_extensions.TypeAlias = GetStatementsRequest
 
@@ -475,7 +481,9 @@ class Movement(google.protobuf.message.Message):
     counterparty_bic: builtins.str
     """The BIC that is currently registered for the other party's bank. It is empty if there is none."""
     counterparty_name: builtins.str
-    """The other party's current registered merchant name. It is empty if the other party is not a merchant."""
+    """The other party's current registered merchant name. It is empty if the other party is not a merchant,
+    unless the request sets `include_person_names`.
+    """
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment:
         """The transaction that changed the balance."""
@@ -603,6 +611,22 @@ class WatchTillResponse(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class PayerNamesEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     NAME_FIELD_NUMBER: builtins.int
     MERCHANT_NAME_FIELD_NUMBER: builtins.int
     BANKS_FIELD_NUMBER: builtins.int
@@ -611,6 +635,7 @@ class WatchTillResponse(google.protobuf.message.Message):
     SHIFT_STARTED_AT_FIELD_NUMBER: builtins.int
     SHIFT_FIELD_NUMBER: builtins.int
     SALE_FIELD_NUMBER: builtins.int
+    PAYER_NAMES_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name that the owner gave the till."""
     merchant_name: builtins.str
@@ -641,6 +666,12 @@ class WatchTillResponse(google.protobuf.message.Message):
     def sale(self) -> interbank.v1.checkout_pb2.PaymentRequest:
         """The payment request that `request_id` names. It is not set if this till has created no such request."""
 
+    @property
+    def payer_names(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """Maps the transaction ID of each of `payments` to the payer's merchant name or shortened display name, if there
+        is one. Such a payment has no `payer_account`. Only the web console receives these names.
+        """
+
     def __init__(
         self,
         *,
@@ -652,8 +683,9 @@ class WatchTillResponse(google.protobuf.message.Message):
         shift_started_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         shift: Global___GetDailySalesResponse.Total | None = ...,
         sale: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
+        payer_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["banks", b"banks", "merchant_name", b"merchant_name", "name", b"name", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["banks", b"banks", "merchant_name", b"merchant_name", "name", b"name", "payer_names", b"payer_names", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
 
 Global___WatchTillResponse: typing_extensions.TypeAlias = WatchTillResponse

@@ -960,6 +960,7 @@ class PaymentTrace(google.protobuf.message.Message):
     WINDOW_FIELD_NUMBER: builtins.int
     PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
     MERCHANT_NAME_FIELD_NUMBER: builtins.int
+    PERSON_NAME_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     """The gateway's epoch in which the transaction was decided, or the current epoch if it is still in flight."""
     resolution: builtins.str
@@ -991,6 +992,10 @@ class PaymentTrace(google.protobuf.message.Message):
     merchant_name: builtins.str
     """The current registered name of the merchant that is the calling customer's counterparty. It is empty
     if the other party is not a merchant, or if the caller is not a customer.
+    """
+    person_name: builtins.str
+    """The shortened display name of the calling customer's counterparty in a committed transaction, if that is a
+    person who has one. Only the web console receives it.
     """
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment:
@@ -1028,9 +1033,10 @@ class PaymentTrace(google.protobuf.message.Message):
         window: builtins.int = ...,
         payment_request: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
         merchant_name: builtins.str = ...,
+        person_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["payment", b"payment", "payment_request", b"payment_request", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "kind", b"kind", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "reference", b"reference", "resolution", b"resolution", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "kind", b"kind", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "person_name", b"person_name", "reference", b"reference", "resolution", b"resolution", "window", b"window"]) -> None: ...
 
 Global___PaymentTrace: typing_extensions.TypeAlias = PaymentTrace
 

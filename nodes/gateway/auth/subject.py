@@ -26,3 +26,9 @@ def resolve_subject(audit: PaymentAuditLog, requested: str) -> str:
     if user != principal.user:
         audit.record(current_caller(), "read", about_user=user)
     return user
+
+
+def require_console() -> None:
+    """Raise `PermissionDenied` unless the web console is calling. Use it for requests for people's names."""
+    if not current_caller().identity.is_console:
+        raise PermissionDenied("only the web console can read people's names in this way: use LookUpPayee")

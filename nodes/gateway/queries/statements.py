@@ -27,7 +27,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.codecs.payments import timestamp_to_proto
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.directory import AccountDetails, describe_accounts
-from nodes.gateway.queries.views import encode_payments
+from nodes.gateway.queries.views import encode_payments, find_person_names
 from nodes.rpc.errors import DataLoss, invalid_fields
 from nodes.storage.turnover import DAY_US, MOVEMENT_KINDS, Turnover
 
@@ -82,16 +82,22 @@ class _Account:
 
 
 class Statements:
-    """Produces the statements for one call. ``movement_limit`` caps the movements per account, unless it is 0."""
+    """Produces the statements for one call."""
 
     def __init__(
-        self, engine: PaymentEngine, banks: Mapping[str, Bank], user: str, period: Period, movement_limit: int = 0
+        self,
+        engine: PaymentEngine,
+        banks: Mapping[str, Bank],
+        user: str,
+        period: Period,
+        request: pb.GetStatementsRequest,
     ) -> None:
         self._engine = engine
         self._banks = banks
         self._user = user
         self._period = period
-        self._movement_limit = movement_limit
+        self._movement_limit = request.movement_limit
+        self._includes_person_names = request.include_person_names
 
     async def read(
         self, banks: Collection[bank_pb2.GetBalancesResponse]
@@ -187,7 +193,9 @@ class Statements:
             for decision, bank, change_minor in balance_changes(self._user, decisions)
             if f"{self._user}@{bank}" == account.name and self._period.contains(decision.decided_at_us)
         ]
-        payments = await encode_payments(state.store, [decision for decision, _ in changes], self._user)
+        moved = [decision for decision, _ in changes]
+        payments = await encode_payments(state.store, moved, self._user)
+        people = await find_person_names(state.store, moved, self._user) if self._includes_person_names else {}
         counterparties = [
             payment.payee_account if change_minor < 0 else payment.payer_account
             for payment, (_, change_minor) in zip(payments, changes, strict=True)
@@ -199,7 +207,7 @@ class Statements:
                 change_minor=change_minor,
                 counterparty_iban=details[counterparty].iban,
                 counterparty_bic=details[counterparty].bic,
-                counterparty_name=details[counterparty].merchant_name,
+                counterparty_name=people.get(payment.transaction_id, details[counterparty].merchant_name),
             )
             for payment, (_, change_minor), counterparty in zip(payments, changes, counterparties, strict=True)
         ]

@@ -15,9 +15,14 @@ from nodes.gateway.codecs.payments import payment_id_from_request, timestamp_to_
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.history import read_page, searching
 from nodes.gateway.queries.sales import DailySales
-from nodes.gateway.queries.views import describe_payments, describe_requests
+from nodes.gateway.queries.views import (
+    describe_payments,
+    describe_requests,
+    find_merchant_names,
+    find_person_names,
+)
 from nodes.gateway.registry.tills import require_own_key, require_stall_name, sale_id
-from nodes.rpc.context import Principal
+from nodes.rpc.context import Principal, current_caller
 from nodes.storage.interface import GatewayStore
 from nodes.storage.search import terms
 
@@ -36,6 +41,7 @@ async def read_till(
 ) -> pb.WatchTillResponse:
     """Return a till's view, as described in feed.proto, without ``unavailable_banks``. Raises `RpcError`."""
     view, owner = pb.WatchTillResponse(), till.user
+    is_console = current_caller().identity.is_console
 
     async def add_stall(state: GatewayState) -> int:
         user = (await state.store.registry.load_users([owner]))[owner]
@@ -47,14 +53,20 @@ async def read_till(
             created = (await state.store.load_decisions([sale])).get(sale)
             if created and created.transaction.kind is Kind.REQUEST:
                 view.sale.CopyFrom((await describe_requests(state.store, [created], base_url))[0])
+                view.sale.ClearField("payer_account")
         return key.created_at_us
 
     async def choose(_: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
         return [each for each in read if each.transaction.payee == owner != each.transaction.payer]
 
     async def add_payments(store: GatewayStore, found: Sequence[Decision]) -> None:
+        names = await find_merchant_names(store, found, owner) | await find_person_names(store, found, owner)
+        if is_console:
+            view.payer_names.update(names)
         for decision, payment in zip(found, await describe_payments(store, found, owner), strict=True):
             _VISIBLE.MergeMessage(payment, shown := view.payments.add())
+            if payment.transaction_id in names:
+                shown.ClearField("payer_account")
             if decision.transaction.kind is Kind.PAYMENT and not decision.transaction.request_key:
                 shown.memo = payment.memo  # Any other memo is the merchant's own text.
 

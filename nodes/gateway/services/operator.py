@@ -50,7 +50,12 @@ from nodes.gateway.queries.attempts import OPERATOR_RETRY_AFTER_S, find_prepared
 from nodes.gateway.queries.figures import Figures
 from nodes.gateway.queries.lookup import Selector, parse_id
 from nodes.gateway.queries.search import search_payments
-from nodes.gateway.queries.views import describe_payment, describe_request_states, find_merchant_names
+from nodes.gateway.queries.views import (
+    describe_payment,
+    describe_request_states,
+    find_merchant_names,
+    find_person_names,
+)
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.rpc.interceptors.base import current_call
@@ -84,6 +89,7 @@ _CUSTOMER_FIELDS = FieldMask(
         "initiator",
         "payment_request",
         "merchant_name",
+        "person_name",
     ]
 )
 _CUSTOMER_BANK_FIELDS = FieldMask(paths=["key", "state", "reason", "at_us", "held_at_us"])
@@ -124,7 +130,10 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             lambda connection: connection.get_transactions(payment_id),
         )
         # Read again: a transaction may have been decided while the banks were queried.
-        traces = await self._engine.query(lambda state: _traces(state, selector.scoped_to(viewer), viewer))
+        names_people = viewer != BY_OPERATOR and current_caller().identity.is_console
+        traces = await self._engine.query(
+            lambda state: _traces(state, selector.scoped_to(viewer), viewer, names_people=names_people)
+        )
         for initiator, trace in traces.items():
             reports = _bank_traces(responses, errors, initiator)
             trace.banks.extend(report for report in reports if report.bank in _participants(trace))
@@ -423,7 +432,9 @@ def _terms(bank: str, hold: Hold) -> tuple[object, ...]:
     return *banks, *amounts, hold.kind, hold.reference, hold.expires_at_us, hold.mandate, hold.mandate_terms
 
 
-async def _traces(state: GatewayState, selector: Selector, viewer: str) -> dict[str, pb.PaymentTrace]:
+async def _traces(
+    state: GatewayState, selector: Selector, viewer: str, *, names_people: bool = False
+) -> dict[str, pb.PaymentTrace]:
     """Return the gateway's part of the trace of each decided or in-flight transaction with an id, by initiator.
 
     ``viewer`` is `BY_OPERATOR`, or the customer to whose transactions the result is restricted.
@@ -436,6 +447,8 @@ async def _traces(state: GatewayState, selector: Selector, viewer: str) -> dict[
     records = [record for record in records if selector.matches(record.transaction.key)]
     requests, traces = await describe_request_states(state.store, records), {}
     merchants = {} if viewer == BY_OPERATOR else await find_merchant_names(state.store, records, viewer)
+    decisions = [record for record in records if isinstance(record, Decision)]
+    people = await find_person_names(state.store, decisions, viewer) if names_people else {}
     for record in records:
         transaction = record.transaction
         is_visible = (
@@ -461,6 +474,7 @@ async def _traces(state: GatewayState, selector: Selector, viewer: str) -> dict[
             window=window,
             payment_request=requests.get(transaction.key),
             merchant_name=merchants.get(message.transaction_id, ""),
+            person_name=people.get(message.transaction_id, ""),
         )
     return traces
 

@@ -251,6 +251,7 @@ async def statement(
     first, last = period.first or str(today.replace(day=1)), period.last or str(today)
     query = statements_request(first, last, bank=period.bank, user=period.user)
     query.movement_limit = _STATEMENT_ROWS_MAX if period.output == "html" else 0
+    query.include_person_names = period.output == "html"
     parts = read_parts(console.gateway.connect, query, session.metadata)
     name = "-".join(filter(None, ("statement", period.bank, first, last)))
     headers = {"Content-Disposition": f'attachment; filename="{name}.{period.output}"'}

@@ -86,6 +86,7 @@ async def _describe(console: Console, session: Session, trace: operator_pb2.Paym
     return {
         "order": await _read_own_request(console, session, trace.payment.request_transaction_id),
         "merchant_name": trace.merchant_name,
+        "other_name": trace.merchant_name or trace.person_name,
         "evidence": evidence,
         "payment": trace.payment,
         "may_reverse": session.role == "operator" and reversible_minor(trace.payment) > 0,

@@ -90,7 +90,9 @@ _DECLINES = {
     "already_captured": N_("The reservation has already been captured"),
     "already_voided": N_("The reservation has already been released"),
     "exceeds_authorized": N_("The amount is more than what was reserved"),
-    "user_limit_exceeded": N_("The limit for one payment or for today is exceeded (pay less, or try tomorrow)"),
+    "user_limit_exceeded": N_(
+        "The limit for one payment or for today is exceeded (pay less, or ask for a higher limit)"
+    ),
     "bank_limit_exceeded": N_("The payer's bank cannot send this amount at the moment (try again later)"),
     "account_frozen": N_("The account is frozen (contact the operator)"),
     "account_closed": N_("The account is closed (use another account)"),

@@ -162,7 +162,8 @@ async def _read_request(console: Console, session: Session, request_id: str) -> 
 
 async def _read_received(console: Console, session: Session, request_id: str) -> dict[str, Any]:
     sale = await _read_request(console, session, request_id) if request_id else None
-    query = pb.ListPaymentsRequest(filter=_SALES)
-    newest = Page.from_proto(await session.call(console, lambda gateway: gateway.payments.ListPayments, query))
-    received = [payment for payment in newest.payments if payment.direction == "incoming"]
-    return {"sale": sale, "received": received, "now_s": clock.now_s()}
+    query = pb.ListPaymentsRequest(filter=_SALES, include_merchant_names=True, include_person_names=True)
+    newest = await session.call(console, lambda gateway: gateway.payments.ListPayments, query)
+    received = [payment for payment in Page.from_proto(newest).payments if payment.direction == "incoming"]
+    names = {**newest.merchant_names, **newest.person_names}
+    return {"sale": sale, "received": received, "names": names, "now_s": clock.now_s()}

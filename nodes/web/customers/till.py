@@ -17,10 +17,10 @@ from urllib.parse import quote
 from fastapi import APIRouter, Depends, Form, Request, Response
 
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated, Unavailable
-from interbank.api_key_format import user_of_api_key
+from interbank.api_key_format import api_key_id, user_of_api_key
 from interbank.deadlines import deadlines
 from interbank.models import new_payment_id
-from interbank.v1.api_key_pb2 import PairTillRequest
+from interbank.v1.api_key_pb2 import PairTillRequest, RevokeApiKeyRequest
 from interbank.v1.feed_pb2 import WatchTillRequest, WatchTillResponse
 from nodes.common.clock import clock
 from nodes.web.customers import cookie_jar, pages
@@ -181,16 +181,19 @@ async def start_shift(request: Request, console: CurrentConsole, till: _CurrentT
 
 
 @router.post("/leave")
-async def leave(request: Request, console: CurrentConsole, _till: _CurrentTill) -> Response:
-    """Make the browser forget the till's key, so that nobody is stuck with a pairing that they did not want."""
-    cookie_jar.delete_cookie(request, response := load_page("/"), till_cookie_name(console.server.tls))
+async def leave(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
+    """Revoke the till's key and make the browser forget it, so that nobody is stuck with an unwanted pairing."""
+    order = RevokeApiKeyRequest(id=api_key_id(till.caller.token))
+    with suppress(Unauthenticated):  # The key has already stopped working.
+        await till.caller.call(console, lambda gateway: gateway.api_keys.RevokeApiKey, order)
+    cookie_jar.delete_cookie(request, response := load_page(router.prefix), till_cookie_name(console.server.tls))
     return response
 
 
 def _describe(view: WatchTillResponse) -> dict[str, Any]:
     sale = view.sale if view.HasField("sale") else None
     received = [*map(PaymentView.from_proto, view.payments)]
-    return {"till": view, "sale": sale, "received": received, "now_s": clock.now_s()}
+    return {"till": view, "sale": sale, "received": received, "names": view.payer_names, "now_s": clock.now_s()}
 
 
 async def respond_with_error(request: Request, error: Exception) -> Response:

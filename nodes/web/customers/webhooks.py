@@ -139,10 +139,10 @@ async def list_attempts(
         ]
         endpoints = await _list(console, session, "webhook_endpoints") if attempts else []
     except Unavailable:
-        return page(request, "account_attempts.html.j2", attempts=None)
+        return page(request, "account_attempts.html.j2", attempts=None, about=about)
     attempts.sort(key=lambda attempt: attempt["id"], reverse=True)
     by_id = {endpoint["id"]: endpoint for endpoint in endpoints}
-    return page(request, "account_attempts.html.j2", attempts=attempts, endpoints=by_id)
+    return page(request, "account_attempts.html.j2", attempts=attempts, endpoints=by_id, about=about)
 
 
 @router.post("/{endpoint_id}/test")

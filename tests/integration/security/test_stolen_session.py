@@ -5,6 +5,7 @@ is classified here, and every other method must be denied.
 """
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from ipaddress import ip_network
 from types import SimpleNamespace
@@ -19,8 +20,10 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 import nodes.gateway.main  # noqa: F401 - it registers the descriptors of all services
+from interbank.api_key_format import api_key_id
 from interbank.names import PeerKind
-from interbank.v1 import checkout_pb2, payment_pb2, replica_pb2
+from interbank.v1 import checkout_pb2, feed_pb2, payment_pb2, replica_pb2
+from interbank.v1.feed_pb2_grpc import FeedServiceStub
 from nodes.core.registry import Merchant
 from nodes.core.roles import Role
 from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
@@ -31,6 +34,7 @@ from tests.integration.security.target import CODE, AttackTarget, CallResult, be
 from tests.support.authenticator import Authenticator, read_challenge
 from tests.support.registry import banks_request, declare
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
+from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -292,6 +296,39 @@ def test_a_till_and_its_code_are_denied_every_other_method(gateway, cafe):
     for key, allowed in (new_code(gateway, cafe), {PAIR}), (till, {WATCH, ASK}):
         for rpc in sorted(gateway.rules.keys() - WITHOUT_SESSION - allowed):
             assert (rpc, gateway.call(key, rpc).code) == (rpc, CODE.PERMISSION_DENIED)
+
+
+def test_a_till_revokes_only_itself(gateway, cafe):
+    till, other = (gateway.ask(new_code(gateway, cafe), PAIR).secret for _ in range(2))
+    for key, code in (other, CODE.PERMISSION_DENIED), (till, CODE.OK):
+        assert gateway.call(till, "ApiKeyService/RevokeApiKey", {"id": api_key_id(key)}).code is code
+    assert [gateway.call(key, WATCH).code for key in (till, other)] == [CODE.UNAUTHENTICATED, CODE.OK]
+
+
+def test_a_till_has_eight_streams_and_takes_none_from_another_till(gateway, cafe):
+    till, other = (gateway.ask(new_code(gateway, cafe), PAIR).secret for _ in range(2))
+    watch = gateway.target.channel("gateway", gateway.console).unary_stream(f"/interbank.v1.{WATCH}")
+    with ExitStack() as streams:
+        for _ in range(8):
+            next(stream := watch(b"", timeout=DEADLINE_S, metadata=tuple(bearer(till))))
+            streams.callback(stream.cancel)
+        assert [gateway.call(key, WATCH).code for key in (till, other)] == [CODE.RESOURCE_EXHAUSTED, CODE.OK]
+    wait_until(lambda: gateway.call(till, WATCH).code is CODE.OK, "a free stream")
+
+
+def test_only_the_console_reads_names_on_a_statement_or_a_till(gateway, cafe):
+    till = gateway.ask(new_code(gateway, cafe), PAIR).secret
+    paid = gateway.ask(gateway.log_in("bob").token, "PaymentService/Pay", **payment("bob", "cafe"))
+    assert gateway.ask(till, WATCH).payer_names == {paid.transaction_id: "bob"}
+    feed = FeedServiceStub(gateway.target.channel("gateway", gateway.target.shell))
+    view = next(feed.WatchTill(feed_pb2.WatchTillRequest(), timeout=DEADLINE_S, metadata=tuple(bearer(till))))
+    assert (dict(view.payer_names), view.payments[0].payer_account) == ({}, "")
+    key = gateway.ask(cafe, "ApiKeyService/CreateApiKey", password="cafe123", name="Books", scopes=["SCOPE_READ"])
+    for has_names, code in (False, CODE.OK), (True, CODE.PERMISSION_DENIED):
+        query = feed_pb2.GetStatementsRequest(include_person_names=has_names)
+        assert (
+            gateway.target.stream("FeedService/GetStatements", [query], metadata=bearer(key.secret)).code is code
+        )
 
 
 def test_a_code_is_short_lived_has_no_other_scope_and_pairs_one_till_in_a_race(gateway, cafe):
