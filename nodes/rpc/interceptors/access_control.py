@@ -114,6 +114,8 @@ def require_scope(principal: Principal, scopes: Collection[int], action: str) ->
         return
     if not scopes:
         raise PermissionDenied(f"no API key may call {action}: log in and use a session instead")
+    if set(scopes) == {access_pb2.SCOPE_TILL}:  # Nobody can create a key with this scope, so do not advise it.
+        raise PermissionDenied(f"no API key may call {action}, except a till: log in and use a session instead")
     needed, held = (
         " or ".join(map(describe_scope, sorted(scopes))),
         ", ".join(map(describe_scope, principal.scopes)),
