@@ -112,12 +112,11 @@ def require_scope(principal: Principal, scopes: Collection[int], action: str) ->
     """Raise `PermissionDenied` if the principal is an API key that has none of the ``scopes`` for ``action``."""
     if principal.scopes is None or any(scope in scopes for scope in principal.scopes):
         return
-    if not scopes:
+    # Only pairing creates a key with one of the other scopes, so the advice leaves them out.
+    if not (advised := set(scopes) - {access_pb2.SCOPE_TILL, access_pb2.SCOPE_PAIRING}):
         raise PermissionDenied(f"no API key may call {action}: log in and use a session instead")
-    if set(scopes) == {access_pb2.SCOPE_TILL}:  # Nobody can create a key with this scope, so do not advise it.
-        raise PermissionDenied(f"no API key may call {action}, except a till: log in and use a session instead")
     needed, held = (
-        " or ".join(map(describe_scope, sorted(scopes))),
+        " or ".join(map(describe_scope, sorted(advised))),
         ", ".join(map(describe_scope, principal.scopes)),
     )
     raise PermissionDenied(
