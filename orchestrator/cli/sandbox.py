@@ -2,12 +2,17 @@
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
 
 import click
 
 from orchestrator.cli.options import DURATION, Group, folder_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
+
+_DEFAULT_LIFETIME_S = 3600.0
 
 _output_option = click.option(
     "-o",
@@ -44,6 +49,14 @@ def _parse_owner(_: click.Context, __: click.Parameter, pid: int | None) -> int 
     return pid
 
 
+def _parse_listen(_: click.Context, __: click.Parameter, address: str | None) -> str | None:
+    if address is not None:
+        host, _colon, port = address.rpartition(":")
+        if not (host and port.isdecimal() and 0 < int(port) < 2**16):
+            raise click.BadParameter(f"{address!r} must be a host and a port, such as 0.0.0.0:8080")
+    return address
+
+
 @click.group(cls=Group)
 def sandbox() -> None:
     """Run a disposable cluster for your integration tests, which can be written in any language.
@@ -78,12 +91,30 @@ def sandbox() -> None:
     "--for",
     "lifetime_s",
     type=DURATION,
-    default="1h",
-    show_default=True,
-    help="Remove the sandbox automatically after this time.",
+    help="Remove the sandbox automatically after this time. The default is 1h, or no limit with `--foreground`.",
+)
+@click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    callback=_parse_listen,
+    help="The address of the sandbox's HTTP API. The default is a free port of localhost. Anyone who can reach"
+    " this address controls the sandbox.",
+)
+@click.option("--plain-http", "is_plain_http", is_flag=True, help="Serve the HTTP API without TLS.")
+@click.option(
+    "--foreground",
+    "is_foreground",
+    is_flag=True,
+    help="Keep running until SIGTERM or Ctrl-C, and then remove the sandbox. Use this option in a container.",
+)
+@click.option(
+    "--directory",
+    type=click.Path(exists=True, file_okay=False, writable=True),
+    help="Run in this directory, which `cluster init` has created and in which no cluster has ever run. The"
+    " sandbox rewrites its cluster.yaml and users.json, and does not delete it.",
 )
 @_output_option
-def up(*, origins: tuple[str, ...], owner_pid: int | None, lifetime_s: float, output: str) -> None:
+def up(*, lifetime_s: float | None, is_foreground: bool, output: str, **values: Any) -> None:
     """Start a sandbox cluster in a temporary directory, and print its connection details as JSON.
 
     The output contains the cluster's addresses, the path of its CA certificate, and an API key for the demo
@@ -97,12 +128,18 @@ def up(*, origins: tuple[str, ...], owner_pid: int | None, lifetime_s: float, ou
     Examples:
       cluster sandbox up
       cluster sandbox up --origin http://localhost:3000 --owner-pid $$
+      cluster sandbox up --foreground --listen 0.0.0.0:8080 --plain-http
     """
-    from orchestrator.lab.sandbox import start_sandbox
+    from orchestrator.lab.sandbox.lifecycle import SandboxOptions, run_sandbox, start_sandbox
     from orchestrator.output.errors import sigterm_as_ctrl_c
 
     with sigterm_as_ctrl_c():
-        _print_fields(output, start_sandbox(origins, lifetime_s, owner_pid))
+        if is_foreground:
+            with suppress(KeyboardInterrupt):
+                run_sandbox(SandboxOptions(lifetime_s=lifetime_s, **values), partial(_print_fields, output))
+        else:
+            options = SandboxOptions(lifetime_s=lifetime_s or _DEFAULT_LIFETIME_S, **values)
+            _print_fields(output, start_sandbox(options))
 
 
 @sandbox.command()
@@ -128,7 +165,7 @@ def approve(*, link: str, account: str, output: str, folder: ClusterFolder) -> N
       cluster sandbox approve http://localhost:24637/pay/7r6PZceb
       cluster sandbox approve --account bob@HDFC http://localhost:24637/pay/7r6PZceb
     """
-    from orchestrator.lab.sandbox import approve_link
+    from orchestrator.lab.sandbox.lifecycle import approve_link
     from orchestrator.shell.rendering import json_fields
 
     _print_fields(output, json_fields(approve_link(folder, link, account)))
@@ -138,7 +175,7 @@ def approve(*, link: str, account: str, output: str, folder: ClusterFolder) -> N
 @_output_option
 @folder_option
 def down(*, output: str, folder: ClusterFolder) -> None:
-    """Stop a sandbox and delete its directory.
+    """Stop a sandbox and delete its temporary directory.
 
     Select the sandbox with `--file` or the CLUSTER_FILE environment variable. The command refuses to delete a
     cluster that is not a sandbox.
@@ -147,7 +184,7 @@ def down(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster sandbox down --file /tmp/cluster-sandbox-k2f8/cluster.yaml
     """
-    from orchestrator.lab.sandbox import remove_sandbox
+    from orchestrator.lab.sandbox.lifecycle import remove_sandbox
 
     remove_sandbox(folder)
     _print_fields(output, {"removed": str(folder.root)})

@@ -8,7 +8,7 @@ import pytest
 from interbank import AsyncClient, ClientClosed, MandateTerms, PaymentOrder
 from interbank.testing import Cluster, ClusterError
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.lab.sandbox import approve_link
+from orchestrator.lab.sandbox.lifecycle import approve_link
 from tests.support.running_cluster import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]

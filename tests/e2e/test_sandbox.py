@@ -1,58 +1,91 @@
 """`cluster sandbox`. The guide to testing runs its ordinary path from Node.js."""
 
 import json
+import ssl
 import subprocess
-from contextlib import contextmanager
 from pathlib import Path
 
+import httpx
 import pytest
 
 from interbank_http import Client
 from orchestrator.config.paths import init_folder
+from orchestrator.lab.sandbox.proxy import KNOWN_API_KEY
 from tests.support.processes import processes_of
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
-@contextmanager
-def running_owner():
-    with subprocess.Popen(["sleep", "600"]) as owner:
-        try:
-            yield owner
-        finally:
-            owner.kill()
-
-
-@pytest.mark.ci
-def test_a_sandbox_grants_mandates_reports_declines_and_vanishes_with_its_owner(tmp_path):
-    with running_owner() as owner:
+@pytest.fixture(scope="module")
+def sandbox(tmp_path_factory):
+    """Yield what `sandbox up` printed. The sandbox must vanish with its owner."""
+    parent = tmp_path_factory.mktemp("sandbox")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner:
         options = f"--owner-pid={owner.pid}", "--origin=http://localhost:3000"
-        started = call(tmp_path, "sandbox", "up", *options, TMPDIR=str(tmp_path))
+        started = call(parent, "sandbox", "up", *options, TMPDIR=str(parent))
         assert started.returncode == 0, started.stderr
-        sandbox = json.loads(started.stdout)
-        shop = Client(sandbox["api_url"], sandbox["api_key"], Path(sandbox["ca_file"]).read_text())
-        shop.check(scopes=["requests", "refunds", "charge", "webhooks"], return_url="http://localhost:3000/done")
+        details = json.loads(started.stdout)
+        yield details
+    folder = Path(details["cluster_file"]).parent
+    wait_until(lambda: not folder.exists() and not processes_of(folder), "the sandbox is gone")
 
-        def approve(key, *options, **body):
-            link = shop.post("payment_requests", body=body, idempotency_key=key)["url"]
-            done = call(tmp_path, "sandbox", "approve", link, *options, CLUSTER_FILE=sandbox["cluster_file"])
-            assert done.returncode == 0, done.stderr
-            return json.loads(done.stdout)
 
-        terms = {"per_charge_minor": "100", "per_period_minor": "100", "period": "month"}
-        assert approve("club", mandate=terms)["mandate_id"] == shop.get("payment_requests", "club")["mandate_id"]
-        declined = approve("yacht", "--account=bob@HDFC", amount_minor="900000000")
-        assert (declined["payer_account"], declined["reason"]) == ("bob@HDFC", "insufficient_funds")
+@pytest.fixture
+def http(sandbox):
+    """Yield an HTTP client of the sandbox, with the known API key."""
+    with connect(sandbox, headers={"Authorization": f"Bearer {KNOWN_API_KEY}"}) as client:
+        yield client
 
-        owner.kill()
-        folder = Path(sandbox["cluster_file"]).parent
-        wait_until(lambda: not folder.exists() and not processes_of(folder), "the sandbox is gone")
+
+def connect(sandbox, *, has_certificate=False, **options):
+    context = ssl.create_default_context(cafile=sandbox["ca_file"])
+    if has_certificate:
+        context.load_cert_chain(sandbox["client_certificate_file"], sandbox["client_key_file"])
+    return httpx.Client(base_url=sandbox["api_url"], verify=context, trust_env=False, timeout=300, **options)
+
+
+def test_the_known_key_is_the_merchants_and_readiness_needs_no_key(sandbox, http):
+    assert http.get("/v1/api_keys/current").json()["user"] == "shop"
+    with connect(sandbox) as anybody:
+        assert anybody.get("/v1/test/ready", extensions={"sni_hostname": "any.example"}).status_code == 200
+        assert anybody.get("/v1/test/ca.crt").text == Path(sandbox["ca_file"]).read_text()
+        assert anybody.get("/v1/balances").status_code == 401
+
+
+def test_a_session_works_only_with_the_client_certificate(sandbox):
+    login = {"user": "alice", "password": "alice123"}
+    with connect(sandbox, has_certificate=True) as alice, connect(sandbox) as anybody:
+        assert anybody.post("/v1/sessions", json=login).status_code == 401
+        headers = {"Authorization": f"Bearer {alice.post('/v1/sessions', json=login).json()['token']}"}
+        assert [each.get("/v1/balances", headers=headers).status_code for each in (alice, anybody)] == [200, 401]
+
+
+def test_the_documentation_and_event_streams_pass_through_the_proxy(sandbox, http):
+    assert http.get("/docs").status_code == 200
+    assert http.get("/openapi.json").json()["servers"] == [{"url": sandbox["api_url"]}]
+    with http.stream("GET", "/v1/events/stream") as stream:
+        assert stream.headers["content-type"].startswith("text/event-stream")
+
+
+def test_a_sandbox_grants_mandates_and_reports_declines(sandbox, tmp_path):
+    shop = Client(sandbox["api_url"], sandbox["api_key"], Path(sandbox["ca_file"]).read_text())
+    shop.check(scopes=["requests", "refunds", "charge", "webhooks"], return_url="http://localhost:3000/done")
+
+    def approve(key, *options, **body):
+        link = shop.post("payment_requests", body=body, idempotency_key=key)["url"]
+        done = call(tmp_path, "sandbox", "approve", link, *options, CLUSTER_FILE=sandbox["cluster_file"])
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    terms = {"per_charge_minor": "100", "per_period_minor": "100", "period": "month"}
+    assert approve("club", mandate=terms)["mandate_id"] == shop.get("payment_requests", "club")["mandate_id"]
+    declined = approve("yacht", "--account=bob@HDFC", amount_minor="900000000")
+    assert (declined["payer_account"], declined["reason"]) == ("bob@HDFC", "insufficient_funds")
 
 
 @pytest.mark.parametrize("command", ["down", "approve http://localhost/pay/x"])
-@pytest.mark.ci
 def test_a_cluster_that_is_no_sandbox_is_left_alone(tmp_path, command):
     files = init_folder(tmp_path)
     (tmp_path / ".disposable-sandbox").write_text("/tmp/cluster-sandbox-from-which-this-folder-was-copied")

@@ -1,0 +1,11 @@
+"""Sandboxes: disposable clusters for tests written in any language.
+
+The nodes have no sandbox mode. Everything that only a sandbox offers is served by the *sandbox proxy*, an HTTP
+server in front of the ordinary HTTP API.
+
+files      prepares a sandbox's directory
+lifecycle  starts, keeps and removes a sandbox
+server     the proxy's sockets and TLS
+proxy      forwards requests, and serves the routes under /v1/test/
+state      what those routes share
+"""

@@ -1,0 +1,290 @@
+"""Starts, keeps and removes a sandbox.
+
+One process serves the sandbox proxy and holds the supervisor's lifeline pipe open. It removes the sandbox when its
+lifetime expires or its owner process exits, so a test that is killed leaves nothing behind.
+"""
+
+import asyncio
+import json
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import asdict, dataclass
+from ipaddress import ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+from uuid import uuid4
+
+import psutil
+
+from interbank.names import split_address
+from nodes.common.errors import CommandError
+from nodes.common.files import atomic_write
+from nodes.control.client import require_nodes
+from orchestrator.config.paths import ClusterFolder, init_folder
+from orchestrator.config.ports import assign_free_ports, reserve_port
+from orchestrator.output.errors import sigterm_as_ctrl_c
+from orchestrator.supervisor.down import stop_cluster
+from orchestrator.supervisor.process import Lifeline, child_environment, module_command
+
+if TYPE_CHECKING:
+    from interbank import Client, TransactionResult
+    from orchestrator.lab.sandbox.state import Sandbox
+
+_DISPOSABLE = ".disposable-sandbox"
+"""A directory is deleted only if this marker file contains the directory's own path, which protects copies."""
+_RUNNING = ".sandbox"
+"""A marker of the same form, which exists until the sandbox ends, even in a directory that the user provided."""
+_DETAILS = ".sandbox.json"
+
+Details = dict[str, str]
+"""The addresses and credentials that `cluster sandbox up` prints."""
+_Result = TypeVar("_Result")
+
+
+@dataclass(frozen=True, kw_only=True)
+class SandboxOptions:
+    """The options of `cluster sandbox up`. Without ``lifetime_s``, the sandbox does not expire."""
+
+    origins: Sequence[str] = ()
+    lifetime_s: float | None = None
+    owner_pid: int | None = None
+    listen: str | None = None
+    is_plain_http: bool = False
+    directory: str | None = None
+
+
+def start_sandbox(options: SandboxOptions) -> Details:
+    """Start a sandbox in a detached process, and wait until it is ready. Raises `CommandError`, `ConfigError`."""
+    with _prepare(options) as (folder, listener), (folder.root / "sandbox.stderr").open("w") as log:
+        arguments = str(folder.root), str(listener.fileno()), json.dumps(asdict(options))
+        # The process inherits no standard stream, because a test that reads our output would wait for it to close.
+        process = subprocess.Popen(
+            [*module_command("orchestrator.lab.sandbox"), *arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+            env=child_environment(),
+        )
+        assert process.stdout
+        try:
+            with process.stdout:
+                report: Details = json.loads(process.stdout.readline() or "{}")
+        except BaseException:
+            process.terminate()
+            process.wait()
+            raise
+        if "api_url" not in report:
+            process.wait()
+            raise CommandError(f"the sandbox did not start: {report.get('error', 'its process was stopped')}")
+        return report
+
+
+def run_sandbox(options: SandboxOptions, on_ready: Callable[[Details], None]) -> None:
+    """Run a sandbox in this process until it ends. Raises `CommandError`, `ConfigError` or `ClientError`."""
+    with _prepare(options) as (folder, listener):
+        _keep(folder, listener, options, on_ready)
+
+
+def run_detached(root: str, listener_fd: str, options: str) -> None:
+    """Keep the sandbox that `start_sandbox` has prepared, and report to that function in one line of JSON."""
+
+    def report(details: Details) -> None:
+        os.write(1, json.dumps(details).encode() + b"\n")
+
+    listener = socket.socket(fileno=int(listener_fd))
+    try:
+        _keep(ClusterFolder(Path(root)), listener, SandboxOptions(**json.loads(options)), report)
+    except Exception as error:
+        report({"error": str(error)})
+        raise
+
+
+def read_details(folder: ClusterFolder) -> Details:
+    """Return what `cluster sandbox up` printed. Raises `CommandError` if the cluster is not a sandbox."""
+    _require_sandbox(folder)
+    details: Details = json.loads((folder.root / _DETAILS).read_bytes())
+    return details
+
+
+def approve_link(folder: ClusterFolder, link: str, account: str) -> "TransactionResult":
+    """Approve a payment request, and any mandate that it asks for, as the demo user who owns ``account``.
+
+    Raises `CommandError` and `ClientError`.
+    """
+    _require_sandbox(folder)
+
+    def approve(customer: "Client") -> "TransactionResult":
+        grants_mandate = customer.checkout(link).mandate is not None
+        return customer.approve(link, account, grants_mandate=grants_mandate, idempotency_key=key)
+
+    key = uuid4()
+    return _act_as(account.partition("@")[0].lower(), folder, approve)
+
+
+def remove_sandbox(folder: ClusterFolder) -> None:
+    """Stop a sandbox, and delete its directory if that is temporary. Raises `CommandError` for other clusters."""
+    _require_sandbox(folder)
+    _remove(folder)
+
+
+def _act_as(user: str, folder: ClusterFolder, act: Callable[["Client"], _Result]) -> _Result:
+    """Log in as a demo user and act. Repeat both while the gateway restarts, or the machine is too busy for it."""
+    from orchestrator.lab.harness.cluster import ClusterHandle
+
+    cluster = ClusterHandle(folder, f"{user}123")
+
+    def attempt() -> _Result:
+        with cluster.connect(user, retry=True) as client:
+            return act(client)
+
+    return cluster.retry(attempt)
+
+
+def _has_marker(folder: ClusterFolder, name: str) -> bool:
+    with suppress(FileNotFoundError):
+        return (folder.root / name).read_bytes() == bytes(folder.root.resolve())
+    return False
+
+
+def _require_sandbox(folder: ClusterFolder) -> None:
+    if not (_has_marker(folder, _RUNNING) or _has_marker(folder, _DISPOSABLE)):
+        raise CommandError(
+            f"the cluster in {folder.root} is not a sandbox: set --file or CLUSTER_FILE to the cluster_file path"
+            " that `cluster sandbox up` printed"
+        )
+
+
+def _remove(folder: ClusterFolder) -> None:
+    (folder.root / _RUNNING).unlink(missing_ok=True)  # The proxy frees its port while the nodes stop.
+    stop_cluster(folder)
+    if _has_marker(folder, _DISPOSABLE):
+        shutil.rmtree(folder.root, ignore_errors=True)  # the proxy and `sandbox down` may both be at work
+
+
+@contextmanager
+def _prepare(options: SandboxOptions) -> Iterator[tuple[ClusterFolder, socket.socket]]:
+    """Bind the proxy's port and write the sandbox's files. Remove the sandbox if the block fails."""
+    from orchestrator.lab.sandbox.files import adapt_files
+
+    with _listen(options.listen or f"localhost:{reserve_port()}") as listener:
+        root = Path(options.directory or tempfile.mkdtemp(prefix="cluster-sandbox-")).resolve()
+        folder, is_ours = ClusterFolder(root), not options.directory
+        try:
+            if is_ours:
+                (root / _DISPOSABLE).write_bytes(bytes(root))
+                init_folder(root)
+                assign_free_ports(folder.config, always=True)
+            adapt_files(folder, options.origins, is_on_loopback=_is_on_loopback(listener))
+            is_ours = True  # A directory that was refused may contain a running cluster.
+            (root / _RUNNING).write_bytes(bytes(root))
+            yield folder, listener
+        except BaseException:
+            if is_ours:
+                _remove(folder)
+            raise
+
+
+def _listen(address: str) -> socket.socket:
+    host, port = split_address(address)
+    try:
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except OSError as error:
+        cause = str(error.strerror).partition(" (")[0].lower()
+        raise CommandError(f"cannot listen on {address} ({cause}): pass another address to --listen") from None
+
+
+def _is_on_loopback(listener: socket.socket) -> bool:
+    return ip_address(listener.getsockname()[0]).is_loopback
+
+
+def _keep(
+    folder: ClusterFolder, listener: socket.socket, options: SandboxOptions, on_ready: Callable[[Details], None]
+) -> None:
+    with sigterm_as_ctrl_c(), closing(Lifeline()) as lifeline, asyncio.Runner() as runner:
+        try:
+            has_ended = _watch(folder, options)
+            runner.run(_serve(_bring_up(folder, lifeline.read_fd), listener, options, on_ready, has_ended))
+        finally:  # This comes before the runner waits for its threads, which may be waiting for the cluster.
+            if _has_marker(folder, _RUNNING):
+                _remove(folder)
+
+
+def _watch(folder: ClusterFolder, options: SandboxOptions) -> Callable[[], bool]:
+    """Return a function that tells whether the sandbox has expired, lost its owner, or been removed."""
+    started_s, owner = time.monotonic(), psutil.Process(options.owner_pid)  # without an owner, this process
+
+    def has_ended() -> bool:
+        if options.lifetime_s is not None and time.monotonic() - started_s >= options.lifetime_s:
+            return True
+        with suppress(psutil.NoSuchProcess):
+            if owner.is_running() and owner.status() != psutil.STATUS_ZOMBIE:
+                return not _has_marker(folder, _RUNNING)
+        return True
+
+    return has_ended
+
+
+def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> "Sandbox":
+    from interbank.api_keys import SCOPES
+    from interbank.money import AMOUNT_MAX
+    from orchestrator.lab.harness.cluster import ClusterHandle
+    from orchestrator.lab.sandbox.files import MERCHANT, MERCHANT_PASSWORD
+    from orchestrator.lab.sandbox.state import Sandbox
+
+    cluster = ClusterHandle(folder, MERCHANT_PASSWORD, lifeline_fd)
+    cluster.up()  # this does not wait for the API and the console
+    require_nodes(folder.control_socket, lambda nodes: all(node.is_ready for node in nodes))
+
+    def create_key() -> str:
+        with cluster.connect(MERCHANT, retry=True) as shop:
+            key = shop.create_api_key("sandbox", SCOPES, password=MERCHANT_PASSWORD, daily_limit_minor=AMOUNT_MAX)
+        return key.secret
+
+    return Sandbox(cluster, cluster.retry(create_key))
+
+
+async def _serve(
+    sandbox: "Sandbox",
+    listener: socket.socket,
+    options: SandboxOptions,
+    on_ready: Callable[[Details], None],
+    has_ended: Callable[[], bool],
+) -> None:
+    from nodes.http_server.problems import Problem
+    from orchestrator.lab.sandbox.files import MERCHANT
+    from orchestrator.lab.sandbox.proxy import create_app
+    from orchestrator.lab.sandbox.server import create_tls_context, serve
+
+    folder, config, cluster = sandbox.folder, sandbox.config, sandbox.cluster
+    ip, port = listener.getsockname()[:2]
+    host = "localhost" if ip == "127.0.0.1" or ip_address(ip).is_unspecified else f"[{ip}]" if ":" in ip else ip
+    tls = None if options.is_plain_http else create_tls_context(config, ip)
+    app = create_app(sandbox, is_on_loopback=_is_on_loopback(listener))
+    try:
+        await sandbox.wait_until_ready()
+    except Problem as problem:
+        raise CommandError(problem.detail) from None
+    assert config.console
+    details = {
+        "cluster_file": str(folder.config),
+        "api_url": f"{'https' if tls else 'http'}://{host}:{port}",
+        "console_url": config.console.url,
+        "grpc_address": cluster.address,
+        "ca_file": str(folder.ca_certificate),
+        "client_certificate_file": str(cluster.tls_files.certificate),
+        "client_key_file": str(cluster.tls_files.key),
+        "currency": config.currency,
+        "merchant": MERCHANT,
+        "api_key": sandbox.api_key,
+    }
+    atomic_write(folder.root / _DETAILS, json.dumps(details).encode())
+    on_ready(details)  # The socket already queues connections.
+    await serve(app, listener, tls, has_ended)
