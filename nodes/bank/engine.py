@@ -29,9 +29,10 @@ from nodes.bank.connector import LedgerClient
 from nodes.bank.consent import TokenVerifier
 from nodes.common.batch_queue import BatchQueue, PendingQuery, Result
 from nodes.common.clock import clock
-from nodes.common.failpoints import failpoint
+from nodes.common.failpoints import failpoint, payment_triggers
+from nodes.common.payment_triggers import Fault, Mark, PaymentTriggers
 from nodes.core.ledger import Hold, LedgerChanges
-from nodes.core.models import Contradiction, Prepare, Record
+from nodes.core.models import Contradiction, DecisionMessage, Prepare, Record
 from nodes.core.own_ledger import Call
 from nodes.core.validation import validate_prepares
 from nodes.storage import STORE_FAILURES
@@ -208,6 +209,9 @@ class BankEngine:
         prepares = prepares_from_proto(request.prepares, request.epoch) if request.HasField("prepares") else []
         decisions = decisions_from_proto(request.decisions) if request.HasField("decisions") else []
         validate_prepares(self._bank, prepares)
+        if triggers := payment_triggers():
+            self._crash_after_vote(triggers, decisions)
+            prepares = [prepare for prepare in prepares if not self._withhold_vote(triggers, prepare)]
         prepares, consented = _omit_untimely(prepares, list(map(self._verifier.has_consent, prepares)))
         if prepares:
             failpoint("bank.prepare.received")
@@ -231,7 +235,33 @@ class BankEngine:
 
         Raises `nodes.core.validation.ProtocolError` if the answer is invalid.
         """
-        self._queue.put(Received([], [], decisions_from_proto(decisions), stream=None, proof=proof))
+        messages = decisions_from_proto(decisions)
+        if triggers := payment_triggers():
+            self._crash_after_vote(triggers, messages)
+        self._queue.put(Received([], [], messages, stream=None, proof=proof))
+
+    def _withhold_vote(self, triggers: PaymentTriggers, prepare: Prepare) -> bool:
+        """Inject any fault that keeps the payer's bank from voting, and return whether there is one.
+
+        A restarted bank ignores the repeated prepare, so the outcome does not depend on how fast it restarts.
+        """
+        if prepare.transaction.payer_bank != self._bank:
+            return False
+        for trigger in triggers.find(prepare.transaction.key, Fault.BANK_CRASHES_AFTER_VOTE):
+            trigger.mark(Mark.VOTING, self._bank)
+        found = triggers.find(prepare.transaction.key, Fault.BANK_CRASHES_BEFORE_VOTE, Fault.BANK_TIMES_OUT)
+        for trigger in found:
+            if trigger.fault is Fault.BANK_CRASHES_BEFORE_VOTE:
+                trigger.crash_once()
+            trigger.mark(Mark.FIRED)
+        return bool(found)
+
+    def _crash_after_vote(self, triggers: PaymentTriggers, decisions: list[DecisionMessage]) -> None:
+        """Crash the payer's bank before it applies a commit. Only the commit proves that its vote has arrived."""
+        for decision in decisions:
+            for trigger in triggers.find(decision.key, Fault.BANK_CRASHES_AFTER_VOTE):
+                if decision.commit and trigger.clear(Mark.VOTING, self._bank):
+                    trigger.crash_once()
 
     def _send(self, response: Response) -> None:
         for contradiction in response.contradictions:

@@ -7,6 +7,7 @@ clock           the only source of the time in a node
 batch_queue     group commit, for which `commit_delay` gathers more payments
 read_scheduler  runs the fair schedule of reads on the event loop
 failpoints      named places at which a test can crash or stall a process
+payment_triggers  failpoint triggers that select one payment
 outgoing_http   requests to servers that may be hostile, through any `outgoing_proxy`
 waiting         waits that continue while there is progress
 platform        all code that depends on the operating system

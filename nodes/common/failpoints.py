@@ -17,6 +17,8 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from nodes.common.payment_triggers import PaymentTriggers
+
 _FIRED_SUFFIX = ".fired"
 _HOLD_POLL_INTERVAL_S = 0.01
 
@@ -77,8 +79,9 @@ def enable_failpoints(
     ``full`` and ``io_error`` are the exception types that the process's database driver raises for a full disk and
     for a failing disk.
     """
-    global _on_failpoint  # noqa: PLW0603 - a process has one trigger file
+    global _on_failpoint, _payment_triggers  # noqa: PLW0603 - a process has one trigger file
     _on_failpoint = None if path is None else _TriggerFile(path, full, io_error).check
+    _payment_triggers = None if path is None else PaymentTriggers(path)
 
 
 def failpoint(point: str) -> None:
@@ -87,7 +90,13 @@ def failpoint(point: str) -> None:
         _on_failpoint(point)
 
 
+def payment_triggers() -> PaymentTriggers | None:
+    """Return the triggers that select one payment. The result is false unless at least one of them is armed."""
+    return _payment_triggers
+
+
 _on_failpoint: Callable[[str], None] | None = None
+_payment_triggers: PaymentTriggers | None = None
 
 
 class _TriggerFile:

@@ -264,6 +264,12 @@ payment_timeout_option = click.option(
     help="How long the banks have to vote on a payment before the gateway declines it. If you raise this timeout,"
     " the deadlines of calls to other nodes grow in proportion.",
 )
+failpoints_option = click.option(
+    "--failpoints",
+    type=FILE,
+    help="Enable failpoints, and read their triggers from this file. A failpoint is a named place in the code"
+    " where a test can make the process crash, fail or stall. Use this option only in test clusters.",
+)
 node_options = combine_options(
     process_options,
     payment_timeout_option,
@@ -312,12 +318,7 @@ node_options = combine_options(
         help="The number of days after which archives of the audit log and the transaction log are deleted. By"
         " default, they are kept forever.",
     ),
-    click.option(
-        "--failpoints",
-        type=FILE,
-        help="Enable failpoints, and read their triggers from this file. A failpoint is a named place in the code"
-        " where a test can make the process crash, fail or stall. Use this option only in test clusters.",
-    ),
+    failpoints_option,
 )
 
 

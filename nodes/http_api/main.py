@@ -17,11 +17,13 @@ from interbank.deadlines import scale_deadlines
 from interbank.errors import DIFFERS, Rejected
 from interbank.names import PeerKind
 from nodes.common.clock import clock
+from nodes.common.failpoints import enable_failpoints
 from nodes.common.outgoing_proxy import Proxy, proxy_options
 from nodes.common.process import (
     DatabaseOptions,
     database_options,
     exit_with_parent,
+    failpoints_option,
     payment_timeout_option,
     run_node,
 )
@@ -59,6 +61,7 @@ class ApiOptions(WebOptions, DatabaseOptions):
     """The values of the API's command-line options."""
 
     payment_timeout: float
+    failpoints: Path | None
     webhook_allow: tuple[str, ...]
     outgoing_proxy: str | None
     outgoing_proxy_credentials: Path | None
@@ -79,6 +82,7 @@ class ApiOptions(WebOptions, DatabaseOptions):
 )
 @proxy_options
 @payment_timeout_option
+@failpoints_option
 def main(**values: Any) -> None:
     """Run the HTTP API, which forwards requests to the gateway and sends webhooks.
 
@@ -88,6 +92,7 @@ def main(**values: Any) -> None:
     options = ApiOptions(**values)
     clock.start(options.max_clock_offset, options.clock_fault)
     scale_deadlines(options.payment_timeout)
+    enable_failpoints(options.failpoints)
     exit_with_parent(options.lifeline_fd)
     sys.exit(run_node(lambda stop: _serve(options, stop)))
 
