@@ -7,5 +7,6 @@ files      prepares a sandbox's directory
 lifecycle  starts, keeps and removes a sandbox
 server     the proxy's sockets and TLS
 proxy      forwards requests, and serves the routes under /v1/test/
+faults     makes a real fault hit one payment
 state      what those routes share
 """

@@ -63,6 +63,8 @@ def _adapt_settings(config: ClusterConfig, webhook_networks: Sequence[str]) -> s
     # A suite crashes the same node many times in a row, and all of its tests may share one API key.
     settings.setdefault("restart", {"backoff": "100ms", "max_backoff": "100ms"})
     settings.setdefault("gateway", {}).setdefault("limits", {"max_concurrent_calls": 4096})
+    # This is long enough for a busy CI machine, and short enough for a test that waits for a bank to time out.
+    settings["gateway"].setdefault("payment_timeout", "5s")
     return yaml.safe_dump(settings, sort_keys=False, allow_unicode=True)
 
 

@@ -15,6 +15,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from interbank.api_key_format import API_KEY_PREFIX
 from nodes.http_server.problems import EXPECTED_ERRORS, Problem, to_problem
+from orchestrator.lab.sandbox import faults
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox, not_ready
 
 KNOWN_API_KEY = "ibk_shop_00000000000000000000000000000000000000000000000083eee2eb"
@@ -33,8 +34,9 @@ def create_app(sandbox: Sandbox, *, is_on_loopback: bool = True) -> ASGIApp:
         openapi_url=None, redirect_slashes=False, telemetry={"tracing": False, "metrics": False, "logs": False}
     )
     app.state.sandbox, app.state.accepted_keys = sandbox, {f"Bearer {sandbox.api_key}"}
+    app.state.orders = faults.Orders()
     app.include_router(_public)
-    routers: list[APIRouter] = []
+    routers: list[APIRouter] = [faults.router]
     for router in routers:
         app.include_router(router, dependencies=[Depends(_require_api_key)])
     app.router.default = partial(_forward, sandbox)
@@ -51,6 +53,7 @@ def create_app(sandbox: Sandbox, *, is_on_loopback: bool = True) -> ASGIApp:
         if headers.get("authorization", "").lower() == f"bearer {KNOWN_API_KEY}":
             headers["authorization"] = f"Bearer {sandbox.api_key}"
         problem = _refuse_web_pages(headers, scope["scheme"], is_on_loopback=is_on_loopback)
+        problem = problem or faults.refuse_bad_header(Request(scope))
         await (problem.to_response() if problem else app)(scope, receive, send_with_id)
 
     return guarded
@@ -104,8 +107,7 @@ async def _respond_with_problem(_: Request, error: Exception) -> Response:
 async def _forward(sandbox: Sandbox, scope: Scope, receive: Receive, send: Send) -> None:
     request = Request(scope, receive)
     await request.body()  # A slow upload must not hold the lock.
-    async with sandbox.lock.shared():
-        response = await _call_api(sandbox, request)
+    response = await faults.run_with_fault(sandbox, request, partial(_call_api, sandbox, request))
     await response(scope, receive, send)
 
 

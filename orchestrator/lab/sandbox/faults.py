@@ -1,0 +1,282 @@
+"""Runs a request with the fault that a test has ordered, either in the header ``Test-Fault`` or in advance.
+
+The nodes inject the faults themselves (`nodes.common.payment_triggers`). This module arms a trigger only while it
+holds the sandbox's lock. A payment from a gRPC client or the approval page does not pass through the proxy, so the
+gateway pauses that payment until the proxy has taken the lock for it.
+
+The server never cancels a request whose client has left, so a fault that has begun always runs to its end.
+"""
+
+import asyncio
+import re
+import shutil
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from uuid import UUID, uuid4
+
+import msgspec
+from fastapi import APIRouter, Request, Response
+from starlette.types import Receive, Scope, Send
+
+from interbank.api_key_format import user_of_api_key
+from interbank.errors import ClientError
+from interbank.names import payment_id_from_key
+from nodes.common.payment_triggers import ANYONE, Fault, Mark, PaymentTrigger, PaymentTriggers
+from nodes.core.process_names import GATEWAY
+from nodes.http_api.openapi import KEY_HEADER
+from nodes.http_api.payments import idempotency_key
+from nodes.http_api.schemas import JsonRoute, StrictModel
+from nodes.http_server.problems import Problem, invalid_request, to_problem
+from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox
+
+router = APIRouter(prefix="/v1/test", route_class=JsonRoute)
+
+_HEADER, _STATUS_HEADER = "Test-Fault", "Test-Fault-Status"
+_NAMES = f"the faults are {', '.join(Fault)}"
+_MOVES_MONEY = re.compile(
+    r"/v1/(payments|refunds|authorizations|(authorizations|payment_requests)/.+/(capture|void)"
+    r"|(checkout|test/payment_requests/.+)/approve)"
+)
+_GATEWAY_CRASHES = Fault.GATEWAY_CRASHES_BEFORE_DECISION, Fault.GATEWAY_CRASHES_AFTER_DECISION
+_CRASHES = Fault.BANK_CRASHES_BEFORE_VOTE, Fault.BANK_CRASHES_AFTER_VOTE, *_GATEWAY_CRASHES
+_WHY_NOT = {
+    Fault.BANK_CRASHES_BEFORE_VOTE: "the gateway declined the payment without asking a bank",
+    Fault.BANK_TIMES_OUT: "the gateway declined the payment without asking a bank",
+    Fault.BANK_CRASHES_AFTER_VOTE: "the payment was declined",
+    Fault.WEBHOOK_DUPLICATED: "no enabled webhook endpoint subscribes to an event of this payment",
+    Fault.WEBHOOK_DELAYED: "no enabled webhook endpoint subscribes to an event of this payment",
+}
+"""Why a fault does not fire although the payment was decided."""
+_NO_PAYMENT = "no new payment was made, because the request was rejected or its idempotency key was already used"
+_POLL_INTERVAL_S = 0.05
+_SENDER_TIMEOUT_S = 60.0
+"""The webhook sender takes this long to read an event only if its endpoint has been disabled in the meantime."""
+
+
+@dataclass
+class _Order:
+    """One fault for one payment. Take ``lock`` before the sandbox's lock."""
+
+    trigger: PaymentTrigger
+    payment_id: bytes
+    has_fired: bool = False
+    why_not: str = "no payment with this idempotency key has arrived"
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    watcher: asyncio.Task[None] | None = None
+    """Waits for the payment at the gateway, for as long as the fault is ordered in advance."""
+
+    def arm(self) -> None:
+        self.trigger.path.mkdir(parents=True, exist_ok=True)
+
+    def reset(self) -> None:
+        """Disarm the trigger. If the order is still waiting for its payment, make the gateway pause that."""
+        while self.trigger.path.exists():  # A node may add a mark during the removal.
+            shutil.rmtree(self.trigger.path, ignore_errors=True)
+        if self.watcher and not self.has_fired:
+            self.arm()
+            self.trigger.mark(Mark.PAUSED)
+
+    def not_fired(self, response: Response | None = None) -> Problem:
+        detail, real = f"{self.trigger.fault} did not fire: {self.why_not}", None
+        if response:
+            detail += f"; the real response, with the status {response.status_code}, is in the field 'response'"
+            real = {"status": response.status_code, "body": msgspec.json.decode(response.body)}
+        return Problem(422, "fault_not_fired", detail, response=real)
+
+
+@dataclass
+class Orders:
+    """The faults that tests have ordered. The application keeps them in ``state.orders``."""
+
+    by_header: dict[tuple[PaymentTrigger, str], _Order] = field(default_factory=dict)
+    """By trigger and credentials, because the trigger of a session's request names no user."""
+    in_advance: dict[str, _Order] = field(default_factory=dict)
+
+    def find_in_advance(self, payment_id: bytes) -> _Order | None:
+        """Return the order that was made in advance for a payment ID, if there is one."""
+        return next((each for each in self.in_advance.values() if each.payment_id == payment_id), None)
+
+
+class _NewOrder(StrictModel):
+    fault: str
+    idempotency_key: str
+
+
+@router.post("/faults", status_code=201)
+async def _order_fault(request: Request, sandbox: CurrentSandbox, body: _NewOrder) -> dict[str, str]:
+    orders: Orders = request.app.state.orders
+    if body.fault not in list(Fault):
+        raise invalid_request(("fault", f"is unknown; {_NAMES}"))
+    payment_id = _to_payment_id(body.idempotency_key, "idempotency_key")
+    if orders.find_in_advance(payment_id):
+        raise _already_ordered()
+    order_id = f"flt_{uuid4().hex}"
+    order = orders.in_advance[order_id] = _new_order(sandbox, Fault(body.fault), payment_id, ANYONE)
+    order.watcher = asyncio.create_task(_watch_gateway(sandbox, order))
+    order.reset()
+    return {"id": order_id}
+
+
+@router.delete("/faults/{order_id}", status_code=204)
+async def _end_fault(request: Request, order_id: str) -> None:
+    orders: Orders = request.app.state.orders
+    if not (order := orders.in_advance.pop(order_id, None)):
+        raise Problem(404, "not_found", "no fault with this ID is ordered; it may already have been ended")
+    async with order.lock:
+        assert order.watcher
+        order.watcher.cancel()
+        order.watcher = None
+        order.reset()
+    if not order.has_fired:
+        raise order.not_fired()
+
+
+def refuse_bad_header(request: Request) -> Problem | None:
+    """Return the error for a ``Test-Fault`` header that is invalid, or that does not apply to this request."""
+    if not (names := request.headers.getlist(_HEADER)):
+        return None
+    if len(names) > 1 or names[0] not in list(Fault):
+        return invalid_request((_HEADER, f"must name exactly one fault; {_NAMES}"))
+    if names[0] not in _faults_for(request):
+        rule = f"applies only to a request that moves money, or as {Fault.RESPONSE_LOST} to a new payment request"
+        return invalid_request((_HEADER, f"{rule}; {_NAMES}"))
+    return None
+
+
+async def run_with_fault(sandbox: Sandbox, request: Request, send: Callable[[], Awaitable[Response]]) -> Response:
+    """Call ``send`` under the sandbox's lock, with any fault that is ordered for ``request``. Raises `Problem`.
+
+    ``send`` must make only one attempt. A route that pays on behalf of somebody else first sets
+    ``request.state.idempotency_key`` and ``request.state.initiator``.
+    """
+    if order := _find_order(sandbox, request):
+        async with order.lock:
+            if not order.has_fired:
+                response = await _send_with_fault(sandbox, order, send)
+                return _report(order, response, must_fire=_HEADER in request.headers)
+    async with sandbox.lock.shared():
+        response = await _respond(send)
+    if order:
+        response.headers[_STATUS_HEADER] = "already-fired"
+    return response
+
+
+def _faults_for(request: Request) -> list[Fault]:
+    path = request.scope["path"] if request.method == "POST" else ""
+    if path == "/v1/payment_requests":
+        return [Fault.RESPONSE_LOST]
+    return list(Fault) if _MOVES_MONEY.fullmatch(path) else []
+
+
+def _find_order(sandbox: Sandbox, request: Request) -> _Order | None:
+    orders: Orders = request.app.state.orders
+    name, authorization = request.headers.get(_HEADER), request.headers.get("authorization", "")
+    try:
+        key = getattr(request.state, "idempotency_key", None) or idempotency_key(request)
+        payment_id = _to_payment_id(key, KEY_HEADER)
+    except Problem:
+        if name:
+            raise
+        return None
+    if (order := orders.find_in_advance(payment_id)) and order.trigger.fault in _faults_for(request):
+        if name:
+            raise _already_ordered()
+        return order
+    if not name:
+        return None
+    initiator = ANYONE
+    with suppress(ValueError):
+        initiator = getattr(request.state, "initiator", None) or user_of_api_key(authorization.partition(" ")[2])
+    order = _new_order(sandbox, Fault(name), payment_id, initiator)
+    return orders.by_header.setdefault((order.trigger, initiator or authorization), order)
+
+
+def _new_order(sandbox: Sandbox, fault: Fault, payment_id: bytes, initiator: str) -> _Order:
+    triggers = PaymentTriggers(sandbox.folder.failpoint_file(GATEWAY))
+    return _Order(triggers.at((payment_id, initiator), fault), payment_id)
+
+
+def _to_payment_id(key: str, name: str) -> bytes:
+    try:
+        return UUID(payment_id_from_key(key)).bytes
+    except ValueError as error:
+        raise invalid_request((name, str(error))) from None
+
+
+def _already_ordered() -> Problem:
+    detail = "a fault is already ordered for this idempotency key: end it first, or use another key"
+    return Problem(422, "failed_precondition", detail)
+
+
+@asynccontextmanager
+async def _armed(sandbox: Sandbox, order: _Order) -> AsyncIterator[None]:
+    """Arm the trigger for a block in which the payment is made. Then wait for the fault's end, and record it."""
+    trigger, is_crash = order.trigger, order.trigger.fault in _CRASHES
+    async with sandbox.lock.exclusive() if is_crash else sandbox.lock.shared():
+        try:
+            order.arm()
+            trigger.clear(Mark.PAUSED)
+            yield
+            await _wait_for(lambda: not trigger.has(Mark.UNREAD), _SENDER_TIMEOUT_S)
+            # A bank may reach its failpoint after the client has the outcome.
+            if is_crash or (trigger.fault is Fault.BANK_TIMES_OUT and not trigger.has(Mark.FIRED)):
+                await sandbox.wait_until_ready()
+        finally:
+            order.has_fired = trigger.has(Mark.FIRED)
+            order.why_not = _WHY_NOT.get(trigger.fault, _NO_PAYMENT) if trigger.has(Mark.DECIDED) else _NO_PAYMENT
+            order.reset()
+
+
+async def _send_with_fault(sandbox: Sandbox, order: _Order, send: Callable[[], Awaitable[Response]]) -> Response:
+    async with _armed(sandbox, order):
+        if order.trigger.fault in _GATEWAY_CRASHES:
+            # The API repeats a payment whose stream broke. That attempt must not find a restarted gateway.
+            order.trigger.mark(Mark.KEEP_DOWN)
+        response = await _respond(send)
+        order.trigger.clear(Mark.KEEP_DOWN)
+        return response
+
+
+async def _respond(send: Callable[[], Awaitable[Response]]) -> Response:
+    try:
+        return await send()
+    except (Problem, ClientError) as error:
+        return to_problem(error).to_response()
+
+
+def _report(order: _Order, response: Response, *, must_fire: bool) -> Response:
+    if order.has_fired:
+        response.headers[_STATUS_HEADER] = "fired"
+        return _NoResponse() if order.trigger.fault is Fault.RESPONSE_LOST else response
+    if must_fire:
+        raise order.not_fired(response)
+    return response
+
+
+async def _watch_gateway(sandbox: Sandbox, order: _Order) -> None:
+    """Inject the fault when its payment reaches the gateway without having passed through the proxy."""
+    trigger = order.trigger
+    last_mark = Mark.FIRED if trigger.fault in (*_GATEWAY_CRASHES, Fault.RESPONSE_LOST) else Mark.DECIDED
+    while not order.has_fired:
+        await asyncio.sleep(_POLL_INTERVAL_S)
+        async with order.lock:
+            if trigger.has(Mark.ARRIVED):
+                with suppress(Problem):  # The next request reports a cluster that has not recovered.
+                    async with _armed(sandbox, order):
+                        # A payment that the gateway rejects or replays leaves no mark.
+                        await _wait_for(lambda: trigger.has(last_mark), 2 * sandbox.config.gateway.payment_timeout)
+
+
+async def _wait_for(condition: Callable[[], bool], timeout_s: float) -> None:
+    until_s = time.monotonic() + timeout_s
+    while not condition() and time.monotonic() < until_s:  # noqa: ASYNC110 - another process sets the marks
+        await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+class _NoResponse(Response):
+    """Closes the connection without sending a byte."""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
+        scope["state"]["cut_off"]()
