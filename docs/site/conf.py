@@ -89,9 +89,12 @@ def _add_navigation(_app: Sphinx, name: str, source: list[str]) -> None:
         source[0] += _toctree(_linked_pages(ROOT / f"{name}.md", source[0]))
 
 
-def _copy_front_page(app: Sphinx, error: Exception | None) -> None:
+def _add_files(app: Sphinx, error: Exception | None) -> None:
+    """Add the front page, and the definitions of the APIs at addresses that a build script can rely on."""
     if error is None:
         shutil.copy(app.outdir / f"{root_doc}.html", app.outdir / "index.html")
+        shutil.copy(ROOT / "client/interbank/openapi.json", app.outdir)
+        shutil.make_archive(str(app.outdir / "proto"), "zip", ROOT, "proto/interbank")
 
 
 def setup(app: Sphinx) -> None:
@@ -99,4 +102,4 @@ def setup(app: Sphinx) -> None:
     for name in ("csv", "nft", "session"):
         app.add_lexer(name, TextLexer)
     app.connect("source-read", _add_navigation)
-    app.connect("build-finished", _copy_front_page)
+    app.connect("build-finished", _add_files)

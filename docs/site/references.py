@@ -7,6 +7,7 @@ line and the Python library while it builds the site.
 
 import ast
 import inspect
+import json
 import re
 import subprocess
 import textwrap
@@ -330,21 +331,24 @@ def describe_grpc_api(buf: str) -> Blocks:
 @click.argument("buf")
 @click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
 def main(buf: str, check: bool) -> None:
-    """Regenerate the pages in docs/reference. BUF is the path of the buf program."""
+    """Regenerate the pages in docs/reference and the OpenAPI document. BUF is the path of the buf program."""
+    document = create_app(None).openapi()  # type: ignore[arg-type]  # No route is called.
+    texts = {ROOT / "client/interbank/openapi.json": json.dumps(document, indent=1) + "\n"}
     pages = {
         "cluster-yaml.md": describe_keys(ClusterSettings),
         "users-json.md": describe_users_json(),
-        "http-api.md": describe_http_api(create_app(None).openapi()),  # type: ignore[arg-type]  # No route is called.
+        "http-api.md": describe_http_api(document),
         "grpc.md": describe_grpc_api(buf),
     }
     for name, blocks in pages.items():
         page = ROOT / "docs/reference" / name
         old = page.read_text(encoding="utf-8")
-        new = "\n".join([old[: old.index(MARK)] + MARK, *(f"{block}\n" for block in blocks if block)])
-        if check and new != old:
-            raise click.ClickException(f"docs/reference/{name} is out of date: run `make references`")
-        if new != old:
-            page.write_text(new, encoding="utf-8")
+        texts[page] = "\n".join([old[: old.index(MARK)] + MARK, *(f"{block}\n" for block in blocks if block)])
+    for path, text in texts.items():
+        if not path.exists() or path.read_text(encoding="utf-8") != text:
+            if check:
+                raise click.ClickException(f"{path.relative_to(ROOT)} is out of date: run `make references`")
+            path.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

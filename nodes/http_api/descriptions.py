@@ -40,6 +40,12 @@ Every error response is a problem document (RFC 9457). Its `code` field identifi
 tells you whether and how to repeat the request. A declined transaction is also reported as an error, with status
 402.
 
+## Request IDs
+
+Every response has a `Request-Id` header, such as `http_5f0c1e7a9b3d4c6e8a2f1b07`. Log it with any error, because
+the operator can find the request by that ID. It is unrelated to the field `request_id`, which identifies a payment
+request.
+
 ## Pagination
 
 A list response contains its objects in `data`. If `has_more` is `true`, send `next_cursor` as the `cursor` query

@@ -103,6 +103,12 @@ def test_the_library_is_one_typed_package_with_its_stubs_and_licence(library):
 
 
 @pytest.mark.ci
+def test_the_library_has_the_openapi_document_and_every_proto_file(library):
+    protos = {f"interbank/{path.relative_to(ROOT)}" for path in (ROOT / "proto").rglob("*.proto")}
+    assert {"interbank/openapi.json"} < {"interbank/openapi.json", *protos} <= files(library)
+
+
+@pytest.mark.ci
 def test_the_library_requires_exactly_what_it_imports(library):
     imported = set()
     for path in (LIBRARY / "interbank").glob("*.py"):

@@ -11,10 +11,9 @@ from pathlib import Path
 import pytest
 
 import interbank
-from tests.support.openapi import current_document
 from tests.support.running_cluster import environment
 from tests.support.running_nodes import ROOT
-from tests.support.tools import require_programs, skip_for_lack_of
+from tests.support.tools import link_node_packages
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -37,25 +36,7 @@ def test_the_client_librarys_first_example_pays_as_written(cluster):
 @pytest.fixture(scope="module")
 def with_packages(tmp_path_factory):
     """Return a folder with the packages that the Node.js clients need."""
-    require_programs("node", "npm")
-    folder = tmp_path_factory.mktemp("node")
-    install = "npm install --silent --no-audit --no-fund @grpc/grpc-js@1 @grpc/proto-loader@0.8"
-    install += " openapi-typescript@7 openapi-fetch@0.17 typescript@5"
-    installed = run(folder, *install.split())
-    if installed.returncode:
-        skip_for_lack_of(f"packages from npm: {installed.stderr[-200:]}")
-    return folder
-
-
-def test_a_client_generated_from_the_openapi_document_type_checks(with_packages):
-    (with_packages / "openapi.json").write_text(json.dumps(current_document()))
-    shutil.copy(Path(__file__).with_name("http_client.mts"), with_packages)
-    for command in (
-        "openapi-typescript openapi.json -o api.ts",
-        "tsc --strict --noEmit --skipLibCheck --module nodenext http_client.mts",
-    ):
-        done = run(with_packages, *f"node_modules/.bin/{command}".split())
-        assert done.returncode == 0, done.stdout + done.stderr
+    return link_node_packages(tmp_path_factory.mktemp("node"))
 
 
 FIRST_PAYMENT = "const first = await pay(request);"

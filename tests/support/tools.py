@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections.abc import Generator
+from pathlib import Path
 from typing import NoReturn, TypeVar
 
 import pytest
@@ -31,6 +32,16 @@ def _forbid_skip(report: _Report) -> _Report:
 
 def skip_for_lack_of(what: str) -> NoReturn:
     pytest.skip(f"needs {what}")
+
+
+def link_node_packages(folder: Path) -> Path:
+    """Let the programs in ``folder`` import the packages of node_clients/package.json, and return the folder."""
+    require_programs("node")
+    packages = Path(__file__).parents[2] / ".venv-tools/node_clients/node_modules"
+    if not packages.exists():
+        skip_for_lack_of("the npm packages that `make test-tools` installs")
+    (folder / "node_modules").symlink_to(packages)
+    return folder
 
 
 def require_programs(*names: str) -> None:
