@@ -12,6 +12,7 @@ from interbank.deadlines import deadlines
 from interbank.v1 import access_pb2, api_key_pb2
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.problems import Problem
+from nodes.http_server.request_notes import request_notes
 from nodes.rpc.context import FORWARDED_FOR_KEY, select_traceparent
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 
@@ -33,6 +34,7 @@ class Caller:
         self.metadata: tuple[tuple[str, str], ...] = (
             (FORWARDED_FOR_KEY, request.client.host if request.client else ""),
             *select_traceparent(request.headers.items()),
+            *request_notes().metadata,
         )
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         has_token = (

@@ -15,12 +15,12 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from interbank import errors
-from interbank.connection import REQUEST_ID_KEY
 from interbank.deadlines import deadlines
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.tasks import cancel_all
 from nodes.http_api.caller import Caller
 from nodes.http_server.gateway import Gateway, Stubs
+from nodes.http_server.request_notes import request_notes
 from nodes.rpc.call_batcher import PAY, CallBatcher, StreamLost
 from nodes.rpc.context import Context
 from nodes.rpc.errors import STATUS_KEY, LeaderError
@@ -50,7 +50,9 @@ class PaymentForwarder:
         """
         peer = read_der_peer(caller.certificate) if caller.certificate else _NO_CERTIFICATE
         call = Call(PAY, cast(Context, None), peer, caller.metadata, False, request, None)
-        return cast(pb.PayResponse, await self._logging.intercept(call, self._forward))
+        response = await self._logging.intercept(call, self._forward)
+        request_notes().is_bearer_accepted = True  # The gateway logs no line that would name the user.
+        return cast(pb.PayResponse, response)
 
     async def aclose(self) -> None:
         """Close the stream, and flush the pending lines of the request log."""
@@ -59,7 +61,7 @@ class PaymentForwarder:
 
     async def _forward(self, call: Call) -> pb.PayResponse:
         request = cast(pb.PayRequest, require_decoded(call.request))
-        metadata = (*cast(tuple[tuple[str, str], ...], call.metadata), (REQUEST_ID_KEY, call.request_id))
+        metadata = cast(tuple[tuple[str, str], ...], call.metadata)
         may_have_run = False
         try:
             async with asyncio.timeout(deadlines.attempt_s):

@@ -20,6 +20,8 @@ from nodes.common.limits import source_of
 from nodes.common.platform import raise_descriptor_limit, set_send_timeout
 from nodes.common.tasks import cancel_all
 from nodes.http_server.problems import Problem
+from nodes.http_server.request_log import log_unparsed_request
+from nodes.telemetry.logs import EventLog
 
 _CONNECTIONS_MAX = 2048
 _HEAD_TIMEOUT_S = 10.0
@@ -39,8 +41,9 @@ class Connection(HttpToolsProtocol):
     (uvicorn#3132).
     """
 
-    def __init__(self, *arguments: Any) -> None:
+    def __init__(self, log: EventLog, *arguments: Any) -> None:
         super().__init__(*arguments)
+        self._log = log
         self.closed = asyncio.Event()
         self.current: RequestResponseCycle | None = None
         """The request that is being answered. uvicorn's ``cycle`` is the last one that was parsed."""
@@ -156,6 +159,7 @@ class Connection(HttpToolsProtocol):
         if not self.transport.is_closing():
             response = problem.to_response()
             headers = [*self.server_state.default_headers, *response.raw_headers, (b"connection", b"close")]
+            headers.append(log_unparsed_request(self._log, problem))
             lines = b"".join(b"%s: %s\r\n" % each for each in headers)
             self.transport.write(STATUS_LINE[problem.status] + lines + b"\r\n" + response.body)
             self.transport.close()

@@ -22,6 +22,7 @@ from starlette.responses import JSONResponse
 from interbank import errors
 from interbank.sanitize import escape_unprintable
 from nodes.common.clock import clock
+from nodes.http_server.request_notes import request_notes
 
 MEDIA_TYPE = "application/problem+json"
 Retry = Literal["no", "same_key", "new_key"]
@@ -104,7 +105,8 @@ class Problem(Exception):
         }
 
     def to_response(self) -> JSONResponse:
-        """Return an HTTP response that contains the problem document."""
+        """Return an HTTP response that contains the problem document, and note its code for the log."""
+        request_notes().code = self.code
         return JSONResponse(self.to_json(), self.status, self.headers, MEDIA_TYPE)
 
 
@@ -120,12 +122,18 @@ def invalid_request(*violations: tuple[str, str]) -> Problem:
     return Problem(400, "invalid_request", "; ".join(map(": ".join, violations)), violations)
 
 
-def to_problem(error: Exception) -> Problem:
-    """Convert an exception to a problem.
+def to_problem(error: BaseException) -> Problem:
+    """Convert an exception to a problem, and note its code for the log.
 
     An exception that is not in `EXPECTED_ERRORS` is a bug. It becomes a 500, and the outcome of the request is
     unknown.
     """
+    problem = _convert(error)
+    request_notes().code = problem.code
+    return problem
+
+
+def _convert(error: BaseException) -> Problem:
     match error:
         case Problem():
             return error

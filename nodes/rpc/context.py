@@ -21,6 +21,12 @@ PASSKEY_CREDENTIAL_KEY = "x-passkey-credential"
 """The gRPC metadata key, and the console's HTTP header, for the signed response to a passkey challenge. See
 passkey.proto.
 """
+TEST_FAULT_KEY = "test-fault"
+"""The header that a sandbox's proxy consumes. Every node refuses it, so that no test passes without its fault."""
+TEST_FAULT_REFUSAL = (
+    "the header Test-Fault works only at the api_url of a sandbox, so nothing was done: remove the header, or"
+    " start a sandbox with `cluster sandbox up`"
+)
 _TRACEPARENT = re.compile("[0-9a-f-]{55}")
 
 

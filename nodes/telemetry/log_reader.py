@@ -50,12 +50,15 @@ class LogFilter:
     since: str = ""
     pattern: re.Pattern[str] | None = None
     payment_id: str = ""
+    request_id: str = ""
 
     def matches(self, line: LogLine) -> bool:
         """Return whether the line meets all conditions."""
         return (
             line.time >= self.since
             and self.payment_id in line.text
+            # A caller can put another request's ID into a path or a reference.
+            and (not self.request_id or line.fields.get("request_id") == self.request_id)
             and (self.pattern is None or self.pattern.search(line.text) is not None)
         )
 
@@ -68,11 +71,12 @@ def read_last(
     ``ends`` maps each file to the offset at which to stop reading, because a `LogFollower` continues from there.
     """
     lines: list[LogLine] = []
+    needle = where.request_id or where.payment_id
     for node in nodes:
         log, stderr = _current_files(logs, node)
         rotated = [logs / f"{node}.log.{number}" for number in range(1, _ROTATED_MAX + 1)]
         for paths in ([log, *rotated], [stderr]):  # separately, since stderr may be older than the whole log
-            files = (read_reversed(path, node, (ends or {}).get(path, inf), where.payment_id) for path in paths)
+            files = (read_reversed(path, node, (ends or {}).get(path, inf), needle) for path in paths)
             recent = takewhile(lambda line: line.time >= where.since, chain.from_iterable(files))
             lines += islice(filter(where.matches, recent), count)
     lines.reverse()  # so that lines with the same time stay in order

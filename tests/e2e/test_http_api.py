@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -10,6 +12,7 @@ import sys
 from contextlib import ExitStack
 from datetime import datetime
 from itertools import islice
+from pathlib import Path
 from urllib.parse import quote
 from uuid import uuid4
 
@@ -18,6 +21,7 @@ import pytest
 from pycamt.parser import Camt053Parser
 
 import interbank
+import interbank_http
 from interbank.names import payment_id_from_key
 from interbank.tls import TlsFiles
 from nodes.common.waiting import poll
@@ -25,6 +29,7 @@ from tests.support.credentials import Authority
 from tests.support.http_api import certificate_of, log_in, post, tls_context
 from tests.support.payment_files import csv_file, pain001_file
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
+from tests.support.tools import link_node_packages
 
 pytestmark = [pytest.mark.cluster, pytest.mark.ci]
 
@@ -939,3 +944,50 @@ def test_payments_reach_the_gateway_in_batches_and_the_api_logs_them(cluster, co
     assert poll(lambda: pay() not in (logs / "gateway.log").read_text())
     assert poll(lambda: re.search("ReplicaService/Forward.*stream_request", (logs / "gateway.log").read_text()))
     assert alice.headers["Authorization"].split()[1] not in (logs / "api.log").read_text()
+
+
+@pytest.fixture(scope="module")
+def api_key(alice):
+    body = {"name": "program", "scopes": ["pay", "read"], "daily_limit_minor": "1000", "password": "alice123"}
+    return alice.post("/v1/api_keys", json=body).raise_for_status().json()["secret"]
+
+
+def test_an_ordinary_cluster_has_no_test_routes_and_refuses_a_fault_without_paying(alice):
+    headers = {"Idempotency-Key": "with-fault", "Test-Fault": "response-lost"}
+    assert problem(alice.post("/v1/payments", json=PAYMENT, headers=headers)) == (400, "sandbox_only", "no")
+    for path in "payments/with-fault", "test/clock", "test/ready", "test/openapi.json":
+        assert alice.get(f"/v1/{path}").status_code == 404
+
+
+@pytest.mark.slow
+def test_one_command_finds_a_request_with_its_user_and_its_error_code(cluster, alice, api_key):
+    def find(request_id, node="api"):
+        assert poll(lambda: request_id in (cluster.folder / f"logs/{node}.log").read_text())
+        lines = cluster.run("logs", "--http-request", request_id, "-o", "json").stdout.splitlines()
+        return {(line["code"], line.get("user"), line.get("claimed_user")) for line in map(json.loads, lines)}
+
+    assert find(pay(alice, amount_minor=1).headers["Request-Id"]) == {("invalid_request", None, "alice")}
+    assert ("declined", "alice", None) in find(pay(alice, amount_minor="900000000").headers["Request-Id"])
+    client = interbank_http.Client(cluster.api_url, api_key, (cluster.folder / "certs/ca/ca.crt").read_text())
+    with pytest.raises(interbank_http.ApiError) as missing:
+        client.get("payments", "never-made")
+    found = find(missing.value.http_request_id, "gateway")
+    assert found == {("not_found", None, "alice"), ("NOT_FOUND", "alice", None)}
+
+
+@pytest.mark.slow
+def test_a_typescript_client_generated_from_the_shipped_document_type_checks_and_pays(cluster, api_key, tmp_path):
+    link_node_packages(tmp_path)
+    shutil.copy(Path(interbank.__file__).with_name("openapi.json"), tmp_path)
+    for name in "http_client.mts", "pay.mts":
+        shutil.copy(Path(__file__).with_name(name), tmp_path)
+    ca_file = str(cluster.folder / "certs/ca/ca.crt")
+    env = os.environ | {"API_URL": cluster.api_url, "API_KEY": api_key, "NODE_EXTRA_CA_CERTS": ca_file}
+    for command in (
+        "node_modules/.bin/openapi-typescript openapi.json -o api.ts",
+        "node_modules/.bin/tsc --strict --skipLibCheck --module nodenext http_client.mts pay.mts",
+        "node pay.mjs",
+    ):
+        done = subprocess.run(command.split(), cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.splitlines() == ["1 committed new", "2 committed replayed"]

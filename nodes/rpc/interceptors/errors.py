@@ -15,8 +15,8 @@ import grpc
 from google.protobuf.message import Message
 
 from nodes.common.process import die
-from nodes.rpc.context import Context, peer_host
-from nodes.rpc.errors import RpcError, Unimplemented
+from nodes.rpc.context import TEST_FAULT_KEY, TEST_FAULT_REFUSAL, Context, peer_host
+from nodes.rpc.errors import InvalidArgument, RpcError, Unimplemented
 from nodes.rpc.health_service import WATCH_METHOD
 from nodes.rpc.interceptors.base import Call, Interceptor, Proceed
 from nodes.rpc.interceptors.logging import caller_name
@@ -38,6 +38,8 @@ class ErrorInterceptor(Interceptor):
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Catch every exception of the inner interceptors and the method."""
         try:
+            if TEST_FAULT_KEY in dict(call.metadata):  # before a follower forwards the call without it
+                raise InvalidArgument(TEST_FAULT_REFUSAL)
             return await proceed(call)
         except RpcError as error:
             call.error = error

@@ -44,6 +44,7 @@ from nodes.core.passkeys import CREDENTIAL_CHARACTERS_MAX
 from nodes.core.providers import STAFF
 from nodes.http_server.gateway import Stubs, cancel_on_disconnect
 from nodes.http_server.problems import Problem, invalid_request
+from nodes.http_server.request_notes import request_notes
 from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
 from nodes.rpc.fair_queue import Busy, FairQueue
 from nodes.rpc.interceptors.access_control import load_access_rules
@@ -94,7 +95,11 @@ class Session:
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The gRPC metadata that authenticates calls to the gateway as this user."""
-        metadata = ("authorization", f"Bearer {self.token}"), (FORWARDED_FOR_KEY, self.host)
+        metadata = (
+            ("authorization", f"Bearer {self.token}"),
+            (FORWARDED_FOR_KEY, self.host),
+            *request_notes().metadata,
+        )
         credential = _passkey_credential.get()
         return (*metadata, (PASSKEY_CREDENTIAL_KEY, credential)) if credential else metadata
 
@@ -199,7 +204,7 @@ async def call_as_visitor(
     address = source_address(request)
     async with wait_in(_visitors, source_of(address)):
         with console.gateway.connect() as gateway:
-            metadata = ((FORWARDED_FOR_KEY, address),)
+            metadata = (FORWARDED_FOR_KEY, address), *request_notes().metadata
             return await select(gateway)(message, metadata=metadata, timeout=timeout_s or deadlines.call_s)
 
 
@@ -219,6 +224,7 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
     session = _find_session(cookie)
     session.host = source_address(request)
     await session.confirm(console)
+    request_notes().user = session.user
     if console.config.customers_only and session.role != "customer":  # the cookie is from another replica
         raise Unauthenticated("log in first")
     request.state.session, request.state.cookie = session, cookie
@@ -315,6 +321,7 @@ def adopt_session(
 
     ``path`` is the page for which the user logged in. If ``response`` contains a form, pass its ``csrf_token``.
     """
+    request_notes().user = started.user
     tokens = {"/": started.token, cookies.APPROVAL_PATH: started.approval_token}
     if path.startswith(cookies.APPROVAL_PATH):
         del tokens["/"]

@@ -13,7 +13,7 @@ from urllib.request import getproxies, proxy_bypass
 
 import urllib3
 
-from interbank_http.errors import AccessDenied, ApiError, Declined, OutcomeUnknown, SettingsError
+from interbank_http.errors import AccessDenied, ApiError, Declined, Error, OutcomeUnknown, SettingsError
 
 _Json = dict[str, Any]
 
@@ -228,6 +228,15 @@ class Client:
             response = self._pool.request(method, url, body=content, headers=headers, redirect=False)
         except urllib3.exceptions.HTTPError as error:
             raise OutcomeUnknown(f"No response came from {self.url} ({_describe(error)}).") from error
+        try:
+            return self._read_response(method, response)
+        except Error as error:
+            if request_id := response.headers.get("Request-Id"):
+                error.http_request_id = request_id
+                error.add_note(f"Request-Id: {request_id}")
+            raise
+
+    def _read_response(self, method: str, response: urllib3.BaseHTTPResponse) -> _Json:
         if response.status == HTTPStatus.NO_CONTENT and method == "DELETE":
             return {}
         try:

@@ -6,6 +6,12 @@ from typing import Any
 class Error(Exception):
     """The base class of all exceptions that the ``interbank_http`` package defines."""
 
+    http_request_id: str | None = None
+    """The Request-Id header of the response that caused the error, or None if there was none.
+
+    The gateway's operator can find the request with ``cluster logs --http-request ID``.
+    """
+
 
 class SettingsError(Error):
     """One of the shop's settings is wrong. The message tells the shop's administrator how to correct it."""

@@ -66,3 +66,14 @@ def test_each_option_of_logs_selects_its_lines(run, tmp_path, options, events):
         (tmp_path / f"logs/{node}.log").write_text(json.dumps(line | {"id": payment_id_from_key(event)}) + "\n")
     lines = run("logs", *options.split(), "-o", "json").stdout.splitlines()
     assert "".join(json.loads(line)["event"] for line in lines) == events
+
+
+def test_an_http_request_is_found_in_a_replicas_rotated_log_and_not_in_a_line_that_quotes_it(run, tmp_path):
+    (tmp_path / "cluster.yaml").write_text("banks: {}")
+    (tmp_path / "logs").mkdir()
+    wanted, unknown = (f"http_{digit * 24}" for digit in "12")
+    (tmp_path / "logs/api-2.log").write_text(json.dumps({"path": f"/{wanted}"}) + "\n")
+    (tmp_path / "logs/api-2.log.2").write_text(json.dumps({"request_id": wanted, "user": "bob"}) + "\n")
+    assert json.loads(run("logs", "--http-request", wanted, "-o", "json").stdout)["user"] == "bob"
+    assert run("logs", "--http-request", unknown).code == 1
+    assert run("logs", "--http-request", "order-1").code == 2

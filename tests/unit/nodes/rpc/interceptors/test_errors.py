@@ -59,3 +59,9 @@ async def test_a_denial_is_reported_with_its_user_and_masked_request(gateway):
     [denial] = gateway.denials
     assert (denial.peer, denial.code) == (f"{CLUSTER}/client/shell", "PERMISSION_DENIED")
     assert (denial.about["user"], denial.about["request"]) == ("alice", {"payment_id": "x", "memo": "***"})
+
+
+async def test_a_call_that_orders_a_fault_is_refused_before_it_runs(gateway):
+    async with gateway.channel() as channel:
+        error = await fails(pay(channel, BEARER, ("test-fault", "response-lost")))
+    assert (error.code(), gateway.payments.callers) == (CODE.INVALID_ARGUMENT, [])
