@@ -23,6 +23,7 @@ from nodes.http_server.problems import Problem
 from nodes.http_server.request_log import log_unparsed_request
 from nodes.telemetry.logs import EventLog
 
+NOT_HTTP = Problem(400, "invalid_request", "the request is not valid HTTP/1.1")
 _CONNECTIONS_MAX = 2048
 _HEAD_TIMEOUT_S = 10.0
 """The time allowed for the TLS handshake, and separately for the URL and headers of each request."""
@@ -134,7 +135,7 @@ class Connection(HttpToolsProtocol):
 
     def send_400_response(self, msg: str) -> None:  # noqa: ARG002
         """Respond with a problem document to a request that the HTTP parser has rejected."""
-        self._refuse(Problem(400, "invalid_request", "the request is not valid HTTP/1.1"))
+        self._refuse(NOT_HTTP)
 
     def _cut_off(self) -> None:
         """Close the connection after what has been written, without ending the current response."""
@@ -156,13 +157,18 @@ class Connection(HttpToolsProtocol):
             self.transport.close()
 
     def _refuse(self, problem: Problem) -> None:
-        if not self.transport.is_closing():
-            response = problem.to_response()
-            headers = [*self.server_state.default_headers, *response.raw_headers, (b"connection", b"close")]
-            headers.append(log_unparsed_request(self._log, problem))
-            lines = b"".join(b"%s: %s\r\n" % each for each in headers)
-            self.transport.write(STATUS_LINE[problem.status] + lines + b"\r\n" + response.body)
-            self.transport.close()
+        refuse_unparsed(self, self._log, problem)
+
+
+def refuse_unparsed(connection: HttpToolsProtocol, log: EventLog, problem: Problem) -> None:
+    """Respond to a request that no application will see, log it, and close the connection."""
+    if not connection.transport.is_closing():
+        response = problem.to_response()
+        headers = [*connection.server_state.default_headers, *response.raw_headers, (b"connection", b"close")]
+        headers.append(log_unparsed_request(log, problem))
+        lines = b"".join(b"%s: %s\r\n" % each for each in headers)
+        connection.transport.write(STATUS_LINE[problem.status] + lines + b"\r\n" + response.body)
+        connection.transport.close()
 
 
 class Acceptor:

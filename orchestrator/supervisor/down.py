@@ -28,7 +28,7 @@ from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
 _RESPONSE_TIMEOUT_S = 3.0
 
 # The names that a cluster creates in each of its directories.
-_PROCESS = r"(gateway|api|console|shell|supervisor|postgres|proxy|health-checker|outbox|[A-Z0-9]+)(-\w+)*"
+_PROCESS = r"(gateway|api|console|shell|supervisor|postgres|proxy|sandbox|health-checker|outbox|[A-Z0-9]+)(-\w+)*"
 _CERTS = "ca|gateway|bank|api|proxy|client|compose"
 _DROPPED = r"dropped-[-\dT]+Z\.csv"
 _LOGS = (

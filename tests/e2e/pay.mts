@@ -14,5 +14,5 @@ for (const attempt of [1, 2]) {
     body: { payer_account: "alice@ICICI", payee_account: "bob@HDFC", amount_minor: "100", currency: "INR" },
   });
   if (error) throw new Error(`${error.detail} (${response.headers.get("Request-Id")})`);
-  console.log(attempt, data.status, response.headers.has("Idempotent-Replayed") ? "replayed" : "new");
+  console.log(attempt, data.outcome, response.headers.has("Idempotent-Replayed") ? "replayed" : "new");
 }

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from interbank_http import Client
 from orchestrator.config.paths import init_folder
@@ -52,6 +53,20 @@ def test_the_known_key_is_the_merchants_and_readiness_needs_no_key(sandbox, http
         assert anybody.get("/v1/test/ready", extensions={"sni_hostname": "any.example"}).status_code == 200
         assert anybody.get("/v1/test/ca.crt").text == Path(sandbox["ca_file"]).read_text()
         assert anybody.get("/v1/balances").status_code == 401
+
+
+def test_one_command_finds_the_errors_of_the_proxy_and_of_the_api(sandbox, http, tmp_path):
+    for response in http.get("/v1/balances", headers={"Origin": "https://other"}), http.post("/v1/payments"):
+        options = "--http-request", response.headers["Request-Id"], "-o", "json"
+        found = call(tmp_path, "logs", *options, CLUSTER_FILE=sandbox["cluster_file"])
+        [line] = [line for line in map(json.loads, found.stdout.splitlines()) if "code" in line]
+        assert (line["code"], line["claimed_user"]) == (response.json()["code"], "shop")
+
+
+def test_the_test_routes_have_a_valid_openapi_document(http):
+    document = http.get("/v1/test/openapi.json").json()
+    OpenAPIV31SpecValidator(document).validate()
+    assert "/v1/test/ready" in document["paths"]
 
 
 def test_a_session_works_only_with_the_client_certificate(sandbox):

@@ -259,6 +259,7 @@ async def _serve(
     has_ended: Callable[[], bool],
 ) -> None:
     from nodes.http_server.problems import Problem
+    from nodes.telemetry.logs import open_event_log
     from orchestrator.lab.sandbox.files import MERCHANT
     from orchestrator.lab.sandbox.proxy import create_app
     from orchestrator.lab.sandbox.server import create_tls_context, serve
@@ -287,4 +288,4 @@ async def _serve(
     }
     atomic_write(folder.root / _DETAILS, json.dumps(details).encode())
     on_ready(details)  # The socket already queues connections.
-    await serve(app, listener, tls, has_ended)
+    await serve(app, open_event_log(folder.logs / "sandbox.log", "sandbox"), listener, tls, has_ended)

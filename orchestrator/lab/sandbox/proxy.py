@@ -5,17 +5,18 @@ import ssl
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
-from uuid import uuid4
 
 import httpx
 from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import StreamingResponse
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from interbank.api_key_format import API_KEY_PREFIX
 from nodes.http_server.problems import EXPECTED_ERRORS, Problem, to_problem
+from nodes.http_server.request_notes import request_notes
 from orchestrator.lab.sandbox import faults
+from orchestrator.lab.sandbox.openapi import describe_test_routes
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox, not_ready
 
 KNOWN_API_KEY = "ibk_shop_00000000000000000000000000000000000000000000000083eee2eb"
@@ -31,7 +32,10 @@ _public = APIRouter(prefix="/v1/test")
 def create_app(sandbox: Sandbox, *, is_on_loopback: bool = True) -> ASGIApp:
     """Return the proxy's application. Unless it listens on loopback, it answers under any host name."""
     app = FastAPI(
-        openapi_url=None, redirect_slashes=False, telemetry={"tracing": False, "metrics": False, "logs": False}
+        openapi_url=None,
+        generate_unique_id_function=lambda route: route.name.lstrip("_"),
+        redirect_slashes=False,
+        telemetry={"tracing": False, "metrics": False, "logs": False},
     )
     app.state.sandbox, app.state.accepted_keys = sandbox, {f"Bearer {sandbox.api_key}"}
     app.state.orders = faults.Orders()
@@ -44,22 +48,17 @@ def create_app(sandbox: Sandbox, *, is_on_loopback: bool = True) -> ASGIApp:
         app.add_exception_handler(kind, _respond_with_problem)
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
-        async def send_with_id(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                MutableHeaders(scope=message).setdefault("Request-Id", f"req_{uuid4().hex}")
-            await send(message)
-
         headers = MutableHeaders(scope=scope)
         if headers.get("authorization", "").lower() == f"bearer {KNOWN_API_KEY}":
             headers["authorization"] = f"Bearer {sandbox.api_key}"
         problem = _refuse_web_pages(headers, scope["scheme"], is_on_loopback=is_on_loopback)
         problem = problem or faults.refuse_bad_header(Request(scope))
-        await (problem.to_response() if problem else app)(scope, receive, send_with_id)
+        await (problem.to_response() if problem else app)(scope, receive, send)
 
     return guarded
 
 
-@_public.get("/ready")
+@_public.get("/ready", openapi_extra={"security": []})
 async def _get_readiness(sandbox: CurrentSandbox) -> dict[str, bool]:
     async with sandbox.lock.shared():
         if obstacle := await sandbox.find_obstacle():
@@ -67,9 +66,14 @@ async def _get_readiness(sandbox: CurrentSandbox) -> dict[str, bool]:
     return {"is_ready": True}
 
 
-@_public.get("/ca.crt")
+@_public.get("/ca.crt", openapi_extra={"security": []}, response_class=Response)
 async def _get_authority(sandbox: CurrentSandbox) -> Response:
     return Response(sandbox.folder.ca_certificate.read_bytes(), media_type="application/x-pem-file")
+
+
+@_public.get("/openapi.json", include_in_schema=False)
+async def _get_document(request: Request) -> dict[str, object]:
+    return describe_test_routes(request.app, str(request.base_url).removesuffix("/"))
 
 
 def _refuse_web_pages(headers: Headers, scheme: str, *, is_on_loopback: bool) -> Problem | None:
@@ -87,6 +91,7 @@ async def _require_api_key(request: Request, sandbox: CurrentSandbox) -> None:
     """Check each key only once, so that a test can end a fault while the gateway is down."""
     authorization = request.headers.get("authorization", "")
     if authorization in request.app.state.accepted_keys:
+        request_notes().is_bearer_accepted = True
         return
     async with sandbox.lock.shared():
         headers = {b"authorization": authorization.encode("latin-1")}
@@ -97,6 +102,7 @@ async def _require_api_key(request: Request, sandbox: CurrentSandbox) -> None:
         detail = "send 'Authorization: Bearer KEY' with an API key of this sandbox"
         raise Problem(401, "unauthenticated", detail, headers={"WWW-Authenticate": "Bearer"})
     request.app.state.accepted_keys.add(authorization)
+    request_notes().is_bearer_accepted = True
 
 
 async def _respond_with_problem(_: Request, error: Exception) -> Response:

@@ -16,8 +16,11 @@ from starlette.types import ASGIApp
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from nodes.common.platform import raise_descriptor_limit
+from nodes.http_server.connections import NOT_HTTP, refuse_unparsed
+from nodes.http_server.request_log import with_request_log
 from nodes.http_server.server import LOOPBACK_HOSTS
 from nodes.security.private_keys import key_pem
+from nodes.telemetry.logs import EventLog
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.authority import require_signing_ca
 from orchestrator.pki.x509 import Validity, alternative_names, certificate_pem, create_leaf, distinguished_name
@@ -28,7 +31,7 @@ _DESCRIPTORS = 8192
 
 
 async def serve(
-    app: ASGIApp, listener: socket.socket, tls: ssl.SSLContext | None, has_ended: Callable[[], bool]
+    app: ASGIApp, log: EventLog, listener: socket.socket, tls: ssl.SSLContext | None, has_ended: Callable[[], bool]
 ) -> None:
     """Serve until SIGTERM or SIGINT arrives, or until ``has_ended``, which is polled, returns true."""
 
@@ -43,10 +46,14 @@ async def serve(
                 signal.signal(number, self.handle_exit)
             yield
 
+    class Connection(_Connection):
+        def send_400_response(self, msg: str) -> None:  # noqa: ARG002
+            refuse_unparsed(self, log, NOT_HTTP)
+
     raise_descriptor_limit(_DESCRIPTORS)
     config = uvicorn.Config(
-        app,
-        http=_Connection,
+        with_request_log(app, log, probes=["/v1/test/ready"]),
+        http=Connection,
         ws="none",
         lifespan="off",
         log_config=None,
