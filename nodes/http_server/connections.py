@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from cryptography import x509
+from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
 from interbank.tls import certificate_identity
@@ -160,7 +161,7 @@ class Connection(HttpToolsProtocol):
         refuse_unparsed(self, self._log, problem)
 
 
-def refuse_unparsed(connection: HttpToolsProtocol, log: EventLog, problem: Problem) -> None:
+def refuse_unparsed(connection: HttpToolsProtocol | H11Protocol, log: EventLog, problem: Problem) -> None:
     """Respond to a request that no application will see, log it, and close the connection."""
     if not connection.transport.is_closing():
         response = problem.to_response()

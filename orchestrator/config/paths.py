@@ -465,7 +465,7 @@ def is_unedited_template(config: Path) -> bool:
     """Return whether a cluster.yaml is the checkout's demo, or is exactly what `init_folder` writes."""
     text = config.read_text(encoding="utf-8", errors="replace")
     if text == _read_template(CONFIG_NAME, is_replicated=False):
-        return "\ndemo: true" in text  # In a checkout, the template is the very file that an operator edits.
+        return True
     for is_replicated, has_web, has_own_ledger in product((False, True), repeat=3):
         template = _read_template(CONFIG_NAME, is_replicated=is_replicated)
         if text == _adapt_template(template, has_web=has_web, has_own_ledger=has_own_ledger):
@@ -475,7 +475,7 @@ def is_unedited_template(config: Path) -> bool:
 
 def _read_template(name: str, *, is_replicated: bool) -> str:
     package = Path(__file__).parent.parent
-    templates = package / "templates" if (package / "templates").is_dir() else package.parent  # wheel or checkout
+    templates = package / "templates"  # The files at the top of a checkout may describe a real cluster by now.
     path = package / "config" / "replicated.yaml" if is_replicated and name == CONFIG_NAME else templates / name
     return path.read_text(encoding="utf-8")
 

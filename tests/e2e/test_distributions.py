@@ -138,7 +138,6 @@ def test_the_server_has_every_module_template_static_file_and_migration(server):
         for path in sources
         if path.is_file() and path.suffix != ".pth" and "__pycache__" not in path.parts
     }
-    expected |= {f"orchestrator/templates/{name}" for name in ("cluster.yaml", "users.json")}
     assert {name for name in files(server) if not name.startswith(VENDOR)} == {*expected, "nodes_vendor.pth"}
 
 

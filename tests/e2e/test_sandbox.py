@@ -69,6 +69,20 @@ def test_the_test_routes_have_a_valid_openapi_document(http):
     assert "/v1/test/ready" in document["paths"]
 
 
+@pytest.mark.parametrize("path", ["/v1/balances", "/v1/test/ready"])
+def test_no_web_page_but_its_own_documentation_can_call_a_sandbox(sandbox, http, path):
+    assert http.get(path, headers={"Origin": sandbox["api_url"]}).status_code == 200
+    assert http.get(path, headers={"Origin": "http://localhost:3000"}).status_code == 403
+    assert http.get(path, headers={"Host": "rebound.example"}).status_code == 421
+
+
+def test_a_request_that_offers_http2_keeps_its_body(http):
+    headers = {"Connection": "Upgrade", "Upgrade": "h2c", "Idempotency-Key": "from-java"}
+    order = {"payee_account": "shop@HDFC", "amount_minor": "100", "currency": "INR"}
+    for _ in range(2):
+        assert http.post("/v1/payment_requests", json=order, headers=headers).json()["amount_minor"] == "100"
+
+
 def test_a_session_works_only_with_the_client_certificate(sandbox):
     login = {"user": "alice", "password": "alice123"}
     with connect(sandbox, has_certificate=True) as alice, connect(sandbox) as anybody:

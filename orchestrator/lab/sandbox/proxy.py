@@ -21,7 +21,7 @@ from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox, not_ready
 
 KNOWN_API_KEY = "ibk_shop_00000000000000000000000000000000000000000000000083eee2eb"
 """The proxy replaces this key with the merchant's real key, so no gateway ever accepts it."""
-_HOP_BY_HOP = {b"connection", b"keep-alive", b"te", b"trailer", b"transfer-encoding"}
+_HOP_BY_HOP = {b"connection", b"keep-alive", b"te", b"trailer", b"transfer-encoding", b"upgrade"}
 _NOT_FORWARDED = _HOP_BY_HOP | {b"host", b"origin", b"expect", b"content-length", b"test-fault"}
 _LOCAL_HOST = re.compile(r"([\w-]+|.+\.(localhost|internal)|[\d.]+|\[.+\])(:\d+)?", re.IGNORECASE)
 """A Host header that is not a name in the public DNS, which a web site could point at this machine."""

@@ -1,6 +1,7 @@
 """The HTTP server of the sandbox proxy. Unlike the nodes' server, it sets no limits on connections."""
 
 import asyncio
+import gc
 import signal
 import socket
 import ssl
@@ -13,7 +14,7 @@ import uvicorn
 from cryptography.x509 import ExtendedKeyUsage
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from starlette.types import ASGIApp
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from nodes.common.platform import raise_descriptor_limit
 from nodes.http_server.connections import NOT_HTTP, refuse_unparsed
@@ -50,6 +51,7 @@ async def serve(
         def send_400_response(self, msg: str) -> None:  # noqa: ARG002
             refuse_unparsed(self, log, NOT_HTTP)
 
+    gc.set_threshold(2000)  # A command almost disables the collector, but closed connections need it.
     raise_descriptor_limit(_DESCRIPTORS)
     config = uvicorn.Config(
         with_request_log(app, log, probes=["/v1/test/ready"]),
@@ -97,8 +99,11 @@ def create_tls_context(config: ClusterConfig, host: str) -> ssl.SSLContext:
     return default
 
 
-class _Connection(HttpToolsProtocol):
-    """Adds ``client_certificate`` (DER or None) and ``cut_off()``, which hangs up, to each request's state."""
+class _Connection(H11Protocol):
+    """Adds ``client_certificate`` (DER or None) and ``cut_off()``, which hangs up, to each request's state.
+
+    The parser is h11, because httptools drops the body of a request that offers HTTP/2, as Java's client does.
+    """
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)

@@ -61,3 +61,9 @@ def test_a_new_configuration_follows_the_options_and_fits_on_a_screen(tmp_path, 
     assert (bool(config.web), bool(config.example_ledgers)) == (has_web, has_own_ledger)
     assert len(path.read_text().splitlines()) <= 40
     assert is_unedited_template(path)
+
+
+@pytest.mark.parametrize("name", ["cluster.yaml", "users.json"])
+def test_the_templates_are_the_demo_files_of_the_checkout(name, pytestconfig):
+    root = pytestconfig.rootpath
+    assert (root / "orchestrator/templates" / name).read_text() == (root / name).read_text()

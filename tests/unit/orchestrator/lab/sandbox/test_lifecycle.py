@@ -1,0 +1,80 @@
+"""The directory and the end of a sandbox. No node is started here."""
+
+import json
+import socket
+import subprocess
+
+import pytest
+
+from nodes.common.errors import CommandError
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import init_folder
+from orchestrator.config.users import read_users
+from orchestrator.lab.sandbox import lifecycle
+from orchestrator.lab.sandbox.lifecycle import SandboxOptions, remove_sandbox, run_sandbox, start_sandbox
+
+
+@pytest.fixture
+def keep(tmp_path, monkeypatch):
+    """Return a function that runs a sandbox without nodes, and calls ``act(folder, has_ended)`` meanwhile."""
+
+    async def serve(folder, _listener, _options, act, has_ended):
+        act(folder, has_ended)
+
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr(lifecycle, "_bring_up", lambda folder, _: folder)
+    monkeypatch.setattr(lifecycle, "_serve", serve)
+    return lambda act=lambda *_: None, **options: run_sandbox(SandboxOptions(**options), act)
+
+
+@pytest.mark.parametrize("end", ["owner", "lifetime", "down"])
+def test_a_sandbox_is_removed_when_it_ends(keep, tmp_path, end):
+    def act(folder, has_ended):
+        assert has_ended() == (end == "lifetime")
+        if end == "owner":
+            owner.communicate()
+        elif end == "down":
+            remove_sandbox(folder)
+        assert has_ended()
+
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner:
+        keep(act, owner_pid=owner.pid, lifetime_s=0 if end == "lifetime" else None)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_busy_port_leaves_nothing_behind(keep, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as other, pytest.raises(CommandError, match="--listen"):
+        start_sandbox(SandboxOptions(listen=f"localhost:{other.getsockname()[1]}"))
+    assert not list(tmp_path.iterdir())
+
+
+def test_an_edited_directory_gains_the_merchant_and_is_kept(keep, tmp_path):
+    path, users = init_folder(tmp_path, has_web=False)
+    users.write_text(json.dumps({"users": json.loads(users.read_text())["users"][:1]}))
+    keep(directory=str(tmp_path), origins=["https://a.example"])
+    config = load_config(path)
+    alice, shop = read_users(config)
+    assert (alice.name, shop.merchant.origins, config.is_test) == ("alice", ("https://a.example",), True)
+    assert config.api.webhooks.allow == ("127.0.0.0/8", "::1/128")
+
+
+@pytest.mark.parametrize(
+    ("file", "setting"),
+    [
+        ("state/HDFC.db", ""),
+        ("certs/ca/ca.crt", ""),
+        ("other/gateway/1.log", "commit_log: other"),
+        ("notes", "commit_log: ../elsewhere"),
+        ("notes", "database: postgresql://gateway@localhost/real"),
+    ],
+)
+def test_an_existing_cluster_never_becomes_a_sandbox(keep, tmp_path, monkeypatch, file, setting):
+    path, _ = init_folder(tmp_path)
+    path.write_text(path.read_text().replace("\ngateway:\n", f"\ngateway:\n  {setting}\n"))
+    (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / file).touch()
+    before = path.read_text(), set(tmp_path.rglob("*"))
+    monkeypatch.setattr(lifecycle, "stop_cluster", lambda _: pytest.fail("the cluster was stopped"))
+    with pytest.raises(CommandError, match="cannot become a sandbox"):
+        keep(directory=str(tmp_path))
+    assert (path.read_text(), set(tmp_path.rglob("*"))) == before
