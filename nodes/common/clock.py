@@ -19,6 +19,10 @@ _TRUSTED = Verdict(is_confirmed=True)
 COMPARISON_INTERVAL_S = 1.0
 _RETRY_INTERVAL_S = 0.25
 _WITNESSES_SHOWN = 5
+ADVANCE_FILE_NAME = "advance"
+"""The file, next to the clock faults of a test cluster, with the seconds by which all its nodes have advanced."""
+OFFSET_CACHED_US = 20_000
+"""How long a process can take to notice a change to a clock fault or to the advance."""
 
 
 def _read_wall_us() -> int:
@@ -42,17 +46,20 @@ class Clock:
         self.monotonic_us = monotonic_us
         self.evidence = ClockCheck(MAX_OFFSET_DEFAULT_S * 1_000_000)
         """The evidence about whether the wall clock is correct. Call `judge` after changing it."""
+        self._advance: _OffsetFile | None = None
         self._is_started = False
         self._verdict = _TRUSTED
 
     def start(self, max_offset_s: float, fault_file: Path | None = None) -> None:
         """Start checking the wall clock, which is then not trusted until a peer confirms it.
 
-        In a test cluster, ``fault_file`` can contain a number of seconds to add to the wall clock.
+        In a test cluster, ``fault_file`` can contain a number of seconds to add to the wall clock. The file
+        `ADVANCE_FILE_NAME` next to it moves only `now_us`, so an advance is never mistaken for a wrong clock.
         """
         self.evidence, self._is_started = ClockCheck(int(max_offset_s * 1_000_000)), True
         if fault_file:
-            self.wall_us = _ShiftedClock(fault_file).read_us
+            fault, self._advance = _OffsetFile(fault_file), _OffsetFile(fault_file.with_name(ADVANCE_FILE_NAME))
+            self.wall_us = lambda: _read_wall_us() + fault.read_us()
         self.judge()
 
     def read(self) -> Reading:
@@ -61,11 +68,24 @@ class Clock:
 
     def now_us(self) -> int:
         """Return the Unix time to act on, in microseconds. A wall clock that is known to be wrong is ignored."""
-        return self.evidence.time_us(self.wall_us(), self.monotonic_us())
+        real_us = self.evidence.time_us(self.wall_us(), self.monotonic_us())
+        return real_us + self._advance.read_us() if self._advance else real_us
 
     def now_s(self) -> float:
         """Like `now_us`, in seconds."""
         return self.now_us() / 1_000_000
+
+    def real_s(self) -> float:
+        """Like `now_s`, but without a test cluster's advance.
+
+        Use it for times that the outside world also judges: certificates, signatures and webhook deliveries.
+        """
+        return self.evidence.time_us(self.wall_us(), self.monotonic_us()) / 1_000_000
+
+    @property
+    def can_advance(self) -> bool:
+        """Whether `now_us` may leap forwards at any moment, which happens only in a test cluster."""
+        return self._advance is not None
 
     def judge(self) -> Verdict:
         """Evaluate all the evidence again, and return the verdict."""
@@ -86,6 +106,8 @@ class Clock:
 
     def admit_prepare(self, accepted_at_us: int) -> bool:
         """Return whether a bank may vote on a transaction that the gateway accepted at this time."""
+        if self._advance and self._advance.read_us():
+            return True  # The transaction may be older than the last advance. The gateway still compares clocks.
         transit_max_us = int(deadlines.attempt_s * 1_000_000)
         return not self._is_started or self.evidence.admit_prepare(accepted_at_us, self.read(), transit_max_us)
 
@@ -119,10 +141,8 @@ class Clock:
                 return
 
 
-class _ShiftedClock:
-    """The wall clock plus the seconds in a file, which `cluster chaos clock` has the supervisor write."""
-
-    _CACHED_US = 20_000
+class _OffsetFile:
+    """A file with a number of seconds, which `cluster chaos clock` or a sandbox sets. A missing file means 0."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -133,8 +153,8 @@ class _ShiftedClock:
             shift_s = 0.0
             with suppress(FileNotFoundError):
                 shift_s = float(self._path.read_text())
-            self._shift_us, self._valid_until_us = int(shift_s * 1_000_000), monotonic_us + self._CACHED_US
-        return _read_wall_us() + self._shift_us
+            self._shift_us, self._valid_until_us = int(shift_s * 1_000_000), monotonic_us + OFFSET_CACHED_US
+        return self._shift_us
 
 
 clock = Clock()

@@ -69,7 +69,7 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
         return status
 
     def _describe_expiries(self, status: pb.GetStatusResponse) -> None:
-        now, ca_not_after = datetime.fromtimestamp(clock.now_s(), UTC), self._server.tls.ca_not_after
+        now, ca_not_after = datetime.fromtimestamp(clock.real_s(), UTC), self._server.tls.ca_not_after
         if now < ca_not_after < now + _EXPIRY_WARNING:
             add_warning(
                 status,

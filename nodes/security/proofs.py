@@ -25,7 +25,7 @@ _CLOCK_SKEW_S = 300
 def prove(tls: Tls, statement: bytes) -> Proof:
     """Sign ``statement`` with the key of ``tls``."""
     key: Any = serialization.load_pem_private_key(tls.key_pem, password=None)
-    now = int(clock.now_s())
+    now = int(clock.real_s())
     signature = key.sign(_signed_bytes(now, statement), *_scheme(key))
     return Proof(certificate=tls.certificate_pem, signed_at=now, signature=signature)
 
@@ -41,7 +41,7 @@ def verify_proof(proof: Proof, statement: bytes, signer: Identity, trust: Tls, *
         key.verify(proof.signature, _signed_bytes(proof.signed_at, statement), *_scheme(key))
     except (InvalidSignature, TypeError, UnsupportedAlgorithm):
         raise ValueError(f"the signature was not made by {signer.path}") from None
-    if not -_CLOCK_SKEW_S <= clock.now_s() - proof.signed_at <= lifetime_s + _CLOCK_SKEW_S:
+    if not -_CLOCK_SKEW_S <= clock.real_s() - proof.signed_at <= lifetime_s + _CLOCK_SKEW_S:
         raise ValueError(f"the signature of {signer.path} is not recent: check the clocks of both hosts")
 
 
@@ -61,7 +61,7 @@ def verify_certificate(pem: bytes, owner: Identity, trust: Tls) -> x509.Certific
     start, end = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
     if is_revoked(trust.revoked, owner, start):
         raise ValueError(f"the certificate of {owner.path} was revoked")
-    if not start <= clock.now_s() <= end:
+    if not start <= clock.real_s() <= end:
         raise ValueError(f"the certificate of {owner.path} has expired, or is not valid yet")
     return certificate
 

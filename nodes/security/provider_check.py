@@ -71,7 +71,7 @@ async def _check(client: ProviderClient, secret: str, redirect_uris: Sequence[st
     except CodeRefused:
         pass
     with suppress(ValueError, OverflowError):  # Unlike the documents, this response comes from no cache.
-        offset_s = abs(parsedate_to_datetime(client.last_date).timestamp() - clock.now_s())
+        offset_s = abs(parsedate_to_datetime(client.last_date).timestamp() - clock.real_s())
         if offset_s > CLOCK_SKEW_S:
             yield Finding(
                 f"has a clock that differs by {offset_s:,.0f} s from the cluster's clock",

@@ -60,7 +60,7 @@ def reload_server_tls(tls: Tls) -> Tls:
 
 def diagnose_certificate(tls: Tls) -> str:
     """Return why peers currently reject the certificate in ``tls``, or an empty string if it is valid."""
-    now = datetime.fromtimestamp(clock.now_s(), UTC)
+    now = datetime.fromtimestamp(clock.real_s(), UTC)
     if tls.ca_not_after < now:
         return f"its certificate authority expired at {tls.ca_not_after:%Y-%m-%d %H:%M} UTC"
     if tls.is_revoked:

@@ -23,6 +23,8 @@ from nodes.telemetry.audit_log import NodeItself
 DAY_S = 86_400
 _SLEEP_MAX_S = 30.0
 """Bounds the delay after the clock has been set forward."""
+_TEST_SLEEP_MAX_S = 0.5
+"""The same bound in a test cluster, where a test waits for the window after it has advanced the time."""
 
 
 def parse_times(text: str) -> list[int]:
@@ -70,4 +72,4 @@ async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: 
 
     while times_s:
         wait_s = await engine.query(close_if_due)
-        await asyncio.sleep(min(wait_s, _SLEEP_MAX_S))
+        await asyncio.sleep(min(wait_s, _TEST_SLEEP_MAX_S if clock.can_advance else _SLEEP_MAX_S))

@@ -73,7 +73,7 @@ class OidcLogins:
         query: RunQuery,
         proxy: Proxy | None,
         *,
-        clock: Callable[[], float] = clock.now_s,
+        clock: Callable[[], float] = clock.real_s,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.proxy = proxy

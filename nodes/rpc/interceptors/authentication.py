@@ -229,7 +229,7 @@ class AuthenticationInterceptor(Interceptor):
             )
         elif identity.cluster != cluster:
             problem = f"the certificate belongs to the cluster {identity.cluster}, not to {cluster}"
-        elif peer.valid_until < clock.now_s():
+        elif peer.valid_until < clock.real_s():
             problem = f"the certificate of {identity.path} has expired: use a new one"
         elif not self._has_trusted_issuer(identity, call, peer):
             problem = (

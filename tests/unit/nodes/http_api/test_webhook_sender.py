@@ -243,7 +243,7 @@ async def test_a_slow_endpoint_gets_64_requests_at_a_time_and_holds_up_no_other(
 @pytest.fixture
 async def shop(store, clock, monkeypatch):
     """Return an endpoint with one event, and a function that lets a new sender make the attempt that is due."""
-    monkeypatch.setattr(process_clock, "now_s", clock)
+    monkeypatch.setattr(process_clock, "real_s", clock)
     gateway = FeedGateway()
     endpoint = gateway.register("https://shop.example")
     gateway.pay()

@@ -154,7 +154,7 @@ def test_a_proof_holds_only_for_its_signer_and_statement_while_recent_and_not_re
     with pytest.raises(ValueError, match="the certificate does not belong to client/shop"):
         verify_proof(proof, b"this", SHOP, bank.tls)
     with monkeypatch.context() as patch:
-        patch.setattr(proofs.clock, "now_s", lambda: proof.signed_at + 301)
+        patch.setattr(proofs.clock, "real_s", lambda: proof.signed_at + 301)
         with pytest.raises(ValueError, match="is not recent"):
             verify_proof(proof, b"this", TILL, bank.tls)
     offer(bank, 1, {TILL: int(time.time())})
