@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from urllib.parse import quote
 
 import click
 
@@ -14,6 +15,7 @@ from orchestrator.output.console import render_table
 
 _DEFAULT_LIFETIME_S = 3600.0
 
+_DECLINES = "`insufficient_funds`, `account_frozen`, `account_closed` or `user_limit_exceeded`"
 _output_option = click.option(
     "-o",
     "--output",
@@ -55,6 +57,17 @@ def _parse_listen(_: click.Context, __: click.Parameter, address: str | None) ->
         if not (host and port.isdecimal() and 0 < int(port) < 2**16):
             raise click.BadParameter(f"{address!r} must be a host and a port, such as 0.0.0.0:8080")
     return address
+
+
+def _call_route(folder: ClusterFolder, output: str, path: str, **fields: object) -> None:
+    from orchestrator.lab.sandbox.lifecycle import call_test_route
+
+    _print_fields(output, call_test_route(folder, path, **fields))
+
+
+def _request_path(link: str) -> str:
+    name = link.partition("?")[0].rpartition("/")[2] if "://" in link else link
+    return f"payment_requests/{quote(name, safe='')}"
 
 
 @click.group(cls=Group)
@@ -146,14 +159,13 @@ def up(*, lifetime_s: float | None, is_foreground: bool, output: str, **values: 
 @click.argument("link")
 @click.option(
     "--account",
-    default="alice@ICICI",
-    show_default=True,
-    help="The account from which to pay, in the form USER@BANK. It must belong to one of the demo customers.",
+    help="The account from which to pay, in the form USER@BANK. It must belong to a test customer or a demo user."
+    " The default is a test customer who always has enough money.",
 )
 @_output_option
 @folder_option
-def approve(*, link: str, account: str, output: str, folder: ClusterFolder) -> None:
-    """Approve a payment request as a demo customer, and print the resulting transaction as JSON.
+def approve(*, link: str, account: str | None, output: str, folder: ClusterFolder) -> None:
+    """Approve a payment request as a test customer, and print the resulting transaction as JSON.
 
     LINK is the URL of the payment request, which a real customer would open in a browser. If the request asks for
     a mandate (permission to make later charges), the customer grants it too.
@@ -165,10 +177,68 @@ def approve(*, link: str, account: str, output: str, folder: ClusterFolder) -> N
       cluster sandbox approve http://localhost:24637/pay/7r6PZceb
       cluster sandbox approve --account bob@HDFC http://localhost:24637/pay/7r6PZceb
     """
-    from orchestrator.lab.sandbox.lifecycle import approve_link
-    from orchestrator.shell.rendering import json_fields
+    _call_route(folder, output, f"{_request_path(link)}/approve", account=account)
 
-    _print_fields(output, json_fields(approve_link(folder, link, account)))
+
+@sandbox.command()
+@click.argument("link")
+@click.option(
+    "--reason",
+    help=f"The reason for the decline: {_DECLINES}. The default is the first that is possible for the request.",
+)
+@_output_option
+@folder_option
+def decline(*, link: str, reason: str | None, output: str, folder: ClusterFolder) -> None:
+    """Let a test customer's approval of a payment request be declined, and print the transaction as JSON.
+
+    LINK is the URL of the payment request. The request stays open, so it can still be approved.
+
+    \b
+    Examples:
+      cluster sandbox decline --reason account_frozen http://localhost:24637/pay/7r6PZceb
+    """
+    _call_route(folder, output, f"{_request_path(link)}/decline", reason=reason)
+
+
+@sandbox.command()
+@click.option(
+    "--balance-minor", metavar="AMOUNT", help="The opening balance in minor units. The default is 10000000."
+)
+@click.option("--bank", help="The customer's bank. The default is the first bank in cluster.yaml.")
+@click.option("--decline", metavar="REASON", help=f"Have the customer's payments declined with {_DECLINES}.")
+@click.option("--merchant", is_flag=True, help="Make the customer a merchant, who can create payment requests.")
+@_output_option
+@folder_option
+def customer(*, output: str, folder: ClusterFolder, **fields: object) -> None:
+    """Create a test customer, and print its account, password and API key as JSON.
+
+    \b
+    Examples:
+      cluster sandbox customer --balance-minor 50000
+      cluster sandbox customer --decline account_frozen
+    """
+    _call_route(folder, output, "customers", **fields)
+
+
+@sandbox.command()
+@click.option("--seconds", type=click.IntRange(0), help="Advance by this number of seconds.")
+@click.option("--days", type=click.IntRange(0), help="Advance by this number of days.")
+@click.option("--to", metavar="TIME", help="Advance to this time, such as `2040-01-01T00:00:00Z`.")
+@_output_option
+@folder_option
+def advance(*, output: str, folder: ClusterFolder, **fields: object) -> None:
+    """Move the time of a sandbox forwards, and print the new time as JSON.
+
+    The command returns when everything that fell due has happened. All tests that use the sandbox share its time,
+    which never moves back.
+
+    \b
+    Examples:
+      cluster sandbox advance --days 31
+    """
+    if sum(value is not None for value in fields.values()) != 1:
+        raise click.UsageError("pass exactly one of --seconds, --days and --to")
+    _call_route(folder, output, "clock/advance", **fields)
 
 
 @sandbox.command()

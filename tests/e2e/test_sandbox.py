@@ -3,13 +3,18 @@
 import json
 import ssl
 import subprocess
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from uuid import uuid4
 
 import httpx
 import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
+from standardwebhooks import Webhook
 
 from interbank_http import Client
+from orchestrator.admin.client import connect_gateway
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.lab.sandbox.proxy import KNOWN_API_KEY
 from tests.support.processes import processes_of
@@ -121,3 +126,138 @@ def test_a_cluster_that_is_no_sandbox_is_left_alone(tmp_path, command):
     refused = call(tmp_path, "sandbox", *command.split())
     assert (refused.returncode, "is not a sandbox" in refused.stderr) == (1, True)
     assert all(file.exists() for file in files)
+
+
+DECLINES = "insufficient_funds", "account_frozen", "account_closed", "user_limit_exceeded"
+MONTHLY = {"per_charge_minor": "100", "per_period_minor": "100", "period": "anchored_month"}
+
+
+def create(http, path, caller=None, **body):
+    """Post with a new idempotency key, and return the resource or the declined transaction."""
+    headers = {"Idempotency-Key": str(uuid4())} | (
+        {"Authorization": f"Bearer {caller['api_key']}"} if caller else {}
+    )
+    response = http.post(f"/v1/{path}", json=body, headers=headers)
+    assert response.status_code in (200, 201, 402), response.text
+    return response.json().get("payment", response.json())
+
+
+def approve_new(http, customer, **fields):
+    request = create(http, "payment_requests", **fields)
+    return create(http, f"test/payment_requests/{request['id']}/approve", account=customer["account"])
+
+
+def charge(http, grant):
+    return create(http, "payments", mandate=grant["mandate_id"], amount_minor="100")["reason"]
+
+
+def transfer(http, payer, payee):
+    accounts = {"payer_account": payer["account"], "payee_account": payee["account"]}
+    return create(http, "payments", payer, **accounts, amount_minor="100", currency="INR")["reason"]
+
+
+@pytest.mark.parametrize("reason", DECLINES)
+def test_a_decline_applies_to_payments_approvals_and_charges_even_after_a_gift(http, reason):
+    predefined = {each["decline"]: each for each in http.get("/v1/test/customers").json()["data"]}[reason]
+    customer = create(http, "test/customers", bank="SBI")
+    transfer(http, customer, predefined)
+    assert transfer(http, predefined, customer) == reason
+
+    transfer(http, customer, predefined)
+    path = f"test/payment_requests/{create(http, 'payment_requests', amount_minor='100')['id']}"
+    assert create(http, f"{path}/decline", reason=reason)["reason"] == reason
+    assert [http.post(f"/v1/{path}/approve").json()["replayed"] for _ in range(2)] == [False, True]
+
+    grant = approve_new(http, customer, mandate=MONTHLY)
+    create(http, f"test/customers/{customer['user']}/decline", reason=reason)
+    assert charge(http, grant) == reason
+
+
+def test_a_request_for_only_a_mandate_is_never_granted_by_a_decline(http):
+    path = f"/v1/test/payment_requests/{create(http, 'payment_requests', mandate=MONTHLY)['id']}"
+    assert http.post(f"{path}/decline", json={"reason": "insufficient_funds"}).status_code == 400
+    assert http.post(f"{path}/decline").json()["reason"] == "account_frozen"
+    rich, broke, *_ = http.get("/v1/test/customers").json()["data"]
+    grant = http.post(f"{path}/approve", json={"account": broke["account"]}).json()
+    assert (transfer(http, rich, broke), charge(http, grant)) == (None, "insufficient_funds")
+
+
+def test_an_approval_without_a_key_is_a_new_attempt_after_a_decline(http):
+    customer = create(http, "test/customers", balance_minor="0")
+    request = create(http, "payment_requests", amount_minor="100", payer=customer["user"])
+    path = f"/v1/test/payment_requests/{request['id']}/approve"
+    assert http.post(path).status_code == 402
+    transfer(http, create(http, "test/customers"), customer)
+    assert http.post(path).json()["payer_account"] == customer["account"]
+
+
+def test_an_approval_without_a_key_is_replayed_after_a_lost_response(http):
+    path = f"/v1/test/payment_requests/{create(http, 'payment_requests', mandate=MONTHLY)['id']}/approve"
+    with pytest.raises(httpx.TransportError):
+        http.post(path, headers={"Test-Fault": "response-lost"})
+    assert http.post(path, headers={"Test-Fault": "response-lost"}).json()["replayed"]
+
+
+# The remaining tests advance the time that all tests in this file share.
+
+
+def test_time_never_moves_back_or_beyond_its_bound(http):
+    for body in (
+        {},
+        {"days": -1},
+        {"days": 1, "seconds": 1},
+        *({"to": f"{y}-01-01T00:00:00Z"} for y in (2020, 9999)),
+    ):
+        assert http.post("/v1/test/clock/advance", json=body).status_code == 400, body
+
+
+def test_an_advance_returns_when_everything_that_fell_due_has_happened(sandbox, http):
+    customer = create(http, "test/customers")
+    grant = approve_new(http, customer, mandate=MONTHLY)
+    assert [charge(http, grant) is None for _ in range(2)] == [True, False]
+    assert approve_new(http, customer, amount_minor="100", capture="manual")["outcome"] == "committed"
+    request = create(http, "payment_requests", amount_minor="100", expires_in=20)
+
+    create(http, "test/clock/advance", seconds=20)
+    assert http.get(f"/v1/payment_requests/{request['id']}").json()["status"] == "expired"
+
+    with connect_gateway(load_config(Path(sandbox["cluster_file"]))) as gateway:
+        window = gateway.get_window().number
+        create(http, "test/clock/advance", days=31)
+        assert gateway.get_window().number > window
+        assert gateway.list_accounts(user=customer["user"]).accounts[0].reserved_minor == 0
+    assert charge(http, grant) is None
+
+
+def test_ten_years_later_a_pending_webhook_is_verified_and_the_cluster_is_sound(sandbox, http, tmp_path):
+    def run(*command):
+        done = call(tmp_path, *command, CLUSTER_FILE=sandbox["cluster_file"])
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    shop, received = create(http, "test/customers", merchant=True), []
+
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self):
+            received.append((self.rfile.read(int(self.headers["Content-Length"])), dict(self.headers)))
+            self.send_response(503)
+            self.send_header("Retry-After", "1")
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        server.timeout = 60
+        secret = create(http, "webhook_endpoints", shop, url=f"http://127.0.0.1:{server.server_port}/")["secret"]
+        transfer(http, create(http, "test/customers"), shop)
+        server.handle_request()
+        now = json.loads(run("sandbox", "advance", "--days=3653"))["now"]
+        for _ in range(3):  # The first of these attempts may have begun before the advance.
+            server.handle_request()
+    assert len([Webhook(secret).verify(*each) for each in received]) == 4
+
+    run("chaos", "heal", "--all")
+    path = f"/v1/test/payment_requests/{create(http, 'payment_requests', amount_minor='100')['id']}/approve"
+    fault = {"Test-Fault": "gateway-crashes-after-decision"}
+    assert [http.post(path, headers=fault).status_code for _ in range(2)] == [503, 201]
+    assert approve_new(http, shop, mandate=MONTHLY)["created_at"] > now
+    run("audit")
+    assert "expire" not in run("status")

@@ -8,5 +8,7 @@ lifecycle  starts, keeps and removes a sandbox
 server     the proxy's sockets and TLS
 proxy      forwards requests, and serves the routes under /v1/test/
 faults     makes a real fault hit one payment
+customers  test customers, and their approvals
+clock      the test clock
 state      what those routes share
 """

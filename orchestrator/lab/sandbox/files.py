@@ -60,6 +60,7 @@ def _adapt_settings(config: ClusterConfig, webhook_networks: Sequence[str]) -> s
     for name in ("api", "console"):
         settings.setdefault(name, {"address": f"localhost:{reserve_port()}"})
     settings["api"].setdefault("webhooks", {"allow": list(webhook_networks)})
+    settings["settlement"] = settings.get("settlement") or {"close_every": "24h"}
     # A suite crashes the same node many times in a row, and all of its tests may share one API key.
     settings.setdefault("restart", {"backoff": "100ms", "max_backoff": "100ms"})
     settings.setdefault("gateway", {}).setdefault("limits", {"max_concurrent_calls": 4096})

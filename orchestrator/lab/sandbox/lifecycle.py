@@ -9,6 +9,7 @@ import json
 import os
 import shutil
 import socket
+import ssl
 import subprocess
 import tempfile
 import time
@@ -17,8 +18,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
-from uuid import uuid4
+from typing import TYPE_CHECKING
 
 import psutil
 
@@ -33,7 +33,6 @@ from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.process import Lifeline, child_environment, module_command
 
 if TYPE_CHECKING:
-    from interbank import Client, TransactionResult
     from orchestrator.lab.sandbox.state import Sandbox
 
 _DISPOSABLE = ".disposable-sandbox"
@@ -44,7 +43,6 @@ _DETAILS = ".sandbox.json"
 
 Details = dict[str, str]
 """The addresses and credentials that `cluster sandbox up` prints."""
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,38 +112,35 @@ def read_details(folder: ClusterFolder) -> Details:
     return details
 
 
-def approve_link(folder: ClusterFolder, link: str, account: str) -> "TransactionResult":
-    """Approve a payment request, and any mandate that it asks for, as the demo user who owns ``account``.
+def call_test_route(folder: ClusterFolder, path: str, **fields: object) -> dict[str, object]:
+    """Post the fields that are not None to a route under /v1/test/, and return the response.
 
-    Raises `CommandError` and `ClientError`.
+    A decline returns the declined transaction. Raises `CommandError` for any other error.
     """
-    _require_sandbox(folder)
+    import httpx
 
-    def approve(customer: "Client") -> "TransactionResult":
-        grants_mandate = customer.checkout(link).mandate is not None
-        return customer.approve(link, account, grants_mandate=grants_mandate, idempotency_key=key)
-
-    key = uuid4()
-    return _act_as(account.partition("@")[0].lower(), folder, approve)
+    details = read_details(folder)
+    try:
+        response = httpx.post(
+            f"{details['api_url']}/v1/test/{path}",
+            json={name: value for name, value in fields.items() if value is not None},
+            headers={"Authorization": f"Bearer {details['api_key']}"},
+            verify=ssl.create_default_context(cafile=details["ca_file"]),
+            trust_env=False,
+            timeout=httpx.Timeout(None),
+        )
+    except httpx.TransportError as error:
+        raise CommandError(f"the sandbox does not respond ({error}): run `cluster status`") from None
+    document = response.json()
+    if response.is_error and "payment" not in document:
+        raise CommandError(document["detail"])
+    return dict(document.get("payment", document))
 
 
 def remove_sandbox(folder: ClusterFolder) -> None:
     """Stop a sandbox, and delete its directory if that is temporary. Raises `CommandError` for other clusters."""
     _require_sandbox(folder)
     _remove(folder)
-
-
-def _act_as(user: str, folder: ClusterFolder, act: Callable[["Client"], _Result]) -> _Result:
-    """Log in as a demo user and act. Repeat both while the gateway restarts, or the machine is too busy for it."""
-    from orchestrator.lab.harness.cluster import ClusterHandle
-
-    cluster = ClusterHandle(folder, f"{user}123")
-
-    def attempt() -> _Result:
-        with cluster.connect(user, retry=True) as client:
-            return act(client)
-
-    return cluster.retry(attempt)
 
 
 def _has_marker(folder: ClusterFolder, name: str) -> bool:
@@ -260,6 +255,7 @@ async def _serve(
 ) -> None:
     from nodes.http_server.problems import Problem
     from nodes.telemetry.logs import open_event_log
+    from orchestrator.lab.sandbox.customers import Customers
     from orchestrator.lab.sandbox.files import MERCHANT
     from orchestrator.lab.sandbox.proxy import create_app
     from orchestrator.lab.sandbox.server import create_tls_context, serve
@@ -268,9 +264,11 @@ async def _serve(
     ip, port = listener.getsockname()[:2]
     host = "localhost" if ip == "127.0.0.1" or ip_address(ip).is_unspecified else f"[{ip}]" if ":" in ip else ip
     tls = None if options.is_plain_http else create_tls_context(config, ip)
-    app = create_app(sandbox, is_on_loopback=_is_on_loopback(listener))
+    customers = Customers(sandbox)
+    app = create_app(sandbox, customers, is_on_loopback=_is_on_loopback(listener))
     try:
         await sandbox.wait_until_ready()
+        await customers.add_predefined()
     except Problem as problem:
         raise CommandError(problem.detail) from None
     assert config.console

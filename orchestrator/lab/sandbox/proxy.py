@@ -15,7 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from interbank.api_key_format import API_KEY_PREFIX
 from nodes.http_server.problems import EXPECTED_ERRORS, Problem, to_problem
 from nodes.http_server.request_notes import request_notes
-from orchestrator.lab.sandbox import faults
+from orchestrator.lab.sandbox import clock, customers, faults
 from orchestrator.lab.sandbox.openapi import describe_test_routes
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox, not_ready
 
@@ -29,7 +29,7 @@ _LOCAL_HOST = re.compile(r"([\w-]+|.+\.(localhost|internal)|[\d.]+|\[.+\])(:\d+)
 _public = APIRouter(prefix="/v1/test")
 
 
-def create_app(sandbox: Sandbox, *, is_on_loopback: bool = True) -> ASGIApp:
+def create_app(sandbox: Sandbox, test_customers: customers.Customers, *, is_on_loopback: bool = True) -> ASGIApp:
     """Return the proxy's application. Unless it listens on loopback, it answers under any host name."""
     app = FastAPI(
         openapi_url=None,
@@ -38,9 +38,9 @@ def create_app(sandbox: Sandbox, *, is_on_loopback: bool = True) -> ASGIApp:
         telemetry={"tracing": False, "metrics": False, "logs": False},
     )
     app.state.sandbox, app.state.accepted_keys = sandbox, {f"Bearer {sandbox.api_key}"}
-    app.state.orders = faults.Orders()
+    app.state.orders, app.state.customers = faults.Orders(), test_customers
     app.include_router(_public)
-    routers: list[APIRouter] = [faults.router]
+    routers: list[APIRouter] = [faults.router, customers.router, clock.router]
     for router in routers:
         app.include_router(router, dependencies=[Depends(_require_api_key)])
     app.router.default = partial(_forward, sandbox)
@@ -119,6 +119,7 @@ async def _forward(sandbox: Sandbox, scope: Scope, receive: Receive, send: Send)
 
 async def _call_api(sandbox: Sandbox, request: Request) -> Response:
     """Return the API's response. All but an event stream is read in full, so that no later crash cuts it short."""
+    await request.app.state.customers.prepare_for(await request.body())
     certificate = _find_certificate(sandbox, request)
     api = sandbox.connect_api(certificate) if certificate else sandbox.api
     path, query = request.scope["raw_path"], request.scope["query_string"]
