@@ -38,7 +38,7 @@ def test_the_compose_file_starts_a_sandbox_that_the_host_and_other_containers_re
     host.write("/root/compose.yaml", COMPOSE)
     host.write("/root/compose.override.yaml", yaml.safe_dump({"services": {"shop": SHOP}}))
     assert "HDFC" in GUIDE.run(host, "Start it with Compose")
-    assert json.loads(host.run("docker compose logs --no-log-prefix sandbox"))["merchant"] == "shop"
+    assert json.loads(host.run("docker logs $(docker compose ps --quiet sandbox)"))["merchant"] == "shop"
     probe = "import httpx; httpx.get('http://sandbox:8080/v1/test/ready').raise_for_status()"
     host.run(f'docker compose exec -T shop python -c "{probe}"')
 
