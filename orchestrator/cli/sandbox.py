@@ -204,7 +204,7 @@ def decline(*, link: str, reason: str | None, output: str, folder: ClusterFolder
 @click.option(
     "--balance-minor", metavar="AMOUNT", help="The opening balance in minor units. The default is 10000000."
 )
-@click.option("--bank", help="The customer's bank. The default is the first bank in cluster.yaml.")
+@click.option("--bank", help="The customer's bank. The default is a bank other than the demo merchant's.")
 @click.option("--decline", metavar="REASON", help=f"Have the customer's payments declined with {_DECLINES}.")
 @click.option("--merchant", is_flag=True, help="Make the customer a merchant, who can create payment requests.")
 @_output_option

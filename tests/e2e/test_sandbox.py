@@ -179,6 +179,7 @@ def test_a_request_for_only_a_mandate_is_never_granted_by_a_decline(http):
     assert http.post(f"{path}/decline").json()["reason"] == "account_frozen"
     rich, broke, *_ = http.get("/v1/test/customers").json()["data"]
     grant = http.post(f"{path}/approve", json={"account": broke["account"]}).json()
+    assert grant["payer_account"].partition("@")[2] != grant["payee_account"].partition("@")[2]
     assert (transfer(http, rich, broke), charge(http, grant)) == (None, "insufficient_funds")
 
 

@@ -37,6 +37,7 @@ from nodes.http_server.problems import Problem, invalid_request
 from nodes.security.passwords import hash_password
 from orchestrator.admin.client import AdminClient, connect_gateway
 from orchestrator.lab.sandbox.faults import run_with_fault
+from orchestrator.lab.sandbox.files import MERCHANT
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox
 
 router = APIRouter(prefix="/v1/test", route_class=JsonRoute)
@@ -114,12 +115,15 @@ class Customers:
         self._sandbox = sandbox
         self._api = sandbox.connect_api(sandbox.cluster.tls_files.certificate)
         self._banks = [name for name, bank in sandbox.config.banks.items() if not bank.ledger]
-        """The banks at which the operator can fund an account."""
+        """The banks at which the operator can fund an account. The first is the default."""
         self._tokens: dict[str, str] = {}
         self._changing = asyncio.Lock()
 
     async def add_predefined(self) -> None:
         """Create the default payer, and one customer for each decline."""
+        shop = await self._operate(lambda gateway: gateway.list_accounts(user=MERCHANT).accounts)
+        shop_banks = {balance.account.partition("@")[2] for balance in shop}
+        self._banks.sort(key=lambda bank: bank in shop_banks)  # By default, a payment involves two banks.
         wanted = {user: NewCustomer(decline=reason) for reason, user in _PREDEFINED.items() if self._banks}
         await asyncio.gather(*map(self.add, wanted, wanted.values()))
 
