@@ -26,7 +26,7 @@ from pydantic import Field
 from interbank.api_keys import SCOPES
 from interbank.money import AMOUNT_MAX
 from interbank.names import split_account
-from interbank.v1 import account_pb2, admin_pb2
+from interbank.v1 import access_pb2, account_pb2, admin_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import PAYMENT_ID_BYTES
@@ -140,7 +140,7 @@ class Customers:
         customer = Customer(user=user, account=f"{user}@{bank}", password=_password_of(user))
         request = admin_pb2.AddUserRequest(
             name=user,
-            role="ROLE_CUSTOMER",
+            role=access_pb2.ROLE_CUSTOMER,
             password_hash=await asyncio.to_thread(hash_password, customer.password),
             actor=_ACTOR,
             reason=_WHY,
