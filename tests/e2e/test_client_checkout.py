@@ -2,16 +2,12 @@
 
 import asyncio
 import re
-import ssl
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
-import httpx
 import pytest
 
 import interbank
 from interbank.names import transaction_id_from_key
-from interbank.testing import Cluster
 from orchestrator.shell.checkout import render_event
 from tests.support.running_cluster import run_lines
 
@@ -141,18 +137,3 @@ def test_the_shell_takes_a_subscription_from_its_request_to_its_revocation(clust
     assert "Not charged: mandate revoked" in cluster.shell("shop", f"charge {mandate_id} 1", expect=3)
     entries = cluster.shell("bob", "statement at HDFC --format camt053").split("<Ntry>")
     assert sum("<Cd>RDDT</Cd>" in entry for entry in entries) == 2  # with the capture
-
-
-def test_the_fixture_can_give_a_shop_the_http_api_and_webhooks_to_loopback(tmp_path):
-    with Cluster(tmp_path, Path(__file__).parents[2] / "cluster", web=True) as cluster:
-        cluster.up()
-        secret = cluster.client("shop").create_api_key("test", "webhooks", password="shop123").secret
-        response = httpx.post(
-            f"{cluster.api_url}/v1/webhook_endpoints",
-            json={"url": "http://127.0.0.1:8000/webhooks"},
-            headers={"authorization": f"Bearer {secret}"},
-            verify=ssl.create_default_context(cafile=cluster.certs / "ca/ca.crt"),
-            trust_env=False,
-            timeout=60,
-        )
-        assert response.is_success, response.text

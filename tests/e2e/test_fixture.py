@@ -1,14 +1,11 @@
 """The cluster of the pytest fixture. The examples of docs/how-to/testing.md test the rest of it."""
 
 import json
-from functools import partial
 
 import pytest
 
-from interbank import AsyncClient, ClientClosed, MandateTerms, PaymentOrder
+from interbank import AsyncClient, ClientClosed, InvalidArgument, MandateTerms, PaymentOrder, Unavailable
 from interbank.testing import Cluster, ClusterError
-from orchestrator.config.paths import ClusterFolder
-from orchestrator.lab.sandbox.lifecycle import approve_link
 from tests.support.running_cluster import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
@@ -16,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("fixture"), ROOT / "cluster") as cluster:
+    with Cluster(tmp_path_factory.mktemp("fixture"), ROOT / "cluster", web=True) as cluster:
         cluster.up()
         yield cluster
 
@@ -30,22 +27,42 @@ def test_the_faults_of_the_fixture_last_as_long_as_their_block(cluster):
         pass
 
 
-def test_the_fixture_and_a_sandbox_approve_a_new_merchants_request_as_the_chosen_customer(cluster):
+def test_the_chosen_customer_approves_a_new_merchants_request_once_even_after_a_kill(cluster):
     cluster.set_merchant("alice", "Gym", "https://a.example", "https://b.example")
-    (cluster.folder / ".disposable-sandbox").write_bytes(bytes(cluster.folder))
     gym, terms = cluster.client("alice"), MandateTerms(per_charge_minor=1, per_period_minor=1, period="day")
-    for approve in (cluster.approve, partial(approve_link, ClusterFolder(cluster.folder))):
-        for mandate in (None, terms):
-            link = gym.create_payment_request(
-                "alice@HDFC", "1", "INR", mandate=mandate, return_url="https://b.example/"
-            ).url
-            paid = approve(link, "charlie@ICICI")
-            assert (paid.moved_minor, paid.payer_account, bool(paid.mandate_id)) == (
-                100,
-                "charlie@ICICI",
-                bool(mandate),
-            )
+    link = gym.create_payment_request("alice@HDFC", "1", "INR", mandate=terms, return_url="https://b.example/").url
     assert cluster.checkout(link).merchant_name == "Gym"
+    cluster.kill("gateway")
+    paid = cluster.approve(link, "charlie@ICICI")
+    assert (paid.moved_minor, paid.payer_account, bool(paid.mandate_id)) == (100, "charlie@ICICI", True)
+    assert cluster.approve(link, "charlie@ICICI").outcome == "declined"
+
+
+def test_a_request_is_declined_for_the_chosen_reasons_and_then_paid_despite_a_fault(cluster):
+    link = cluster.client("shop").create_payment_request("shop@HDFC", "1", "INR").url
+    assert cluster.decline(link, "account_closed").reason == "account_closed"
+    customer = cluster.customer(decline="insufficient_funds")
+    assert cluster.approve(link, customer.account).reason == "insufficient_funds"
+    cluster.decline_customer(customer.user, "account_frozen")
+    assert cluster.approve(link, customer.account).reason == "account_frozen"
+    with cluster.payment_fault("response-lost") as key:
+        paid = cluster.approve(link, idempotency_key=key)
+    assert (paid.moved_minor, paid.payer_account, paid.replayed) == (100, "alice@ICICI", True)
+
+
+def test_a_payment_fault_hits_an_http_request_with_the_callers_own_key(cluster):
+    with cluster.payment_fault("response-lost", "order-7"), pytest.raises(Unavailable):
+        cluster.request("POST", "/v1/payment_requests", {"amount_minor": "1"}, idempotency_key="order-7")
+    assert cluster.request("GET", "/v1/payment_requests/order-7")["status"] == "open"
+
+
+def test_a_payment_fault_that_is_unknown_or_does_not_fire_fails_the_test_but_hides_no_error(cluster):
+    with pytest.raises(InvalidArgument, match="response-lost"), cluster.payment_fault("flood"):
+        pass
+    with pytest.raises(KeyError), cluster.payment_fault("response-lost", "unused"):
+        raise KeyError
+    with pytest.raises(ClusterError), cluster.payment_fault("response-lost", "unused"):
+        pass
 
 
 def test_a_reset_closes_the_clients_and_ends_the_faults_of_the_previous_test(cluster):
