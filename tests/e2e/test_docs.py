@@ -5,9 +5,10 @@ The code blocks of a page run in order, in a new cluster folder with free ports:
     console   each ``$`` line runs in bash and must succeed, unless it ends with ``# exits N``
     json      is the response to the last command of the console block before it, if that command shows no output
     session   the lines after a prompt are typed into ``cluster shell``
-    python    runs as a program, or with pytest if it defines a test
+    python    runs as a program, or with pytest if it defines a test; with a first line such as ``# test_pay.py``,
+              it is only appended to that file
     yaml      is appended to cluster.yaml, if its first line is ``# cluster.yaml``
-    js        is saved under the name in its first line, if that is a comment such as ``// pay.test.mjs``
+    js        is appended to the file in its first line, if that is a comment such as ``// pay.test.mjs``
     sh        needs another host, root or much time: only its ``cluster`` options and ``make`` targets are checked
 
 Shell functions and the commands ``cd``, ``export`` and ``unset`` stay in effect for the rest of the page.
@@ -41,7 +42,7 @@ PAGES = sorted(
     | {*ROOT.glob("integrations/shops/*/README.md")}
 )
 PAGES = [page for page in PAGES if not page.parent.name.startswith(".")]
-CI_PAGES = ROOT / "README.md", ROOT / "docs/how-to/closed-loop.md"
+CI_PAGES = ROOT / "README.md", ROOT / "docs/how-to/closed-loop.md", ROOT / "docs/how-to/testing.md"
 
 
 def pages_with(*languages, but=()):
@@ -53,7 +54,7 @@ def pages_with(*languages, but=()):
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 # The pages that are left out have tests of their own.
 @pages_with("console", "session", "python", but=("incident-response.md", "postgresql.md"))
 def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
@@ -119,6 +120,11 @@ def test_every_link_and_source_path_exists(page):
         r"`((?:client/interbank|nodes|orchestrator|tests|proto|docs|requirements)/[\w/.]*)`", text
     ):
         assert (ROOT / path).exists(), path
+
+
+def test_the_recipe_in_the_readme_is_one_that_the_testing_guide_runs():
+    [recipe] = (block for language, block in code_blocks(ROOT / "README.md") if language == "py")
+    assert ("python", f"# test_recipes.py\n{recipe}") in code_blocks(ROOT / "docs/how-to/testing.md")
 
 
 def test_the_index_lists_every_guide():

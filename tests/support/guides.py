@@ -1,6 +1,7 @@
 """Runs the code blocks of a documentation page, by the rules in the docstring of tests/e2e/test_docs.py."""
 
 import json
+import os
 import re
 import shlex
 import subprocess
@@ -90,6 +91,7 @@ class Reader:
             script = definitions + self.cluster.with_own_ports(command)
             # A real installation has the default ports, for which parallel tests would compete.
             script = re.sub(r"cluster init (?=\S+ --name )", r"\g<0>--free-ports ", script)
+            script = script.replace("cluster sandbox up", f"cluster sandbox up --owner-pid={os.getpid()}")
             is_lasting = re.match(r"\w+\(\) |cd \S+$|(export|unset) ", command)
             if is_lasting or re.match(r"\w+=\$\(", command):
                 definitions = f"{script}\n"
@@ -126,17 +128,18 @@ class Reader:
         assert_shows(prompt.sub("", block), output)
 
     def python(self, block):
+        if self.save(block):
+            return
         program = self.cluster.folder / "test_example.py"
         program.write_text(self.cluster.with_own_ports(block))
         runner = ["-m", "pytest", "-q", "-p", "interbank.testing", "--interbank-cluster=./cluster"]
-        runner += ["--interbank-web"] if "api_url" in block else []
         self.run(sys.executable, *(runner if "def test_" in block else []), program)
 
-    def js(self, block):
-        if name := re.match(r"// ([\w.]+)\n", block):
-            (self.cluster.folder / name[1]).write_text(block)
+    def save(self, block):
+        """Append a block to the file that the comment in its first line names, and return whether it names one."""
+        if name := re.match(r"(?://|#) ([\w.]+\.m?js|test_\w+\.py|cluster\.yaml)\n", block):
+            with (self.cluster.folder / name[1]).open("a") as file:
+                file.write(block)
+        return bool(name)
 
-    def yaml(self, block):
-        if block.startswith("# cluster.yaml\n"):
-            with (self.cluster.folder / "cluster.yaml").open("a") as config:
-                config.write(block)
+    js = yaml = save
