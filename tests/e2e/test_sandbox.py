@@ -3,6 +3,7 @@
 import json
 import ssl
 import subprocess
+from collections import Counter
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from uuid import uuid4
@@ -19,7 +20,16 @@ from orchestrator.config.paths import init_folder
 from orchestrator.lab.sandbox.proxy import KNOWN_API_KEY
 from tests.support.processes import processes_of
 from tests.support.running_cluster import call
+from tests.support.sandbox_faults import (
+    FAULTS,
+    Payer,
+    check_fault,
+    cluster_of,
+    expecting_death,
+    undisturbed_bystander,
+)
 from tests.support.timing import wait_until
+from tests.support.webhooks import receiving
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
@@ -200,6 +210,91 @@ def test_an_approval_without_a_key_is_replayed_after_a_lost_response(http):
 
 
 # The remaining tests advance the time that all tests in this file share.
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_fault_has_its_documented_result_and_spares_a_bystander(sandbox, http, fault, tmp_path):
+    payer = Payer(http)
+    with expecting_death(sandbox, FAULTS[fault][-1]), undisturbed_bystander(http):
+        check_fault(payer, fault, tmp_path)
+
+
+@pytest.mark.parametrize("fault", ["response-lost", "gateway-crashes-after-decision"])
+def test_a_fault_that_is_ordered_in_advance_hits_a_grpc_client(sandbox, http, fault):
+    payer, key = Payer(http), str(uuid4())
+    order = http.post("/v1/test/faults", json={"fault": fault, "idempotency_key": key}).json()
+    with expecting_death(sandbox, FAULTS[fault][-1]), undisturbed_bystander(http):
+        with cluster_of(sandbox).connect(retry=True) as client:
+            client.use_api_key(payer.api_key)
+            assert client.pay(payer.account, payer.payee, "0.01", "INR", idempotency_key=key, timeout=300).replayed
+        assert http.delete(f"/v1/test/faults/{order['id']}").is_success
+    assert payer.spent() == 1
+
+
+def test_a_fault_that_is_ordered_in_advance_hits_an_http_request(http):
+    key = str(uuid4())
+    order = http.post("/v1/test/faults", json={"fault": "response-lost", "idempotency_key": key}).json()
+    request = {"json": {"amount_minor": "1"}, "headers": {"Idempotency-Key": key}}
+    with pytest.raises(httpx.RemoteProtocolError):
+        http.post("/v1/payment_requests", **request)
+    assert http.post("/v1/payment_requests", **request).json()["replayed"]
+    assert http.delete(f"/v1/test/faults/{order['id']}").is_success
+
+
+def test_a_fault_runs_to_its_end_if_the_client_leaves(sandbox, http):
+    payer = Payer(http, "bob@HDFC")
+    with expecting_death(sandbox, "HDFC"):
+        with pytest.raises(httpx.ReadTimeout):
+            payer.pay("order-0", "bank-crashes-before-vote", timeout=httpx.Timeout(300, read=2))
+        assert payer.pay("order-1").status_code == 201
+    assert payer.pay("order-0", "bank-crashes-before-vote").headers["Test-Fault-Status"] == "already-fired"
+    assert payer.spent() == 1
+
+
+def test_a_webhook_fault_hits_every_event_of_an_approval_at_every_endpoint(http, tmp_path):
+    key = str(uuid4())
+    http.post("/v1/payment_requests", json={"amount_minor": "1"}, headers={"Idempotency-Key": key})
+    with receiving(tmp_path / "webhooks") as receiver:
+        endpoints = [http.post("/v1/webhook_endpoints", json={"url": f"{receiver.url}/{n}"}).json() for n in "ab"]
+        headers = {"Test-Fault": "webhook-duplicated"}
+        http.post(f"/v1/test/payment_requests/{key}/approve", headers=headers).raise_for_status()
+        wait_until(lambda: len(receiver.requests()) == 8, "two events have reached two endpoints twice")
+        types = Counter(json.loads(each["body"])["type"] for each in receiver.requests())
+        assert types == {"payment.committed": 4, "payment_request.paid": 4}
+    for endpoint in endpoints:
+        http.delete(f"/v1/webhook_endpoints/{endpoint['id']}")
+
+
+def test_a_fault_that_does_not_fire_is_reported(sandbox, http):
+    payer = Payer(http)
+    cases = ("bank-crashes-after-vote", "9999", 402), ("response-lost", "x", 400), ("webhook-delayed", "1", 201)
+    with expecting_death(sandbox, None):
+        for fault, amount, status in cases:
+            error = payer.pay(fault, fault, amount).json()
+            assert (error["code"], error["retry"], error["response"]["status"]) == (
+                "fault_not_fired",
+                "no",
+                status,
+            )
+    order = http.post("/v1/test/faults", json={"fault": "response-lost", "idempotency_key": "unused"}).json()
+    assert http.delete(f"/v1/test/faults/{order['id']}").json()["code"] == "fault_not_fired"
+    assert payer.pay("unused").status_code == 201
+
+
+@pytest.mark.parametrize(
+    ("path", "names"),
+    [
+        ("payments", [""]),
+        ("payments", ["meteor"]),
+        ("payments", ["response-lost"] * 2),
+        ("payment_requests", ["bank-times-out"]),
+        ("test/customers", ["response-lost"]),
+    ],
+)
+def test_a_bad_fault_header_is_refused_with_the_valid_names(http, path, names):
+    refused = http.post(f"/v1/{path}", json={}, headers=[("Test-Fault", name) for name in names])
+    assert refused.status_code == 400
+    assert all(name in refused.json()["detail"] for name in FAULTS)
 
 
 def test_time_never_moves_back_or_beyond_its_bound(http):

@@ -99,13 +99,16 @@ class Orders:
         return next((each for each in self.in_advance.values() if each.payment_id == payment_id), None)
 
 
-class _NewOrder(StrictModel):
+class NewFault(StrictModel):
+    """The name of a fault, and the idempotency key of the payment that it is to hit."""
+
     fault: str
     idempotency_key: str
 
 
 @router.post("/faults", status_code=201)
-async def _order_fault(request: Request, sandbox: CurrentSandbox, body: _NewOrder) -> dict[str, str]:
+async def order_fault(request: Request, sandbox: CurrentSandbox, body: NewFault) -> dict[str, str]:
+    """Order a fault in advance for the next payment with an idempotency key, and return the order's `id`."""
     orders: Orders = request.app.state.orders
     if body.fault not in list(Fault):
         raise invalid_request(("fault", f"is unknown; {_NAMES}"))
@@ -120,7 +123,8 @@ async def _order_fault(request: Request, sandbox: CurrentSandbox, body: _NewOrde
 
 
 @router.delete("/faults/{order_id}", status_code=204)
-async def _end_fault(request: Request, order_id: str) -> None:
+async def end_fault(request: Request, order_id: str) -> None:
+    """Wait until the fault is over, and end its order. The error is `fault_not_fired` if it has not fired."""
     orders: Orders = request.app.state.orders
     if not (order := orders.in_advance.pop(order_id, None)):
         raise Problem(404, "not_found", "no fault with this ID is ordered; it may already have been ended")
