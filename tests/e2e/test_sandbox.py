@@ -241,6 +241,15 @@ def test_a_fault_that_is_ordered_in_advance_hits_an_http_request(http):
     assert http.delete(f"/v1/test/faults/{order['id']}").is_success
 
 
+def test_a_fault_hits_a_payment_in_a_session(sandbox):
+    body = {"payer_account": "alice@SBI", "payee_account": "bob@HDFC", "amount_minor": "1", "currency": "INR"}
+    with connect(sandbox, has_certificate=True) as alice:
+        token = alice.post("/v1/sessions", json={"user": "alice", "password": "alice123"}).json()["token"]
+        headers = {"Authorization": f"Bearer {token}", "Idempotency-Key": "lost", "Test-Fault": "response-lost"}
+        with pytest.raises(httpx.RemoteProtocolError):
+            alice.post("/v1/payments", json=body, headers=headers)
+
+
 def test_a_fault_runs_to_its_end_if_the_client_leaves(sandbox, http):
     payer = Payer(http, "bob@HDFC")
     with expecting_death(sandbox, "HDFC"):

@@ -16,13 +16,14 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4
 
+import jwt
 import msgspec
 from fastapi import APIRouter, Request, Response
 from starlette.types import Receive, Scope, Send
 
 from interbank.api_key_format import user_of_api_key
 from interbank.errors import ClientError
-from interbank.names import payment_id_from_key
+from interbank.names import is_user_name, payment_id_from_key
 from nodes.common.payment_triggers import ANYONE, Fault, Mark, PaymentTrigger, PaymentTriggers
 from nodes.core.process_names import GATEWAY
 from nodes.http_api.openapi import KEY_HEADER
@@ -90,8 +91,7 @@ class _Order:
 class Orders:
     """The faults that tests have ordered. The application keeps them in ``state.orders``."""
 
-    by_header: dict[tuple[PaymentTrigger, str], _Order] = field(default_factory=dict)
-    """By trigger and credentials, because the trigger of a session's request names no user."""
+    by_header: dict[PaymentTrigger, _Order] = field(default_factory=dict)
     in_advance: dict[str, _Order] = field(default_factory=dict)
 
     def find_in_advance(self, payment_id: bytes) -> _Order | None:
@@ -176,7 +176,7 @@ def _faults_for(request: Request) -> list[Fault]:
 
 def _find_order(sandbox: Sandbox, request: Request) -> _Order | None:
     orders: Orders = request.app.state.orders
-    name, authorization = request.headers.get(_HEADER), request.headers.get("authorization", "")
+    name = request.headers.get(_HEADER)
     try:
         key = getattr(request.state, "idempotency_key", None) or idempotency_key(request)
         payment_id = _to_payment_id(key, KEY_HEADER)
@@ -190,11 +190,20 @@ def _find_order(sandbox: Sandbox, request: Request) -> _Order | None:
         return order
     if not name:
         return None
-    initiator = ANYONE
-    with suppress(ValueError):
-        initiator = getattr(request.state, "initiator", None) or user_of_api_key(authorization.partition(" ")[2])
+    initiator = getattr(request.state, "initiator", None) or _claimed_user(request)
     order = _new_order(sandbox, Fault(name), payment_id, initiator)
-    return orders.by_header.setdefault((order.trigger, initiator or authorization), order)
+    return orders.by_header.setdefault(order.trigger, order)
+
+
+def _claimed_user(request: Request) -> str:
+    """Return the user whom the API key or session token names, or else no valid name. The gateway verifies it."""
+    token = request.headers.get("authorization", "").partition(" ")[2]
+    with suppress(ValueError):
+        return user_of_api_key(token)
+    with suppress(jwt.PyJWTError):
+        if is_user_name(user := str(jwt.decode(token, options={"verify_signature": False}).get("sub"))):
+            return user
+    return "?"
 
 
 def _new_order(sandbox: Sandbox, fault: Fault, payment_id: bytes, initiator: str) -> _Order:
