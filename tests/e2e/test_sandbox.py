@@ -209,7 +209,10 @@ def test_an_approval_without_a_key_is_replayed_after_a_lost_response(http):
     assert http.post(path, headers={"Test-Fault": "response-lost"}).json()["replayed"]
 
 
-# The remaining tests advance the time that all tests in this file share.
+def test_the_guide_names_the_accounts_of_the_predefined_customers(http):
+    guide = (Path(__file__).parents[2] / "docs/how-to/testing.md").read_text()
+    for customer in http.get("/v1/test/customers").json()["data"]:
+        assert not customer["decline"] or f"| `{customer['decline']}` | `{customer['account']}` |" in guide
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -304,6 +307,9 @@ def test_a_bad_fault_header_is_refused_with_the_valid_names(http, path, names):
     refused = http.post(f"/v1/{path}", json={}, headers=[("Test-Fault", name) for name in names])
     assert refused.status_code == 400
     assert all(name in refused.json()["detail"] for name in FAULTS)
+
+
+# The remaining tests advance the time that all tests in this file share.
 
 
 def test_time_never_moves_back_or_beyond_its_bound(http):

@@ -86,6 +86,8 @@ def undisturbed_bystander(http):
 
 def check_fault(payer, fault, tmp_path):
     status, retry_status, is_replay, _ = FAULTS[fault]
+    # After its first payment, an API key's payments take a faster path through the gateway.
+    assert payer.pay("overdraft", amount="9999").status_code == 402
     with receiving(tmp_path / uuid4().hex) as receiver:
         if fault.startswith("webhook"):
             payer.http.post(

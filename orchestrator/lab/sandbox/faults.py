@@ -38,7 +38,7 @@ _HEADER, _STATUS_HEADER = "Test-Fault", "Test-Fault-Status"
 _NAMES = f"the faults are {', '.join(Fault)}"
 _MOVES_MONEY = re.compile(
     r"/v1/(payments|refunds|authorizations|(authorizations|payment_requests)/.+/(capture|void)"
-    r"|(checkout|test/payment_requests/.+)/approve)"
+    r"|checkout/approve|test/payment_requests/.+/(approve|decline))"
 )
 _GATEWAY_CRASHES = Fault.GATEWAY_CRASHES_BEFORE_DECISION, Fault.GATEWAY_CRASHES_AFTER_DECISION
 _CRASHES = Fault.BANK_CRASHES_BEFORE_VOTE, Fault.BANK_CRASHES_AFTER_VOTE, *_GATEWAY_CRASHES
