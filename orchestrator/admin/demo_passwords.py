@@ -113,6 +113,7 @@ def require_safeguards(config: ClusterConfig, *, is_export: bool = False, ships_
     ``ships_users`` says that the export contains users.json, from which a new deployment creates its users. If
     the passwords cannot be read before a start, the gateway serves nobody until the start has checked them.
     """
+    config.folder.refuse_sandbox(unless_running=not is_export)
     problems = []
     try:
         if are_forbidden(config, is_export=is_export):

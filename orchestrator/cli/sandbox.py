@@ -123,8 +123,8 @@ def sandbox() -> None:
 @click.option(
     "--directory",
     type=click.Path(exists=True, file_okay=False, writable=True),
-    help="Run in this directory, which `cluster init` has created and in which no cluster has ever run. The"
-    " sandbox rewrites its cluster.yaml and users.json, and does not delete it.",
+    help="Run in this directory, which `cluster init` has created and in which no cluster has ever run. Its"
+    " cluster.yaml must say `profile: test`. The sandbox rewrites that file and users.json, and keeps them.",
 )
 @_output_option
 def up(*, lifetime_s: float | None, is_foreground: bool, output: str, **values: Any) -> None:
@@ -256,5 +256,4 @@ def down(*, output: str, folder: ClusterFolder) -> None:
     """
     from orchestrator.lab.sandbox.lifecycle import remove_sandbox
 
-    remove_sandbox(folder)
-    _print_fields(output, {"removed": str(folder.root)})
+    _print_fields(output, {"removed" if remove_sandbox(folder) else "stopped": str(folder.root)})

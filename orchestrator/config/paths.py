@@ -23,6 +23,8 @@ PROXY = "proxy"
 """The name of Envoy's certificate."""
 COMMIT_LOG = "commit-log"
 """The default directory for the gateway's commit logs."""
+SANDBOX_MARKER = ".sandbox"
+"""A file that contains the path of a sandbox's directory while the sandbox runs, and is empty afterwards."""
 README = "README.md"
 """A file that certs/ and logs/ contain in a checkout, even before the first start. A wipe does not delete it."""
 _TEMPLATES = (CONFIG_NAME, "users.json")
@@ -147,6 +149,20 @@ class ClusterFolder:
             or self.backups.is_symlink()
             or any(self.backups.glob(f"*/{MANIFEST}"))
         )
+
+    def has_marker(self, name: str) -> bool:
+        """Return whether the file ``name`` contains this directory's path, which is not the case in a copy."""
+        with suppress(FileNotFoundError):
+            return (self.root / name).read_bytes() == bytes(self.root.resolve())
+        return False
+
+    def refuse_sandbox(self, *, unless_running: bool = False) -> None:
+        """Raise `CommandError` if the directory is or was a sandbox."""
+        if (self.root / SANDBOX_MARKER).exists() and not (unless_running and self.has_marker(SANDBOX_MARKER)):
+            raise CommandError(
+                f"{self.root} was made a sandbox, whose passwords are publicly known, so it cannot become an"
+                " ordinary cluster: run `cluster init` in an empty directory"
+            )
 
     def relative(self, path: Path) -> Path | None:
         """Return ``path`` relative to ``root``, or None if it is outside the cluster's directory."""

@@ -173,6 +173,7 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
     `DatabaseError`.
     """
     folder = config.folder
+    folder.refuse_sandbox(unless_running=True)
     if config.needs_postgres:
         find_programs()
     warnings = require_usable_databases(config)

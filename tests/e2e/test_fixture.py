@@ -4,7 +4,15 @@ import json
 
 import pytest
 
-from interbank import AsyncClient, ClientClosed, InvalidArgument, MandateTerms, PaymentOrder, Unavailable
+from interbank import (
+    AsyncClient,
+    ClientClosed,
+    ClientError,
+    InvalidArgument,
+    MandateTerms,
+    PaymentOrder,
+    Unavailable,
+)
 from interbank.testing import Cluster, ClusterError
 from tests.support.running_cluster import ROOT
 
@@ -14,6 +22,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("fixture"), ROOT / "cluster", web=True) as cluster:
+        config = cluster.folder / "cluster.yaml"
+        config.write_text(config.read_text().replace("  ICICI:\n", "  ICICI:\n    ceiling: 250000\n"))
         cluster.up()
         yield cluster
 
@@ -63,6 +73,17 @@ def test_a_payment_fault_that_is_unknown_or_does_not_fire_fails_the_test_but_hid
         raise KeyError
     with pytest.raises(ClusterError), cluster.payment_fault("response-lost", "unused"):
         pass
+
+
+def test_a_balance_above_the_ceiling_is_refused(cluster):
+    with pytest.raises(ClientError, match="ceiling of ICICI"):
+        cluster.customer(25_000_000)
+
+
+def test_a_link_is_approved_without_the_default_payer(cluster):
+    cluster.run("user", "disable", "test-payer")
+    link = cluster.client("shop").create_payment_request("shop@HDFC", "1", "INR").url
+    assert cluster.approve(link).moved_minor == 100
 
 
 def test_a_reset_closes_the_clients_and_ends_the_faults_of_the_previous_test(cluster):

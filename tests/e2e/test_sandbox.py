@@ -183,6 +183,14 @@ def test_a_decline_applies_to_payments_approvals_and_charges_even_after_a_gift(h
     assert charge(http, grant) == reason
 
 
+def test_the_default_payer_is_topped_up_for_approvals_and_charges(http):
+    amount = "200000000"
+    terms = {"per_charge_minor": amount, "per_period_minor": f"{amount}0", "period": "month"}
+    grant = approve_new(http, {"account": ""}, amount_minor=amount, mandate=terms)
+    for _ in range(2):
+        assert create(http, "payments", mandate=grant["mandate_id"], amount_minor=amount)["reason"] is None
+
+
 def test_a_request_for_only_a_mandate_is_never_granted_by_a_decline(http):
     path = f"/v1/test/payment_requests/{create(http, 'payment_requests', mandate=MONTHLY)['id']}"
     assert http.post(f"{path}/decline", json={"reason": "insufficient_funds"}).status_code == 400

@@ -11,6 +11,7 @@ import re
 import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -35,7 +36,7 @@ from nodes.http_api.payments import IdOrKey, idempotency_key
 from nodes.http_api.schemas import JsonRoute, Page, Resource, StrictModel, TransactionResult
 from nodes.http_server.problems import Problem, invalid_request
 from nodes.security.passwords import hash_password
-from orchestrator.admin.client import AdminClient, connect_gateway
+from orchestrator.admin.client import AdminClient, connect_bank, connect_gateway
 from orchestrator.lab.sandbox.faults import run_with_fault
 from orchestrator.lab.sandbox.files import MERCHANT
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox
@@ -51,6 +52,8 @@ _PREDEFINED: dict[Decline | None, str] = {
     "user_limit_exceeded": "test-over-limit",
 }
 _ACTOR, _WHY = "sandbox", "test customer"
+_FLOAT_MINOR = 100_000_000
+_AMOUNT = re.compile(rb'"amount_minor"\s*:\s*"?([0-9]{1,16})')
 _LINK_SECRET = re.compile(r"[A-Za-z0-9_-]{43}")
 
 _Result = TypeVar("_Result")
@@ -118,13 +121,24 @@ class Customers:
         """The banks at which the operator can fund an account. The first is the default."""
         self._tokens: dict[str, str] = {}
         self._changing = asyncio.Lock()
+        self._float_minor = _FLOAT_MINOR
+        """The default payer's opening balance."""
+        self._spent_minor = 0
+        """How much the default payer has been asked to pay since its last top-up."""
 
     async def add_predefined(self) -> None:
         """Create the default payer, and one customer for each decline."""
         shop = await self._operate(lambda gateway: gateway.list_accounts(user=MERCHANT).accounts)
         shop_banks = {balance.account.partition("@")[2] for balance in shop}
         self._banks.sort(key=lambda bank: bank in shop_banks)  # By default, a payment involves two banks.
-        wanted = {user: NewCustomer(decline=reason) for reason, user in _PREDEFINED.items() if self._banks}
+        if not self._banks:
+            return
+        if (room_minor := await self._read_room(self._banks[0])) is not None:
+            self._float_minor = min(_FLOAT_MINOR, room_minor // 10)  # The tests' own customers need the rest.
+        wanted = {
+            user: NewCustomer(decline=reason, balance_minor="0" if reason else str(self._float_minor))
+            for reason, user in _PREDEFINED.items()
+        }
         await asyncio.gather(*map(self.add, wanted, wanted.values()))
 
     def get_predefined(self, reason: Decline | None = None) -> Customer:
@@ -146,16 +160,19 @@ class Customers:
             reason=_WHY,
             idempotency_key=str(uuid4()),
         )
-        is_rich = user == _PREDEFINED[None]
-        request.accounts.add(bank=bank, opening_minor=AMOUNT_MAX if is_rich else int(wanted.balance_minor))
+        request.accounts.add(bank=bank, opening_minor=int(wanted.balance_minor))
         if wanted.merchant:
             merchant = wanted.merchant if isinstance(wanted.merchant, NewMerchant) else NewMerchant()
             request.merchant.CopyFrom(admin_pb2.Merchant(name=merchant.name or user, origins=merchant.origins))
-        await self._operate(lambda gateway: gateway.add_user(request))
+        async with nullcontext() if self._sandbox.config.banks[bank].ceiling is None else self._changing:
+            if (room_minor := await self._read_room(bank)) is not None and int(wanted.balance_minor) > room_minor:
+                detail = f"the ceiling of {bank} leaves room for {room_minor} minor units: lower `balance_minor`"
+                raise Problem(422, "failed_precondition", detail)
+            await self._operate(lambda gateway: gateway.add_user(request))
+            await self._read_balance(customer)
         key = {"name": _ACTOR, "scopes": [*SCOPES], "daily_limit_minor": str(AMOUNT_MAX - 1)}
         created = await self.post_as(user, "/v1/api_keys", key | {"password": customer.password})
         customer.api_key = _require_success(created)["secret"]
-        await self._read_balance(customer)
         if wanted.decline:
             await self.make_decline(customer, wanted.decline)
         self.by_user[user] = customer
@@ -185,15 +202,22 @@ class Customers:
         """Undo what other tests have done to a predefined customer's balance, before it pays this amount."""
         if user == _PREDEFINED["insufficient_funds"]:
             await self.make_decline(self.get_predefined("insufficient_funds"), "insufficient_funds")
-        elif user == _PREDEFINED[None] and amount_minor > AMOUNT_MAX // 1_000_000:
-            await self._change_account(self.get_predefined(), pb.TRANSACTION_KIND_DEPOSIT, amount_minor)
+        elif user == _PREDEFINED[None]:
+            # The balance would not show the payments that are about to be made, so they are counted instead.
+            async with self._changing:
+                spent_minor = min(self._spent_minor + amount_minor, AMOUNT_MAX)
+                with suppress(Problem):  # If the bank is down or at its ceiling, the payment gets its real result.
+                    if spent_minor > self._float_minor // 2:
+                        await self._change_account(self.get_predefined(), pb.TRANSACTION_KIND_DEPOSIT, spent_minor)
+                        spent_minor = 0
+                    self._spent_minor = spent_minor
 
     async def prepare_for(self, body: bytes) -> None:
-        """Empty the account without money if a request to the real API names it or one of its mandates."""
-        user = _PREDEFINED["insufficient_funds"]
-        mandate_suffix = format_mandate_id((bytes(PAYMENT_ID_BYTES), user))[-len(user) :]  # It encodes the payer.
-        if user.encode() in body.lower() or mandate_suffix.encode() in body:
-            await self.restore_balance(user)
+        """Restore a predefined balance if a request to the real API names its owner or one of its mandates."""
+        for user in self.by_user.keys() & {_PREDEFINED["insufficient_funds"], _PREDEFINED[None]}:
+            mandate_suffix = format_mandate_id((bytes(PAYMENT_ID_BYTES), user))[-len(user) :]  # the encoded payer
+            if user.encode() in body.lower() or mandate_suffix.encode() in body:
+                await self.restore_balance(user, sum(map(int, _AMOUNT.findall(body))))
 
     async def find_account(self, user: str) -> str:
         """Return the first account of any user."""
@@ -201,20 +225,23 @@ class Customers:
             raise Problem(422, "failed_precondition", f"only {user} may pay this request, and has no account")
         return accounts[0].account
 
-    async def find_request(self, name: str, authorization: str) -> _Asked:
+    async def find_request(self, name: str, authorization: str, payer: Approval) -> _Asked:
         """Return the caller's payment request with this ID or key, or anyone's request with this link secret."""
         path = f"/v1/payment_requests/{quote(name, safe='')}"
         response = await self._sandbox.api.get(path, headers={"Authorization": authorization})
         if response.is_client_error and _LINK_SECRET.fullmatch(name):
-            user = self.get_predefined().user
-            found = _require_success(await self.post_as(user, "/v1/checkout/lookup", {"url": name}))
+            user = _split(payer.account or self.get_predefined().account)[0]
+            response = await self.post_as(user, "/v1/checkout/lookup", {"url": name}, password=payer.password)
+            found = _require_success(response)
         else:
             found = _require_success(response)
             name = found["url"].rpartition("/")[2]
         return _Asked(name, int(found["amount_minor"] or 0), found["mandate"], found.get("payer"))
 
-    async def post_as(self, user: str, path: str, body: Mapping[str, object], key: bytes = b"") -> httpx.Response:
-        """Call the real API in a session of ``user``. A login uses the password in ``body``, if it has one."""
+    async def post_as(
+        self, user: str, path: str, body: Mapping[str, object], key: bytes = b"", *, password: str = ""
+    ) -> httpx.Response:
+        """Call the real API in a session of ``user``. The default password is that of a test customer."""
 
         async def post() -> httpx.Response:
             headers = {b"Authorization": f"Bearer {self._tokens[user]}".encode(), KEY_HEADER.encode(): key}
@@ -222,7 +249,7 @@ class Customers:
 
         if user in self._tokens and (response := await post()).status_code != HTTPStatus.UNAUTHORIZED:
             return response
-        password = body.get("password") or _password_of(user)
+        password = password or _password_of(user)
         login = await self._api.post("/v1/sessions", json={"user": user, "password": password})
         if login.status_code == HTTPStatus.UNAUTHORIZED:
             raise invalid_request(("account", f"{user} cannot log in: use a test customer, or send `password`"))
@@ -233,6 +260,15 @@ class Customers:
         if not self._banks:
             raise Problem(422, "failed_precondition", "test customers need a bank without its own ledger: add one")
         return self._banks
+
+    async def _read_room(self, bank: str) -> int | None:
+        """Return the minor units that still fit under the bank's ceiling, or None if it has no ceiling."""
+
+        def read() -> int:
+            with connect_bank(self._sandbox.config, bank) as node:
+                return self._sandbox.cluster.retry(node.status).bank.ceiling_room_minor
+
+        return None if self._sandbox.config.banks[bank].ceiling is None else await asyncio.to_thread(read)
 
     async def _read_balance(self, customer: Customer) -> pb.Balance:
         """Wait for the account, which the gateway opens in the background, and return its balance."""
@@ -322,7 +358,7 @@ async def approve_request(
     """Approve a payment request and any mandate, and respond as ``POST /v1/checkout/approve`` does."""
     body = body or Approval()
     async with sandbox.lock.shared():
-        asked = await customers.find_request(name, request.headers["authorization"])
+        asked = await customers.find_request(name, request.headers["authorization"], body)
         if asked.payer and not body.account:
             body.account = await customers.find_account(asked.payer)
     body.account = body.account or customers.get_predefined().account
@@ -341,7 +377,11 @@ async def decline_request(
 ) -> Response:
     """Let a predefined customer try to approve a payment request, and return the declined transaction."""
     async with sandbox.lock.shared():
-        asked = await customers.find_request(name, request.headers["authorization"])
+        asked = await customers.find_request(
+            name,
+            request.headers["authorization"],
+            Approval(account=customers.get_predefined("insufficient_funds").account),
+        )
     possible: tuple[Decline, ...] = (
         get_args(Decline) if asked.amount_minor else ("account_frozen", "account_closed")
     )
@@ -360,8 +400,7 @@ async def decline_request(
 async def _approve(
     request: Request, sandbox: Sandbox, customers: Customers, asked: _Asked, payer: Approval
 ) -> Response:
-    if (account := split_account(payer.account)) is None:
-        raise invalid_request(("account", "must be an account in the form user@BANK"))
+    account = _split(payer.account)
     user = request.state.initiator = account[0]
     # The generated key changes only after the caller has seen a decline, as the key of a correct client does.
     stem = hashlib.sha256(f"{asked.link_secret} {account}".encode()).hexdigest()[:24]
@@ -378,7 +417,7 @@ async def _approve(
 
     async def send() -> Response:
         await customers.restore_balance(user, asked.amount_minor)
-        reply = await customers.post_as(user, "/v1/checkout/approve", body, header)
+        reply = await customers.post_as(user, "/v1/checkout/approve", body, header, password=payer.password)
         names = "Content-Type", "Request-Id", "Retry-After", REPLAYED_HEADER
         headers = {name: reply.headers[name] for name in names if name in reply.headers}
         return Response(reply.content, reply.status_code, headers)
@@ -387,6 +426,12 @@ async def _approve(
     if response.status_code == HTTPStatus.PAYMENT_REQUIRED:
         customers.declined_approvals[stem] += 1
     return response
+
+
+def _split(account: str) -> tuple[str, str]:
+    if (parts := split_account(account)) is None:
+        raise invalid_request(("account", "must be an account in the form user@BANK"))
+    return parts
 
 
 def _password_of(user: str) -> str:

@@ -32,7 +32,8 @@ def adapt_files(folder: ClusterFolder, origins: Sequence[str], *, is_on_loopback
     if obstacle := _find_obstacle(config):
         raise CommandError(
             f"{folder.root} cannot become a sandbox, because {obstacle}. A sandbox is always a new cluster with"
-            " its own data: run `cluster init` in an empty directory, or omit --directory"
+            " its own data: run `cluster init` in an empty directory and write `profile: test` into its"
+            " cluster.yaml, or omit --directory"
         )
     settings = _adapt_settings(config, _LOOPBACK if is_on_loopback else _LOOPBACK + _PRIVATE)
     parse_config(settings, folder.config)
@@ -51,12 +52,13 @@ def _find_obstacle(config: ClusterConfig) -> str | None:
     for name, store in config.stores.items():
         if store.database not in ("", SUPERVISED):
             return f"{name} uses an existing database"
-    return None
+    if config.exposures:
+        return f"other hosts could log in ({config.exposures[0]})"
+    return None if config.is_test else "it is not a test cluster"
 
 
 def _adapt_settings(config: ClusterConfig, webhook_networks: Sequence[str]) -> str:
     settings = YamlDocument(decode_text(config.folder.config.read_bytes())).content
-    settings["profile"] = "test"
     for name in ("api", "console"):
         settings.setdefault(name, {"address": f"localhost:{reserve_port()}"})
     settings["api"].setdefault("webhooks", {"allow": list(webhook_networks)})

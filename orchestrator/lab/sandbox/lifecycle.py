@@ -26,7 +26,7 @@ from interbank.names import split_address
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.control.client import require_nodes
-from orchestrator.config.paths import ClusterFolder, init_folder
+from orchestrator.config.paths import SANDBOX_MARKER, ClusterFolder, init_folder
 from orchestrator.config.ports import assign_free_ports, reserve_port
 from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor.down import stop_cluster
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
 
 _DISPOSABLE = ".disposable-sandbox"
 """A directory is deleted only if this marker file contains the directory's own path, which protects copies."""
-_RUNNING = ".sandbox"
-"""A marker of the same form, which exists until the sandbox ends, even in a directory that the user provided."""
 _DETAILS = ".sandbox.json"
 
 Details = dict[str, str]
@@ -137,20 +135,16 @@ def call_test_route(folder: ClusterFolder, path: str, **fields: object) -> dict[
     return dict(document.get("payment", document))
 
 
-def remove_sandbox(folder: ClusterFolder) -> None:
-    """Stop a sandbox, and delete its directory if that is temporary. Raises `CommandError` for other clusters."""
+def remove_sandbox(folder: ClusterFolder) -> bool:
+    """Stop a sandbox, and return whether its directory was deleted. Raises `CommandError` for other clusters."""
     _require_sandbox(folder)
+    is_temporary = folder.has_marker(_DISPOSABLE)
     _remove(folder)
-
-
-def _has_marker(folder: ClusterFolder, name: str) -> bool:
-    with suppress(FileNotFoundError):
-        return (folder.root / name).read_bytes() == bytes(folder.root.resolve())
-    return False
+    return is_temporary
 
 
 def _require_sandbox(folder: ClusterFolder) -> None:
-    if not (_has_marker(folder, _RUNNING) or _has_marker(folder, _DISPOSABLE)):
+    if not (folder.has_marker(SANDBOX_MARKER) or folder.has_marker(_DISPOSABLE)):
         raise CommandError(
             f"the cluster in {folder.root} is not a sandbox: set --file or CLUSTER_FILE to the cluster_file path"
             " that `cluster sandbox up` printed"
@@ -158,9 +152,10 @@ def _require_sandbox(folder: ClusterFolder) -> None:
 
 
 def _remove(folder: ClusterFolder) -> None:
-    (folder.root / _RUNNING).unlink(missing_ok=True)  # The proxy frees its port while the nodes stop.
+    with suppress(FileNotFoundError):
+        os.truncate(folder.root / SANDBOX_MARKER, 0)  # The proxy frees its port while the nodes stop.
     stop_cluster(folder)
-    if _has_marker(folder, _DISPOSABLE):
+    if folder.has_marker(_DISPOSABLE):
         shutil.rmtree(folder.root, ignore_errors=True)  # the proxy and `sandbox down` may both be at work
 
 
@@ -177,9 +172,10 @@ def _prepare(options: SandboxOptions) -> Iterator[tuple[ClusterFolder, socket.so
                 (root / _DISPOSABLE).write_bytes(bytes(root))
                 init_folder(root)
                 assign_free_ports(folder.config, always=True)
+                folder.config.write_bytes(folder.config.read_bytes() + b"\nprofile: test\n")
             adapt_files(folder, options.origins, is_on_loopback=_is_on_loopback(listener))
             is_ours = True  # A directory that was refused may contain a running cluster.
-            (root / _RUNNING).write_bytes(bytes(root))
+            (root / SANDBOX_MARKER).write_bytes(bytes(root))
             yield folder, listener
         except BaseException:
             if is_ours:
@@ -208,7 +204,7 @@ def _keep(
             has_ended = _watch(folder, options)
             runner.run(_serve(_bring_up(folder, lifeline.read_fd), listener, options, on_ready, has_ended))
         finally:  # This comes before the runner waits for its threads, which may be waiting for the cluster.
-            if _has_marker(folder, _RUNNING):
+            if folder.has_marker(SANDBOX_MARKER):
                 _remove(folder)
 
 
@@ -221,7 +217,7 @@ def _watch(folder: ClusterFolder, options: SandboxOptions) -> Callable[[], bool]
             return True
         with suppress(psutil.NoSuchProcess):
             if owner.is_running() and owner.status() != psutil.STATUS_ZOMBIE:
-                return not _has_marker(folder, _RUNNING)
+                return not folder.has_marker(SANDBOX_MARKER)
         return True
 
     return has_ended
