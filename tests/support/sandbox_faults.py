@@ -86,7 +86,7 @@ def undisturbed_bystander(http):
 
 def check_fault(payer, fault, tmp_path):
     status, retry_status, is_replay, _ = FAULTS[fault]
-    # After its first payment, an API key's payments take a faster path through the gateway.
+    # This opens the API's stream to the gateway, on which payments take another path than single calls do.
     assert payer.pay("overdraft", amount="9999").status_code == 402
     with receiving(tmp_path / uuid4().hex) as receiver:
         if fault.startswith("webhook"):
