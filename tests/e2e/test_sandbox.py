@@ -217,6 +217,15 @@ def test_an_approval_without_a_key_is_replayed_after_a_lost_response(http):
     assert http.post(path, headers={"Test-Fault": "response-lost"}).json()["replayed"]
 
 
+def test_a_fault_that_is_ordered_in_advance_hits_a_decline(http):
+    request_id = create(http, "payment_requests", amount_minor="100")["id"]
+    path, headers = f"/v1/test/payment_requests/{request_id}/decline", {"Idempotency-Key": request_id}
+    create(http, "test/faults", fault="response-lost", idempotency_key=request_id)
+    with pytest.raises(httpx.RemoteProtocolError):
+        http.post(path, headers=headers)
+    assert http.post(path, headers=headers).json()["reason"] == "insufficient_funds"
+
+
 def test_the_guide_names_the_accounts_of_the_predefined_customers(http):
     guide = (Path(__file__).parents[2] / "docs/how-to/testing.md").read_text()
     for customer in http.get("/v1/test/customers").json()["data"]:
