@@ -14,6 +14,7 @@ TESTS = Path(__file__).parents[1]
 OUTSIDE_CI = {
     "e2e/test_chaos_replicated.py",  # test_chaos.py and test_replicated.py cover its two halves.
     "e2e/test_hung_disk.py",  # test_power_cuts.py freezes a real file system.
+    "e2e/test_parallel_faults.py",  # test_sandbox.py runs each fault once, beside other payments.
     "e2e/test_portable.py",  # It repeats the daily commands with the fallbacks for other systems.
     "e2e/test_postgresql.py",  # test_replicated.py, test_promoted_standby.py and tests/history are cheaper.
     "e2e/test_matrix.py",  # It tests the harness of a long proof.
