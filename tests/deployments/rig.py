@@ -49,6 +49,11 @@ def missing_requirement() -> str | None:  # noqa: PLR0911 - one for each require
     return None
 
 
+def settings_for(release: str, cluster_yaml: str) -> str:
+    """Return the text of a cluster.yaml without the keys that ``release`` rejects."""
+    return re.sub(r', ceiling: (none|"[^"]*")', "", cluster_yaml) if release == OLD else cluster_yaml
+
+
 class Rig:
     """Up to nine hosts on a network of their own. Several rigs can run at the same time."""
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from tests.deployments.guide import Guide
 from tests.deployments.payer import Payer
-from tests.deployments.rig import Host, Rig
+from tests.deployments.rig import Host, Rig, settings_for
 
 DIRECTORY = "/srv/cluster"
 GATEWAY = "h2.test:20052"
@@ -46,9 +46,13 @@ class Site:
             host.install(release)
         self.set_up_ssh()
         self.operator.run(f"cluster init {DIRECTORY} && ln -sf /opt/interbank/cluster {DIRECTORY}")
-        (addresses,) = GUIDE.blocks("Install", "yaml")
-        self.operator.write(f"{DIRECTORY}/cluster.yaml", f"{addresses}\nallow_demo_passwords: true\n{settings}")
+        self.configure(release, settings)
         self.operator.write(f"{DIRECTORY}/users.json", self.run("jq 'del(.users[].accounts.SBI)' users.json"))
+
+    def configure(self, release: str, settings: str) -> None:
+        (addresses,) = GUIDE.blocks("Install", "yaml")
+        text = f"{addresses}\nallow_demo_passwords: true\n{settings}"
+        self.operator.write(f"{DIRECTORY}/cluster.yaml", settings_for(release, text))
 
     def start_paying(self, payer: Payer) -> None:
         payer.trust(self.operator, f"{DIRECTORY}/certs")

@@ -8,7 +8,7 @@ import yaml
 
 from tests.deployments.guide import Guide
 from tests.deployments.payer import Payer
-from tests.deployments.rig import NEW, NOW, OLD
+from tests.deployments.rig import NEW, NOW, OLD, settings_for
 
 GUIDE = Guide("docs/how-to/compose.md")
 CLUSTER, PROJECT = "/srv/cluster", "/srv/cluster/compose"
@@ -45,7 +45,7 @@ def create_cluster(host, release):
     host.attempt("docker compose down --volumes", cwd=PROJECT)
     host.install(release)
     host.run(f"rm -rf {CLUSTER} {DISK}; cluster init {CLUSTER}")
-    host.write(f"{CLUSTER}/cluster.yaml", CONFIG)
+    host.write(f"{CLUSTER}/cluster.yaml", settings_for(release, CONFIG))
     host.write(f"{CLUSTER}/users.json", host.run("jq 'del(..|.SBI?)' users.json", cwd=CLUSTER))
 
 
@@ -248,6 +248,7 @@ def test_an_upgrade_keeps_every_answer(rig, host):
     start_paying(host, payer)
     GUIDE.run(host, "Upgrade", 0)
     host.install(NEW)
+    host.write(f"{CLUSTER}/cluster.yaml", CONFIG)
     assert "all records agree" in GUIDE.run(host, "Upgrade", 1)
     payer.wait_for_commit()
     backups = list_backups(host)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.deployments.guide import Guide
 from tests.deployments.payer import Payer
-from tests.deployments.rig import NEW, NOW, OLD
+from tests.deployments.rig import NEW, NOW, OLD, settings_for
 
 IMAGE, OLD_IMAGE = "registry.example.org/interbank:2", "registry.example.org/interbank:1"
 GUIDE = Guide("docs/how-to/kubernetes.md", {"--timeout 24h": "--timeout 3m", "--timeout 10m": "--timeout 4m"})
@@ -313,7 +313,7 @@ def test_the_previous_release_is_installed(kube, upgrader):
     kube.control.install(OLD, "/opt/previous")
     kube.control.build_image(OLD, OLD_IMAGE)
     kube.load_image(OLD_IMAGE)
-    upgrader.create_directory("/opt/previous", CLUSTER_YAML + SAFEGUARDS)
+    upgrader.create_directory("/opt/previous", settings_for(OLD, CLUSTER_YAML + SAFEGUARDS))
     upgrader.follow("Install", 1, **{IMAGE: OLD_IMAGE})
     upgrader.follow("Install", 2)
     upgrader.start_paying()
@@ -321,6 +321,7 @@ def test_the_previous_release_is_installed(kube, upgrader):
 
 def test_the_upgrade_keeps_paying(upgrader):
     upgrader.run("ln -sf /opt/interbank/cluster")
+    upgrader.host.write(f"{upgrader.folder}/cluster.yaml", CLUSTER_YAML + SAFEGUARDS)
     upgrader.follow("Upgrade")
     upgrader.wait_until_healthy()
     upgrader.call_api("/v1/webhook_endpoints")

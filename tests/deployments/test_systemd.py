@@ -160,6 +160,7 @@ def test_an_upgrade_keeps_every_payment_and_a_complete_commit_log(site):
     site.follow("Upgrade")
     for host in site.hosts:
         host.install(NEW)
+    site.configure(NEW, SAFEGUARDS)
     for heading in ("Install", "Deliver the files", "Start the timers"):
         site.follow(heading)
     site.follow("Check the result")
