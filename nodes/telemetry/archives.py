@@ -59,7 +59,7 @@ class Archiver:
         self._wake = threading.Event()
         self._is_closed = False
         self._newest_ns = 0
-        # A daemon, because the log of an earlier version may take minutes, and the next process starts again.
+        # A daemon, because compressing a large log may take minutes, and the next process starts again.
         threading.Thread(target=self._run, name="archiver", daemon=True).start()
 
     def rotate(self) -> None:

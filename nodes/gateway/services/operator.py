@@ -415,7 +415,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
 def _ledger_from_proto(bank: str, report: bank_pb2.CompareHeadsResponse) -> LedgerSummary:
     """Decode a bank's description of its ledger. Raises `ProtocolError`."""
     if not report.HasField("ledger"):
-        raise ProtocolError("the bank does not report its totals, so upgrade it to release 2.0 or later")
+        raise ProtocolError("the bank does not report its totals")
     validate_bank_snapshot(bank, report.ledger)
     return LedgerSummary(
         head_from_proto(report.ledger.head),

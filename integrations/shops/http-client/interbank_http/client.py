@@ -179,9 +179,7 @@ class Client:
         except AccessDenied as error:
             raise SettingsError("api_key", str(error)) from None
         except ApiError as error:
-            advice = " It must be the URL of the HTTP API of release 1.2 or later." * (
-                error.code != "unknown_host"
-            )
+            advice = " It must be the URL of the HTTP API." * (error.code != "unknown_host")
             raise SettingsError("url", f"The server at {self.url} answered: {error}.{advice}") from None
         except OutcomeUnknown as error:
             reason = error.__cause__.args[0] if error.__cause__ and error.__cause__.args else None
