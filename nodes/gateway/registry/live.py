@@ -94,7 +94,7 @@ class LiveRegistry:
             key = "staff_oidc" if name == STAFF else f"banks.{name}.oidc"
             raise RegistryError(
                 f"there is no login provider for {name}: the cluster's operator must add `{key}` to cluster.yaml"
-                " and run `cluster apply`"
+                " and run `cluster apply --add-only`"
             )
         return self.providers[name]
 
