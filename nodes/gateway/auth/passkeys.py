@@ -18,7 +18,7 @@ import math
 import secrets
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 
@@ -110,8 +110,8 @@ class PasskeyVerifier:
         self._elapsed_s: Callable[[], float] = lambda: monotonic() - started_s
         # Unbounded, because a challenge that was evicted could be used again. Each entry has cost a signature.
         self._spent = TTLCache[bytes, None](math.inf, CEREMONY_S, monotonic)
-        self._paying_logins = TTLCache[tuple[str, bytes, bytes], bool](math.inf, _PAYING_LOGIN_S, monotonic)
-        """The session, the purchase and the challenge of each login whose payment has not arrived yet."""
+        self._paying_logins = TTLCache[tuple[str, bytes, bytes], bytes](math.inf, _PAYING_LOGIN_S, monotonic)
+        """The passkey of each login whose payment has not arrived, by session, purchase and response digest."""
 
     def require_origin(self, origin: str) -> None:
         """Raise `FailedPrecondition`, with the reason, unless passkeys work on a page at ``origin``."""
@@ -137,9 +137,9 @@ class PasskeyVerifier:
         with self._spending(caller, credential, "", purchase or _LOGIN):
             return webauthn.verify_signature(credential, passkeys)
 
-    def expect_purchase(self, session: str, purchase: bytes, credential: Credential) -> None:
-        """Let the session that a verified login has started present its credential once, for ``purchase``."""
-        self._paying_logins[session, purchase, credential.challenge] = True
+    def expect_purchase(self, session: str, purchase: bytes, text: str, signer: Passkey) -> None:
+        """Let the session of a verified login present that login's response ``text`` once, for ``purchase``."""
+        self._paying_logins[session, purchase, sha256(text.encode()).digest()] = signer.credential
 
     def begin_registration(self, caller: Caller, user: User, origin: str, *, link: str = "") -> str:
         """Return the WebAuthn options for creating a passkey.
@@ -165,10 +165,12 @@ class PasskeyVerifier:
         if not caller.passkey_credential:
             options = webauthn.request_options(self._issue(_session_of(caller), digest), user.passkeys)
             raise PasskeyRequired(pb.PasskeyChallenge(options=options))
+        # The login has verified this exact response, so only the passkey's removal can have invalidated them.
+        response = sha256(caller.passkey_credential.encode()).digest()
+        signer = self._paying_logins.pop((_session_of(caller), purchase, response), None)
+        if passkey := next((each for each in user.passkeys if each.credential == signer), None):
+            return passkey
         credential = self._parse(caller, caller.passkey_credential)
-        if self._paying_logins.pop((_session_of(caller), purchase, credential.challenge), False):
-            with suppress(CredentialError):  # The check below refuses a login's challenge, and counts the failure.
-                return webauthn.verify_signature(credential, user.passkeys)
         with self._spending(caller, credential, _session_of(caller), digest):
             return webauthn.verify_signature(credential, user.passkeys)
 

@@ -43,6 +43,8 @@ async def test_a_login_confirms_only_the_signed_transfer_in_its_own_session(swit
             == DENIED
         )
     assert await refusal(switch.call(other, "Approve", credential, **signed)) == DENIED
+    forged = credential.replace('"signature": "M', '"signature": "N')
+    assert await refusal(switch.call(session, "Approve", forged, **signed)) == DENIED
     await switch.challenge(session, "Approve", **signed)
     assert (await switch.call(session, "Approve", credential, **signed)).payment.outcome == pb.OUTCOME_COMMITTED
     await switch.fail_over()
