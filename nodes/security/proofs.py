@@ -6,6 +6,7 @@ HTTP server, and a process signs its request for a certificate. The console also
 that its other replicas can verify them.
 """
 
+from functools import lru_cache
 from typing import Any
 
 from cryptography import x509
@@ -50,12 +51,7 @@ def verify_certificate(pem: bytes, owner: Identity, trust: Tls) -> x509.Certific
 
     Raises ValueError unless it belongs to ``owner`` and ``trust`` accepts it.
     """
-    try:
-        certificate = x509.load_pem_x509_certificate(pem)
-    except (ValueError, x509.InvalidVersion):
-        raise ValueError("the certificate is not in PEM format") from None
-    if not any(is_issued_by(certificate, each) for each in x509.load_pem_x509_certificates(trust.ca_pem)):
-        raise ValueError("the certificate is not signed by this cluster's authority")
+    certificate = _load_issued(pem, trust.ca_pem)
     if certificate_identity(certificate) != owner:
         raise ValueError(f"the certificate does not belong to {owner.path}")
     start, end = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
@@ -69,6 +65,17 @@ def verify_certificate(pem: bytes, owner: Identity, trust: Tls) -> x509.Certific
 def call_statement(method: str, server: Identity) -> bytes:
     """Return the statement that the operator signs in order to call ``method`` on an HTTP server."""
     return f"call {method} at {server.uri}".encode()
+
+
+@lru_cache(maxsize=64)  # Every cookie of a console contains the same certificate.
+def _load_issued(pem: bytes, ca_pem: bytes) -> x509.Certificate:
+    try:
+        certificate = x509.load_pem_x509_certificate(pem)
+    except (ValueError, x509.InvalidVersion):
+        raise ValueError("the certificate is not in PEM format") from None
+    if not any(is_issued_by(certificate, each) for each in x509.load_pem_x509_certificates(ca_pem)):
+        raise ValueError("the certificate is not signed by this cluster's authority")
+    return certificate
 
 
 def _signed_bytes(signed_at: int, statement: bytes) -> bytes:

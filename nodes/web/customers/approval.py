@@ -284,7 +284,9 @@ async def show_login(
         checkout = await read_checkout(request, console, link)
     except NotFound:
         checkout = None
-    providers = [name for name in await list_providers(request, console) if name != STAFF]
+    if (providers := console.providers.get(None)) is None:
+        providers = [name for name in await list_providers(request, console) if name != STAFF]
+        console.providers[None] = providers
     form = {"user": user, "error": error, "providers": providers}
     if checkout is None:  # A recovery may have lost a link that was paid. Only its payer can be shown that.
         return _page(request, "unknown", link, None, 404 if code == 200 else code, offers_login=True, **form)

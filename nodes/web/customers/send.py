@@ -31,7 +31,8 @@ async def open_permanent_link(request: Request, console: CurrentConsole, account
     if (link := _new_link(account)) is None:
         raise NotFound("this payment link is not valid")
     with suppress(ClientError):  # The page under /send/ waits for the gateway, and can pay anybody.
-        if (await read_checkout(request, console, link)).merchant_name:
+        if link.payee in console.merchants or (await read_checkout(request, console, link)).merchant_name:
+            console.merchants.setdefault(link.payee, True)
             return redirect(link._replace(prefix=APPROVAL_PATH).url)
     if request.headers.get("sec-fetch-site") == "cross-site":
         # The browser has withheld the main cookie, but sends it if a page of this site opens the link.

@@ -333,6 +333,8 @@ def adopt_session(
         session.user, session.role = started.user, describe_role(started.role)
         session.expires_at, session.must_add_passkey = started.expires_at.seconds, started.must_add_passkey
         session.has_passkey = started.has_passkey  # A busy gateway may not answer `Session.confirm` in time.
+        if page_path == cookies.APPROVAL_PATH:  # The login's response contains everything that this page needs.
+            session.confirmed_s = time.monotonic()
     return response
 
 

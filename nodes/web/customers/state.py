@@ -3,12 +3,16 @@
 from dataclasses import dataclass, field
 from typing import Annotated
 
+from cachetools import TTLCache
 from fastapi import Depends, Request
 
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebServer
 from nodes.web.customers.link_watcher import LinkWatcher
 from nodes.web.options import ConsoleOptions
+
+_CACHE_S = 2.0
+"""How long the visitors of the approval page share an answer of the gateway. No such answer grants access."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +23,10 @@ class Console:
     server: WebServer
     gateway: Gateway
     links: LinkWatcher = field(default_factory=LinkWatcher, kw_only=True)
+    providers: TTLCache[None, list[str]] = field(default_factory=lambda: TTLCache(1, _CACHE_S), kw_only=True)
+    """The login providers that the approval page offers."""
+    merchants: TTLCache[str, bool] = field(default_factory=lambda: TTLCache(1024, _CACHE_S), kw_only=True)
+    """The accounts that belong to merchants, among those whose printed codes have just been scanned."""
 
     @property
     def waiting_proposals(self) -> int | None:
