@@ -15,6 +15,7 @@ def template_environment(*packages: str) -> jinja2.Environment:
             [jinja2.PackageLoader(package) for package in (*packages, "nodes.presentation")]
         ),
         autoescape=True,
+        auto_reload=False,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,

@@ -366,7 +366,7 @@ def test_a_page_is_live_though_one_of_its_scripts_arrives_late(cluster, open_pag
         page.evaluate("() => new Promise((resolve) => setTimeout(resolve))")  # after any timer that htmx has set
         route.continue_()
 
-    page.route("**/hx-sse.min.js", wait_for_htmx)
+    page.route("**/hx-sse.min.js*", wait_for_htmx)
     page.reload()
     send(api, "alice@HDFC", "bob@HDFC", 1, "late script")
     expect(page.get_by_role("cell", name="late script")).to_be_visible()

@@ -221,7 +221,7 @@ ACCESS = {
 def list_routes(link):
     """Yield the method, a path and the permitted users of every route of the application."""
     for route in iter_route_contexts(create_app(None, None, ALL_SCREENS).routes):
-        for method in () if route.path.startswith("/static") else route.methods:
+        for method in route.methods:
             rules = [users for rule, users in ACCESS.items() if re.fullmatch(rule, f"{method} {route.path}")]
             assert rules, f"add {method} {route.path} to ACCESS"
             path = route.path.replace("/pay/{link}", link).replace("{link}", f"bob@HDFC~{uuid4()}")
@@ -250,6 +250,18 @@ def assert_refused(page, status, code):
     else:  # The approval page answers a refused form by showing itself again.
         assert page.status == (status if path.endswith("/activity") or code == "permission_denied" else 303), path
     assert "set-cookie" not in page.headers, path
+
+
+def test_a_browser_may_keep_a_static_file_only_under_the_url_of_its_version(cluster):
+    with httpx.Client(base_url=cluster.url) as browser:
+        urls = re.findall(r'"(/static/.+?)"', browser.get("/login").text)
+        assert len({url.partition("?")[2] for url in urls}) == len(set(urls)) > 1
+        for url in urls:
+            assert "immutable" in browser.get(url).raise_for_status().headers["cache-control"]
+        for url in (f"{urls[0]}0", urls[0].partition("?")[0]):
+            assert browser.get(url).raise_for_status().headers["cache-control"] == "no-store"
+        missing = browser.get("/static/%2e%2e/app.py")
+        assert (missing.status_code, missing.headers["cache-control"]) == (404, "no-store")
 
 
 def test_every_route_checks_the_session_the_origin_the_csrf_token_and_the_role(cluster, visit, routes):

@@ -5,12 +5,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from fastapi import APIRouter, FastAPI, Request, Response
-from fastapi.staticfiles import StaticFiles
 
 from nodes.http_server.gateway import Gateway, PasskeyPrompt
 from nodes.http_server.problems import EXPECTED_ERRORS
 from nodes.http_server.server import WebServer
-from nodes.presentation.html import STATIC_FOLDER
 from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.web.customers import (
     account,
@@ -36,6 +34,7 @@ from nodes.web.customers.links import SEND_PATH
 from nodes.web.customers.pages import load_templates, respond_with_error
 from nodes.web.customers.problems import localize
 from nodes.web.customers.state import Console
+from nodes.web.customers.static_files import read_static_files, with_static_files
 from nodes.web.customers.trimming import with_trimmed_fields
 from nodes.web.options import ConsoleOptions
 
@@ -53,21 +52,22 @@ CUSTOMER_SCREENS = Screens(
     [
         screen.router
         for screen in (
-            sessions,
+            # Routes are tried in order, and a crowd of payers uses only the first three screens.
+            approval,
             login,
+            send,
+            sessions,
             passkeys,
             oidc,
             activation,
             security,
             account,
-            send,
             webhooks,
             api_keys,
             checkout,
             receive,
             till,
             tills,
-            approval,
             payment,
         )
     ],
@@ -92,9 +92,7 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
     app.state.console, app.state.stop, app.state.templates = console, stop, load_templates(*packages)
     app.add_middleware(with_trimmed_fields)
     app.add_middleware(with_negotiated_locale)
-    # Routes are tried in order, and most requests of a new visitor are for static files.
-    app.mount("/static/shared", StaticFiles(directory=STATIC_FOLDER))
-    app.mount("/static", StaticFiles(packages=[(package, "static") for package in packages]))
+    app.add_middleware(with_static_files, read_static_files(packages))
     for group in groups:
         for router in group.routers:
             app.include_router(router)

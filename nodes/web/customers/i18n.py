@@ -82,7 +82,7 @@ def with_negotiated_locale(app: ASGIApp) -> ASGIApp:
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         async def send_with_vary(message: Message) -> None:
-            if message["type"] == "http.response.start" and not scope["path"].startswith("/static/"):
+            if message["type"] == "http.response.start":
                 MutableHeaders(scope=message).add_vary_header("Accept-Language")
             await send(message)
 

@@ -29,6 +29,7 @@ from nodes.web.customers import formats, i18n
 from nodes.web.customers.amounts import amount_field
 from nodes.web.customers.i18n import negotiate
 from nodes.web.customers.problems import describe_decline, explain, localize, to_sentence
+from nodes.web.customers.static_files import read_static_files
 from nodes.web.customers.targets import allowed_target
 
 _KIND_SETS = {
@@ -94,6 +95,8 @@ def load_templates(*packages: str) -> jinja2.Environment:
         kind_term=_per_request(formats.describe_kind),
         day=_per_request(formats.format_day),
     )
+    queries = {path: file.query for path, file in read_static_files(packages).items()}
+    templates.filters.update(versioned=lambda path: f"{path}?{queries[path]}")
     templates.tests["till"] = lambda key: key.scopes in (("till",), ("pairing",))
     templates.tests["term"] = formats.TERMS.__contains__
     templates.filters.update(short_reference=short_reference)

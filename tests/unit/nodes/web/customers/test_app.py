@@ -21,7 +21,7 @@ def test_the_package_contains_every_template_that_it_names():
 
 
 async def test_the_package_serves_every_static_file_that_its_pages_load():
-    paths = find_in_package(r'(?:href|src)="(/static/.+?)"')
+    paths = find_in_package(r"/static/[\w/.-]+\.\w+")
     assert "/static/shared/theme.css" in paths
     transport = httpx.ASGITransport(create_app(None, None, [CUSTOMER_SCREENS]))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
