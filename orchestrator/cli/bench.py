@@ -28,7 +28,15 @@ from orchestrator.output.errors import FAILED, OK
 
 _LOADS_HERE = ("one", "unary", "callers", "batch")
 """The loads that need only a user with two accounts."""
-_LOADS_ON_POSTGRES = (*_LOADS_HERE, "hot-accounts", "checkout", "waiting-pages", "crowd", "crowd-one-address")
+_LOADS_ON_POSTGRES = (
+    *_LOADS_HERE,
+    "hot-accounts",
+    "checkout",
+    "stall",
+    "waiting-pages",
+    "crowd",
+    "crowd-one-address",
+)
 _LOADS = (*_LOADS_ON_POSTGRES, "many-banks", "many-accounts", "history")
 
 
@@ -163,6 +171,7 @@ def bench(
     \b
     Workloads of whole checkouts, through the HTTP API and the approval page:
       checkout           16 customers at a time open a link, log in and pay.
+      stall              16 returning customers pay a printed code with passkeys.
       waiting-pages      Like checkout, beside 500 open pages that nobody pays.
       crowd              Many customers arrive together, and each pays once.
       crowd-one-address  Like crowd, but all customers share one IP address.

@@ -170,6 +170,7 @@ def make_checkout_loads(customers: int, *, uses_passkeys: bool = False) -> list[
         BenchLoad(name, CallStyle.UNARY, callers=count, payers=count, payees=0, checkout=style)
         for name, count, style in (
             ("checkout", _SHOPPERS, usual),
+            ("stall", _SHOPPERS, CheckoutStyle(uses_passkeys=True, is_at_stall=True)),
             ("waiting-pages", _SHOPPERS, replace(usual, waiting_pages=_WAITING_PAGES)),
             ("crowd", customers, replace(usual, is_crowd=True)),
             ("crowd-one-address", customers, replace(usual, is_crowd=True, shares_address=True)),
@@ -296,11 +297,11 @@ def measure(
 
 
 async def measure_checkouts(
-    cluster: ClusterHandle, load: BenchLoad, for_s: float
+    cluster: ClusterHandle, load: BenchLoad, for_s: float, shoppers_type: type[Shoppers] = Shoppers
 ) -> tuple[Samples, Window, list[ProcessCost]]:
     """Measure from the start of the first checkout to the end of the last, so that none is counted in part."""
     assert load.checkout
-    samples, shoppers = Samples(), Shoppers(cluster, load.callers, load.checkout)
+    samples, shoppers = Samples(), shoppers_type(cluster, load.callers, load.checkout)
     async with shoppers.prepared(samples):
         with closing(_CostMeter(cluster, ignored=())) as meter, meter.measuring(os.getpid()):
             from_s = time.monotonic()

@@ -3,9 +3,13 @@
 In each checkout, a shop creates a payment request through the HTTP API. A new phone browser then opens the link,
 logs in, approves, and loads the receipt. Finally, the shop looks up the result. Nothing is retried, so every error
 that a customer would see is counted. A customer with a passkey logs in and approves with one prompt.
+
+At a stall, there is no payment request. The customer scans the stall's printed code, types an amount, and pays
+with a passkey. The phone has been there on an earlier day, so it has no session, but it has a cache.
 """
 
 import asyncio
+import itertools
 import re
 import ssl
 import time
@@ -46,20 +50,29 @@ class CheckoutStyle:
     shares_address: bool = False
     """Whether all customers have the same IP address. This is always the case on systems other than Linux."""
     uses_passkeys: bool = False
+    is_at_stall: bool = False
+    """Whether the customers pay a printed code instead of a payment request. This requires passkeys."""
     waiting_pages: int = 0
     """The number of additional approval pages that stay open and unpaid."""
 
 
-class _Browser(httpx.AsyncClient):
-    """A browser with its own connections, cookies and cache."""
+class Browser(httpx.AsyncClient):
+    """A browser with its own connections and cookies. ``cache`` has the headers of each static file, by URL."""
 
-    def __init__(self, origin: str, address: str, tls: ssl.SSLContext, passkey: Authenticator | None) -> None:
+    def __init__(
+        self,
+        origin: str,
+        address: str,
+        tls: ssl.SSLContext,
+        passkey: Authenticator | None,
+        cache: dict[str, httpx.Headers],
+    ) -> None:
         transport = httpx.AsyncHTTPTransport(tls, limits=_LIMITS, local_address=address)
         super().__init__(base_url=origin, transport=transport, timeout=_TIMEOUT_S, follow_redirects=True)
         self.headers.update({"Accept": "text/html", "Origin": origin})
-        self._passkey, self._csrf_token, self._cached = passkey, "", set[str]()
+        self._passkey, self._csrf_token, self._cache, self._fresh = passkey, "", cache, set[str]()
 
-    async def visit(self, path: str, state: str = "", **form: str) -> None:
+    async def visit(self, path: str, state: str = "", **form: str) -> httpx.Response:
         """Load a page with its static files, or submit a form. An approval page must then be in ``state``."""
         data = form | {"csrf_token": self._csrf_token} if form else None
         response = await self.request("POST" if form else "GET", path, data=data)
@@ -75,9 +88,18 @@ class _Browser(httpx.AsyncClient):
             raise CommandError(f"the {state} page did not appear")
         if token := re.search(r'name="csrf_token" value="([^"]+)"', page):
             self._csrf_token = token[1]
-        for file in set(re.findall(r'"(/static/[^"]+)"', page)) - self._cached if state else ():
-            if "no-store" not in (await self.get(file)).raise_for_status().headers["cache-control"]:
-                self._cached.add(file)
+        for file in set(re.findall(r'"(/static/[^"]+)"', page)) - self._fresh:
+            await self._load_file(file)
+        return response
+
+    async def _load_file(self, url: str) -> None:
+        cached = self._cache.get(url, httpx.Headers())
+        if "immutable" not in cached.get("cache-control", ""):
+            response = await self.get(url, headers={"If-None-Match": cached["etag"]} if "etag" in cached else {})
+            if response.status_code != HTTPStatus.NOT_MODIFIED:
+                cached = self._cache[url] = response.raise_for_status().headers
+        if "no-store" not in cached["cache-control"]:
+            self._fresh.add(url)
 
 
 @contextmanager
@@ -97,7 +119,10 @@ class Shoppers:
     def __init__(self, cluster: ClusterHandle, count: int, style: CheckoutStyle) -> None:
         raise_descriptor_limit(2 * count + style.waiting_pages + 1024)
         self._count, self._style, self._password = count, style, cluster.password
-        self._banks, nodes = list(cluster.config.banks), cluster.nodes()
+        banks, nodes = list(cluster.config.banks), cluster.nodes()
+        self.payer_bank, self.shop_account = banks[0], f"{SHOP}@{banks[-1]}"
+        self._cache: dict[str, httpx.Headers] = {}
+        self._amounts = itertools.count(1)  # A repeated amount would cause a warning about a duplicate.
         self._origin = f"http://{nodes['console'].address}"
         self._tls = ssl.create_default_context(cafile=cluster.folder.ca_certificate)
         self._passkeys = {number: Authenticator(self._origin) for number in range(count) if style.uses_passkeys}
@@ -139,16 +164,30 @@ class Shoppers:
         until_s = 0 if self._style.is_crowd else time.monotonic() + for_s
         await asyncio.gather(*(self._keep_buying(number, until_s, samples) for number in range(self._count)))
 
+    async def approve_with_passkey(self, browser: Browser, path: str) -> None:
+        """Pay the payment request whose page is open at ``path``."""
+        await browser.visit(f"{path}/passkey", "receipt", memo="")
+
+    async def pay_at_stall(self, browser: Browser, amount: str) -> None:
+        """Open the shop's printed code, and pay ``amount``, which is in major units."""
+        page = await browser.visit(f"/to/{self.shop_account}", "login")
+        await browser.visit(f"{page.url.path}/passkey", "receipt", amount=amount)
+
     async def _keep_buying(self, number: int, until_s: float, samples: Samples) -> None:
         while True:
             started_s = time.monotonic()
             try:
-                await self._check_out(number)
+                await (self._visit_stall if self._style.is_at_stall else self._check_out)(number)
                 samples.record(COMMITTED, started_s)
             except CommandError as error:
                 samples.record(f"failed: {error}", started_s)
             if time.monotonic() >= until_s:
                 return
+
+    async def _visit_stall(self, number: int) -> None:
+        async with self._open_browser(number) as browser:
+            with _step("pay at the stall"):
+                await self.pay_at_stall(browser, str(next(self._amounts)))
 
     async def _check_out(self, number: int) -> None:
         request = await self._create_request()
@@ -158,12 +197,12 @@ class Shoppers:
                 await browser.visit(path, "login")
             if self._passkeys:
                 with _step("pay with a passkey"):
-                    await browser.visit(f"{path}/passkey", "receipt", memo="")
+                    await self.approve_with_passkey(browser, path)
             else:
                 with _step("log in"):
                     await browser.visit(f"{path}/login", "form", **self._credentials(number))
                 with _step("approve"):
-                    await browser.visit(path, "receipt", bank=self._banks[0])
+                    await browser.visit(path, "receipt", bank=self.payer_bank)
         if (await self._call_api("GET", f"/payment_requests/{request['id']}"))["status"] != "paid":
             raise CommandError("the shop does not see the payment")
 
@@ -179,7 +218,7 @@ class Shoppers:
                 await asyncio.sleep(asked_s + _STATUS_S - time.monotonic())
 
     async def _create_request(self) -> Any:
-        order = {"amount_minor": "100", "description": "Ticket", "payee_account": f"{SHOP}@{self._banks[-1]}"}
+        order = {"amount_minor": "100", "description": "Ticket", "payee_account": self.shop_account}
         headers = {"Idempotency-Key": str(uuid4())}
         return await self._call_api("POST", "/payment_requests", json=order, headers=headers)
 
@@ -191,6 +230,7 @@ class Shoppers:
     def _credentials(self, number: int) -> dict[str, str]:
         return {"user": f"payer-{number}", "password": self._password}
 
-    def _open_browser(self, number: int) -> _Browser:
+    def _open_browser(self, number: int) -> Browser:
         address = IPv4Address("127.0.0.1") + (number if IS_LINUX and not self._style.shares_address else 0)
-        return _Browser(self._origin, str(address), self._tls, self._passkeys.get(number))
+        cache = self._cache if self._style.is_at_stall else {}
+        return Browser(self._origin, str(address), self._tls, self._passkeys.get(number), cache)

@@ -53,6 +53,7 @@ def test_all_loads_run_in_a_fixed_order_with_the_chosen_sizes(run_bench):
         "history, 30 a message, 8 before",
         "history, 30 a message, 9 before",
         "checkout, 16 at once",
+        "stall, 16 at once, passkeys",
         "waiting-pages, 16 at once",
         "crowd, 300 at once",
         "crowd-one-address, 300 at once",
