@@ -1,11 +1,15 @@
-"""The comparison with the peers as a static SVG: speed relative to the fair peer, on a logarithmic axis."""
+"""The comparison with the peers as a static SVG: speed relative to each peer, on a logarithmic axis."""
 
 import math
 from collections.abc import Sequence
+from itertools import groupby
 
-from tests.benchmarks.table import BARE, EMPTY, FAIR, OURS, Row
+from tests.benchmarks.table import DBOS, FAIR, OURS, Row
 
-_WIDTH, _PLOT_LEFT, _PLOT_RIGHT, _PLOT_TOP, _ROW_HEIGHT = 860, 260, 680, 78, 34
+_TITLE = "How many times as fast as each peer this project is"
+_WIDTH, _TOP, _ROW_HEIGHT, _LONGEST_BAR = 860, 92, 26, 84
+_PANELS = {FAIR: (455, "two-phase commit on PostgreSQL"), DBOS: (710, "durable workflows on PostgreSQL")}
+"""The position of each peer's axis, and its description."""
 _STYLE = """
     text { fill: #0f172a; dominant-baseline: central }
     .note { fill: #475569; font-size: 12.5px }
@@ -13,62 +17,50 @@ _STYLE = """
     .level { stroke: #0f172a; stroke-width: 1.5 }
     .faster { fill: #2563eb }
     .slower { fill: #ea580c }
-    .peer { fill: #fff; stroke: #475569; stroke-width: 1.5 }
 """
-_MARKS = {
-    BARE: '<circle class="peer" cx="{x:.1f}" cy="{y}" r="4.5"/>',
-    EMPTY: '<path class="peer" d="M{x:.1f} {y}m-6 0 6-6 6 6-6 6z"/>',
-}
-
-
-def _speeds(row: Row) -> dict[str, float]:
-    """Return how many times as fast as the fair peer the others are."""
-    ratios = {name: row.ratio(name) for name in (OURS, *row.bounds)}
-    return {name: 1 / ratio if row.is_latency else ratio for name, ratio in ratios.items()}
 
 
 def draw_chart(rows: Sequence[Row]) -> str:
     """Return the document. It has its own background, so it is legible on light and dark pages."""
-    speeds = [_speeds(row) for row in rows]
-    exponents = [0.0, *(math.log2(speed) for each in speeds for speed in each.values())]
-    lowest, highest = math.floor(min(exponents) - 0.1), math.ceil(max(exponents) + 0.1)
-    bottom = _PLOT_TOP + len(rows) * _ROW_HEIGHT
-
-    def position(speed: float) -> float:
-        return _PLOT_LEFT + (math.log2(speed) - lowest) / (highest - lowest) * (_PLOT_RIGHT - _PLOT_LEFT)
-
-    level = position(1)
-    parts = [
-        f'<rect width="{_WIDTH}" height="{bottom + 40}" rx="12" fill="#fff"/>',
-        f'<text x="24" y="28" font-size="16" font-weight="600">Speed relative to the {FAIR}</text>',
-        '<text class="note" x="24" y="50">two-phase commit on PostgreSQL, behind gRPC</text>',
-        '<rect class="slower" x="514" y="22" width="10" height="12"/>',
-        '<rect class="faster" x="524" y="22" width="10" height="12"/>',
-        f'<text class="note" x="541" y="28">{OURS}</text>',
-    ]
-    for x, (name, mark) in zip((645, 745), _MARKS.items(), strict=True):
-        parts += [mark.format(x=x, y=28), f'<text class="note" x="{x + 12}" y="28">{name}</text>']
-    for speed in (2.0**exponent for exponent in range(lowest, highest + 1)):
-        label = f"{speed:g}" if speed >= 1 else f"1/{1 / speed:g}"
+    scale = _LONGEST_BAR / max(1.0, *(abs(math.log2(row.speed(peer))) for row in rows for peer in _PANELS))
+    parts, y = [f'<text x="24" y="28" font-size="16" font-weight="600">{_TITLE}</text>'], _TOP
+    for place, group in groupby(rows, lambda row: row.place):
         parts += [
-            f'<path class="grid" d="M{position(speed):.1f} {_PLOT_TOP - 4}V{bottom + 4}"/>',
-            f'<text class="note" x="{position(speed):.1f}" y="{bottom + 18}" text-anchor="middle">{label}</text>',
+            f'<path class="grid" d="M24 {y}H{_WIDTH - 24}"/>',
+            f'<text x="24" y="{y + 18}" font-weight="600">{place}</text>',
         ]
-    for number, (row, of_row) in enumerate(zip(rows, speeds, strict=True)):
-        y, end = _PLOT_TOP + number * _ROW_HEIGHT + _ROW_HEIGHT // 2, position(of_row[OURS])
-        kind = "faster" if of_row[OURS] >= 1 else "slower"
-        title = f"{row.title}, at {row.round_trip_ms} ms" if row.round_trip_ms else row.title
+        y += 18
+        for row in group:
+            y += _ROW_HEIGHT
+            parts += [
+                f'<text x="24" y="{y}">{row.title}</text>',
+                f'<text class="note" x="300" y="{y}" text-anchor="end">{row.format_figure(OURS)}</text>',
+                *(_draw_bar(row.speed(peer), x, y, scale) for peer, (x, _) in _PANELS.items()),
+            ]
+        y += 20
+    parts.append(f'<text x="300" y="60" text-anchor="end" font-weight="600">{OURS}</text>')
+    for peer, (x, description) in _PANELS.items():
         parts += [
-            f'<text x="24" y="{y}">{title}</text>',
-            f'<path class="{kind}" d="M{level:.1f} {y - 8}H{end:.1f}v16H{level:.1f}z"/>',
-            *(_MARKS[name].format(x=position(of_row[name]), y=y) for name in row.bounds),
-            f'<text class="{kind}" x="756" y="{y}" font-weight="600" text-anchor="end">'
-            f"{of_row[OURS]:.2f}&#215;</text>",
-            f'<text class="note" x="836" y="{y}" text-anchor="end">{row.format_figure(OURS)}</text>',
+            f'<text x="{x}" y="60" text-anchor="middle" font-weight="600">relative to {peer}</text>',
+            f'<text class="note" x="{x}" y="78" text-anchor="middle">{description}</text>',
+            f'<path class="level" d="M{x} {_TOP}V{y + 18}"/>',
+            f'<text class="note" x="{x - 8}" y="{y + 10}" text-anchor="end">we are slower</text>',
+            f'<text class="note" x="{x + 8}" y="{y + 10}">we are faster</text>',
         ]
-    parts.append(f'<path class="level" d="M{level:.1f} {_PLOT_TOP - 4}V{bottom + 4}"/>')
-    body = "\n  ".join([f"<title>Speed relative to the {FAIR}</title>", f"<style>{_STYLE}  </style>", *parts])
+    parts.append(f'<text class="note" x="24" y="{y + 10}">The bars have a logarithmic scale.</text>')
+    background = f'<rect width="{_WIDTH}" height="{y + 34}" rx="12" fill="#fff"/>'
+    body = "\n  ".join([f"<title>{_TITLE}</title>", f"<style>{_STYLE}  </style>", background, *parts])
     return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {bottom + 40}"'
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {y + 34}"'
         f' font-family="system-ui, sans-serif" font-size="14" role="img">\n  {body}\n</svg>\n'
+    )
+
+
+def _draw_bar(speed: float, x: int, y: int, scale: float) -> str:
+    end = x + math.log2(speed) * scale
+    kind, anchor, gap = ("faster", "start", 6) if speed >= 1 else ("slower", "end", -6)
+    return (
+        f'<path class="{kind}" d="M{x} {y - 8}H{end:.1f}v16H{x}z"/>'
+        f'<text class="{kind}" x="{end + gap:.1f}" y="{y}" text-anchor="{anchor}" font-weight="600">'
+        f"{speed:.{2 if speed < 10 else 0}f}&#215;</text>"
     )

@@ -7,7 +7,7 @@ import hashlib
 import secrets
 import time
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -21,11 +21,15 @@ from interbank.names import is_payment_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from orchestrator.lab.harness.workload import CURRENCY
+from tests.benchmarks.batches import COMMITTED, DECLINED
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.postgres_2pc import Aborted, Banks, Coordinator, Transfer
-from tests.benchmarks.services import SESSION_LIFETIME, Context
 
 _MEMO_MAX = 140
+_SESSION_LIFETIME = timedelta(hours=1)
+_CONFLICT = pb.PayError(code=grpc.StatusCode.ALREADY_EXISTS.value[0], message="another payment has this ID")
+
+Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class FairPeer(payment_pb2_grpc.PaymentServiceServicer):
@@ -44,7 +48,7 @@ class FairPeer(payment_pb2_grpc.PaymentServiceServicer):
         is_password_right = secrets.compare_digest(request.password.encode(), self._password.encode())
         if request.user not in self._customers or not is_password_right:
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "wrong user or password")
-        expires_at = datetime.now(UTC) + SESSION_LIFETIME
+        expires_at = datetime.now(UTC) + _SESSION_LIFETIME
         claims = {"sub": request.user, "exp": expires_at, "cnf": _thumbprint(_certificate(context))}
         response = pb.LoginResponse(token=jwt.encode(claims, self._key, "ES256"), user=request.user)
         response.expires_at.FromDatetime(expires_at)
@@ -54,7 +58,7 @@ class FairPeer(payment_pb2_grpc.PaymentServiceServicer):
         """Make one payment."""
         customer = await self._authenticate(context)
         try:
-            await self._coordinator.pay([self._validate(request, customer)])
+            await self._coordinator.pay(self._validate(request, customer))
         except ValueError as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except Aborted as error:
@@ -64,27 +68,33 @@ class FairPeer(payment_pb2_grpc.PaymentServiceServicer):
     async def PayMany(
         self, requests: AsyncIterator[pb.PayManyRequest], context: Context
     ) -> AsyncIterator[pb.PayManyResponse]:
-        """Make the valid payments of each message in one transaction."""
+        """Decide each payment of each message separately, and answer a repeat with its recorded outcome."""
         async for request in requests:
             customer = await self._authenticate(context)
-            response, transfers = pb.PayManyResponse(), []
+            response, transfers, valid_ids = pb.PayManyResponse(), dict[str, Transfer](), []
             add_result = response.results.add
             for payment in request.payments:
                 try:
-                    transfers.append(self._validate(payment, customer))
+                    transfer = self._validate(payment, customer)
                 except ValueError as error:
+                    invalid = pb.PayError(code=grpc.StatusCode.INVALID_ARGUMENT.value[0], message=str(error))
+                    add_result(payment_id=payment.payment_id, error=invalid)
+                    continue
+                if transfers.setdefault(transfer[0], transfer) == transfer:
+                    valid_ids.append(transfer[0])
+                else:
+                    add_result(payment_id=transfer[0], error=_CONFLICT)
+            outcomes = await self._coordinator.pay_many(transfers.values())
+            for key in valid_ids:
+                outcome = outcomes.get(key, COMMITTED)
+                if outcome == COMMITTED:
+                    add_result(payment_id=key, outcome=pb.OUTCOME_COMMITTED)
+                elif outcome == DECLINED:
                     add_result(
-                        payment_id=payment.payment_id, error=_error(grpc.StatusCode.INVALID_ARGUMENT, error)
+                        payment_id=key, outcome=pb.OUTCOME_DECLINED, reason=pb.DECLINE_REASON_INSUFFICIENT_FUNDS
                     )
-            try:
-                if transfers:
-                    await self._coordinator.pay(transfers)
-            except Aborted as error:
-                for payment_id, _, _, _ in transfers:
-                    add_result(payment_id=payment_id, error=_error(grpc.StatusCode.ABORTED, error))
-            else:
-                for payment_id, _, _, _ in transfers:
-                    add_result(payment_id=payment_id, outcome=pb.OUTCOME_COMMITTED)
+                else:
+                    add_result(payment_id=key, error=_CONFLICT)
             yield response
 
     async def _authenticate(self, context: Context) -> int:
@@ -131,7 +141,3 @@ def _certificate(context: Context) -> bytes:
 
 def _thumbprint(certificate: bytes) -> str:
     return hashlib.sha256(certificate).hexdigest()
-
-
-def _error(code: grpc.StatusCode, error: Exception) -> pb.PayError:
-    return pb.PayError(code=code.value[0], message=str(error))

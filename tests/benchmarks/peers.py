@@ -1,4 +1,4 @@
-"""``make bench-peers``: this project beside the fair peer, the bare peer and the empty server."""
+"""``make bench-peers``: this project beside the fair peer and DBOS."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -11,18 +11,22 @@ from typing import NamedTuple
 import click
 import uvloop
 
+from interbank import __version__
 from nodes.common.errors import CommandError
+from nodes.core.process_names import GATEWAY
 from orchestrator.lab.bench.generator import CallStyle
 from orchestrator.lab.bench.run import BenchLoad, bench_cluster, describe_machine
+from orchestrator.lab.harness.checker import check_in_doubt
+from orchestrator.lab.harness.cluster import FULL_SCAN_TIMEOUT_S
+from tests.benchmarks.callers import BatchCallers, DbosWorkers, read_dbos_version
 from tests.benchmarks.chart import draw_chart
-from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.distance import run_relay
 from tests.benchmarks.fair_peer import make_fair_peer
-from tests.benchmarks.postgres_2pc import DISTANT_LANES, LANES, Banks, BareCallers, Coordinator
+from tests.benchmarks.postgres_2pc import BATCH_LANES, Banks
 from tests.benchmarks.postgres_servers import read_version, run_server
-from tests.benchmarks.services import make_empty_server, run_service, tune_garbage_collector
-from tests.benchmarks.slices import Slice, System, alternate, audit, errors_as_messages, node_pids
-from tests.benchmarks.table import BARE, EMPTY, FAIR, OURS, Row, format_peers, put_between_marks
+from tests.benchmarks.services import run_service, tune_garbage_collector
+from tests.benchmarks.slices import Callers, Slice, System, alternate, errors_as_messages, node_pids
+from tests.benchmarks.table import DBOS, FAIR, OURS, PEERS, Row, format_peers, put_between_marks
 
 _ROOT = Path(__file__).parents[2]
 _PAGE = "docs/reference/benchmarks.md"
@@ -30,11 +34,11 @@ _CHART = "docs/images/benchmark.svg"
 
 
 class Case(NamedTuple):
-    """A row to measure. The PostgreSQL peers have no client library, so they may get another load."""
+    """A row to measure. The peers have no client library, so they may get another load."""
 
     title: str
     load: BenchLoad
-    postgres_load: BenchLoad | None = None
+    peers_load: BenchLoad | None = None
 
 
 _ONE = BenchLoad("one", CallStyle.UNARY, callers=1, payers=1)
@@ -56,60 +60,71 @@ CASES = {
 _DISTANT_CASES = "one", "arrivals", "64", "batch-64", "batch-1024"
 """The loads that are measured at a distance, unless others are requested."""
 _PUBLISHED_ROUND_TRIPS_MS = 0, 20
+_LANES = {FAIR: BATCH_LANES + 32, DBOS: 8}
+"""The number of connections to each bank. Further callers wait for one."""
+_DISTANT_LANES = {FAIR: BATCH_LANES + 128, DBOS: 64}
+"""Enough for 64 callers. The fair peer keeps a lane for a second round trip after its answer."""
 
 
 class Contestants:
-    """A cluster and its peers, with the banks ``round_trip_ms`` away. They run until ``stack`` is closed.
+    """A cluster and its peers, with the banks ``round_trip_ms`` away. They run until ``stack`` is closed."""
 
-    The bare peer and the empty server are bounds on the cost of computing, so they take part only on loopback.
-    """
-
-    def __init__(self, stack: ExitStack, scratch: Path, round_trip_ms: int, last_agent: bool) -> None:
+    def __init__(self, stack: ExitStack, scratch: Path, round_trip_ms: int) -> None:
         self._round_trip_ms = round_trip_ms
         self._distance = distance = stack.enter_context(run_relay(round_trip_ms)) if round_trip_ms else None
         with distance.move_banks() if distance else nullcontext():
             self._cluster = cluster = stack.enter_context(bench_cluster(_BATCH, scratch))
         config, folder = _BATCH.generator_config(cluster), cluster.folder
         servers = {bank: stack.enter_context(run_server(scratch, folder)) for bank in config.banks}
-        users = [*config.payers, *(f"payee-{number}" for number in range(config.payees))]
-        self._banks = banks = Banks(servers, users, DISTANT_LANES if distance else LANES)
+        users = [*(f"payee-{number}" for number in range(config.payees)), *config.payers]
+        self._at_start = cluster.leader_status(GATEWAY).gateway
         self._run = stack.enter_context(asyncio.Runner(loop_factory=uvloop.new_event_loop)).run
-        self._run(banks.open_accounts())
-        if distance:
-            delayed = {bank: replace(server, port=distance.reach(server.port)) for bank, server in servers.items()}
-            banks = banks._replace(servers=delayed)
+        self._ledgers: dict[str, Banks] = {}
 
-        self._last_agent = last_agent = last_agent and not distance
-        make_fair = partial(make_fair_peer, banks, folder.root / "fair-peer.log", last_agent, cluster.password)
+        def open_ledgers(peer: str, database: str) -> Banks:
+            """Create a peer's own database at each bank, and return the banks as the peer reaches them."""
+            own = {bank: self._run(server.create_database(database)) for bank, server in servers.items()}
+            banks = self._ledgers[peer] = Banks(own, users, (_DISTANT_LANES if distance else _LANES)[peer])
+            self._run(banks.open_accounts())
+            if distance:
+                own = {bank: replace(server, port=distance.reach(server.port)) for bank, server in own.items()}
+            return banks._replace(servers=own)
+
+        log, last_agent = folder.root / "fair-peer.log", not distance
+        make_fair = partial(make_fair_peer, open_ledgers(FAIR, "fair"), log, last_agent, cluster.password)
         fair = stack.enter_context(run_service(make_fair, folder))
+        self._dbos = DbosWorkers(stack, open_ledgers(DBOS, "dbos"), servers[config.banks[0]].local_url)
         postgres = [server.pid for server in servers.values()]
         self._addresses = {OURS: config.address, FAIR: fair.address}
         self._systems = {
             OURS: System(OURS, list(node_pids(cluster).values())),
             FAIR: System(FAIR, [fair.pid, *postgres]),
+            DBOS: System(DBOS, [*self._dbos.pids, *postgres]),
         }
-        if not distance:
-            log = stack.enter_context(DecisionLog(folder.root / "bare-peer.log"))
-            self._coordinator = self._run(Coordinator.connect(banks, log, last_agent))
-            stack.callback(lambda: self._run(self._coordinator.close()))
-            empty = stack.enter_context(run_service(make_empty_server, folder))
-            self._addresses[EMPTY] = empty.address
-            self._systems |= {BARE: System(BARE, postgres), EMPTY: System(EMPTY, [empty.pid])}
+
+    def _warm_up(self, stack: ExitStack, name: str, load: BenchLoad, slice_s: float) -> Callable[[], Slice]:
+        """Start a system's callers and run them for one slice; return a function that measures another."""
+        system, config = self._systems[name], load.generator_config(self._cluster)
+
+        def warm_up(callers: Callers) -> Callable[[], Slice]:
+            system.measure(callers, slice_s)
+            return partial(system.measure, callers, slice_s)
+
+        if name == DBOS:
+            return warm_up(partial(self._dbos.pay, config))
+        config = replace(config, address=self._addresses[name])
+        if load.style is not CallStyle.STREAM:
+            return stack.enter_context(system.load(config, slice_s))
+        streams = BatchCallers(config)
+        self._run(streams.connect())
+        stack.callback(lambda: self._run(streams.close()))
+        return warm_up(lambda for_s: self._run(streams.pay(for_s)))
 
     def measure(self, case: Case, rounds: int, slice_s: float) -> Row:
         """Warm up, then measure all contestants in turn. Raises `CommandError`."""
-        postgres_load = case.postgres_load or case.load
+        loads = {OURS: case.load} | dict.fromkeys(PEERS, case.peers_load or case.load)
         with ExitStack() as stack:
-            contestants: dict[str, Callable[[], Slice]] = {}
-            for name, address in self._addresses.items():
-                load = postgres_load if name == FAIR else case.load
-                config = replace(load.generator_config(self._cluster), address=address)
-                contestants[name] = stack.enter_context(self._systems[name].load(config, slice_s))
-            if bare := self._systems.get(BARE):
-                config = postgres_load.generator_config(self._cluster)
-                callers = BareCallers(self._coordinator, self._banks, config)
-                contestants[BARE] = partial(bare.measure, lambda for_s: self._run(callers.pay(for_s)), slice_s)
-                contestants[BARE]()  # its warm-up
+            contestants = {name: self._warm_up(stack, name, load, slice_s) for name, load in loads.items()}
             slices = alternate(contestants, rounds)
         for name, measured in slices.items():
             if min(measurement.p50_ms for measurement in measured) < self._round_trip_ms:
@@ -117,20 +132,36 @@ class Contestants:
         is_latency = case.load.callers == 1 or bool(case.load.arrivals_per_s)
         return Row(case.title, slices, is_latency, self._round_trip_ms)
 
-    def describe(self) -> str:
-        """Return a sentence about the peers' protocol and the measured round trip."""
-        place = "at the payer's bank" if self._last_agent else "in the coordinator's log"
-        protocol = f"peers record the decision on a single payment {place}."
+    def describe_distance(self) -> list[str]:
+        """Return a sentence about the measured round trip, unless the banks are on loopback."""
         if self._distance is None:
-            return f"On loopback, the {protocol}"
-        return f"At a measured round trip of {self._distance.measure_round_trip_ms():.1f} ms, the {protocol}"
+            return []
+        return [
+            f"The measured round trip to the distant banks was {self._distance.measure_round_trip_ms():.1f} ms."
+        ]
 
     def check(self) -> str:
-        """Stop and audit the cluster, then check the peers' ledgers; return a summary. Raises `CommandError`."""
-        committed = sum(system.committed for name, system in self._systems.items() if name in (FAIR, BARE))
-        summary = audit(self._cluster, self._systems[OURS].committed)
-        self._run(self._banks.check(committed))  # afterwards, so that the last decisions have reached the banks
-        return f"{OURS}: {summary}\nPostgreSQL: money OK | {committed:,} payments in both journals | 0 in doubt"
+        """Stop the cluster, and check every system's records against its answers.
+
+        Return a summary, or raise `CommandError`.
+        """
+        cluster, ours = self._cluster, self._systems[OURS]
+        findings = [f"{OURS}: {finding}" for finding in check_in_doubt(cluster)]
+        at_end = cluster.leader_status(GATEWAY).gateway
+        recorded = at_end.committed - self._at_start.committed, at_end.declined - self._at_start.declined
+        if recorded != (answered := (ours.committed, ours.declined)):
+            findings.append(f"{OURS}: {recorded} commits and declines are recorded instead of {answered}")
+        cluster.down()
+        cluster.run("audit", "--files", timeout_s=FULL_SCAN_TIMEOUT_S)
+        for peer, banks in self._ledgers.items():
+            system = self._systems[peer]
+            findings += [f"{peer}: {found}" for found in self._run(banks.check(system.committed, system.declined))]
+        if findings:
+            raise CommandError("; ".join(findings))
+        return "\n".join(
+            f"{name}: money OK | {system.committed:,} committed | {system.declined:,} declined"
+            for name, system in self._systems.items()
+        )
 
 
 def _publish(rows: Sequence[Row], report: str) -> None:
@@ -171,13 +202,6 @@ def _publish(rows: Sequence[Row], report: str) -> None:
     help="The duration of each measurement, in seconds.",
 )
 @click.option(
-    "--last-agent/--decision-log",
-    default=True,
-    help="Where the PostgreSQL systems record the decision on a single payment: at the payer's bank"
-    " (--last-agent), or in the coordinator's log (--decision-log). With a network delay, they always use"
-    " the coordinator's log.",
-)
-@click.option(
     "--scratch",
     type=click.Path(path_type=Path),
     default="/var/tmp",
@@ -191,35 +215,34 @@ def main(
     round_trips_ms: tuple[int, ...],
     rounds: int,
     slice_s: float,
-    last_agent: bool,
     scratch: Path,
     publish: bool,
 ) -> None:
-    """Compare the performance of this project with two-phase commit on PostgreSQL.
+    """Compare the performance of this project with two-phase commit on PostgreSQL, and with DBOS.
 
-    Four systems take turns processing the same payments: this project, a gRPC service on two PostgreSQL servers,
-    the same database work without a service, and a gRPC server that does no work. The ledgers are audited
-    afterwards, and the results are printed as Markdown tables.
+    The three systems take turns processing the same payments. Their ledgers are checked afterwards, and the
+    results are printed as Markdown tables.
     """
     if publish and (names or round_trips_ms != _PUBLISHED_ROUND_TRIPS_MS):
         raise click.UsageError("--publish replaces all published rows: omit --load and --round-trip")
-    version, machine = read_version(), describe_machine(scratch)
+    postgres, dbos, machine = read_version(), read_dbos_version(), describe_machine(scratch)
     all_rows, tables, notes = [], [], []
     for round_trip_ms in round_trips_ms:
         with ExitStack() as stack:
-            contestants = Contestants(stack, scratch, round_trip_ms, last_agent)
-            tune_garbage_collector()  # for the bare peer
+            contestants = Contestants(stack, scratch, round_trip_ms)
+            tune_garbage_collector()  # for the callers that send batches
             rows = []
             for name in names or (_DISTANT_CASES if round_trip_ms else CASES):
                 click.echo(f"measuring {CASES[name].title} at {round_trip_ms} ms", err=True)
                 rows.append(contestants.measure(CASES[name], rounds, slice_s))
-            notes.append(contestants.describe())
+            notes += contestants.describe_distance()
             click.echo(contestants.check(), err=True)
         all_rows += rows
         tables.append(format_peers(rows))
     conditions = (
-        f"The servers and the callers shared {machine['cores']} cores, with Python {machine['python']} and"
-        f" PostgreSQL {version}. An fsync took {machine['fsync_ms']:.2f} ms.\n"
+        f"These figures are for release {__version__}, with Python {machine['python']}, PostgreSQL {postgres} and"
+        f" DBOS {dbos}.\nThe servers and the callers shared {machine['cores']} cores, and an fsync took"
+        f" {machine['fsync_ms']:.2f} ms.\n"
         f"Each figure is the median of {rounds} alternating rounds of {slice_s:g} s."
     )
     report = "\n\n".join([*tables, "\n".join([conditions, *notes])])

@@ -1,4 +1,4 @@
-"""Two-phase commit over two PostgreSQL servers, as an expert would write it for speed. Both peers use it.
+"""Two-phase commit over two PostgreSQL servers, as an expert would write it for speed.
 
 There are two protocols. Each answers its caller once the decision is durable, and tells the banks afterwards.
 
@@ -6,35 +6,42 @@ There are two protocols. Each answers its caller once the decision is durable, a
 - Last agent: the payee's bank prepares, then the payer's bank commits, which is also the decision. This saves two
   forced writes, but only a single payment has a payer's bank, and the caller waits for two round trips.
 
+A batch uses the decision log, after one more round trip in which the payers' banks decide each of its payments.
+
 A lane is a connection to each bank. Every account is split into one row for each lane, the usual remedy for hot
 accounts. So nobody waits for a lock, and payments in both directions cannot deadlock across the servers.
 """
 
 import asyncio
-import time
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Collection, Coroutine, Sequence
 from contextlib import suppress
-from functools import partial
-from itertools import cycle, islice
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, TypeVar
 
 import asyncpg
 import msgspec
 from uuid_utils import uuid7
 
-from nodes.common.errors import CommandError
-from orchestrator.lab.bench.generator import GeneratorConfig, Samples, arrive_randomly
-from orchestrator.lab.harness.workload import COMMITTED
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.postgres_servers import Server
 
-LANES = 32
-"""Further callers wait for a lane. On two cores, 8 to 32 lanes give the same rate."""
-DISTANT_LANES = 128
-"""A payment keeps its lane for a second round trip after its answer, so 64 callers need this many."""
+BATCH_LANES = 12
+"""The lanes that are reserved for batches. They begin their next transaction early, which saves a round trip."""
 _OPENING_MINOR = 10_000_000_000
 _SCHEMA = Path(__file__).with_name("schema.sql")
+_TOTALS = f"""
+    SELECT count(*) AS entries, coalesce(sum(amount::numeric * uuid_hash(payment_id)), 0) AS checksum,
+        (SELECT count(*) FROM declined) AS declines,
+        (SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()) AS in_doubt,
+        (SELECT count(*)
+         FROM (SELECT id, sum(posted - {_OPENING_MINOR}) AS gained FROM account GROUP BY id) AS balances
+         FULL JOIN (SELECT customer AS id, sum(amount) AS moved FROM entry GROUP BY 1) AS journal USING (id)
+         WHERE gained IS DISTINCT FROM coalesce(moved, 0)) AS wrong_balances
+    FROM entry
+"""
+"""A payment's debit and credit cancel out in the sum of the two banks' checksums."""
+
+_Result = TypeVar("_Result")
 
 
 class Account(NamedTuple):
@@ -77,27 +84,30 @@ class Banks(NamedTuple):
             await connection.execute("CHECKPOINT")
             await connection.close()
 
-    async def check(self, committed: int) -> None:
-        """Raise `CommandError` unless all is decided, both journals have each payment, and the money adds up."""
-        total = 0
+    async def check(self, committed: int, declined: int) -> list[str]:
+        """Return the ways in which the ledgers differ from each other, or from the acknowledged outcomes."""
+        findings, checksum, declines = [], 0, 0
         for name, server in self.servers.items():
             connection = await server.connect()
-            prepared, entries, moved, posted = await connection.fetchrow(
-                "SELECT (SELECT count(*) FROM pg_prepared_xacts), count(*), coalesce(sum(amount), 0),"
-                " (SELECT sum(posted) FROM account) FROM entry"
-            )
+            totals = await connection.fetchrow(_TOTALS)
             await connection.close()
-            if prepared or entries != committed:
-                raise CommandError(f"PostgreSQL {name}: {entries} of {committed} entries, {prepared} in doubt")
-            if posted != self.lanes * len(self.users) * _OPENING_MINOR + moved:
-                raise CommandError(f"PostgreSQL {name}: the balances do not match the journal")
-            total += moved
-        if total:
-            raise CommandError(f"PostgreSQL: the banks have created {total} minor units")
+            if totals["entries"] != committed:
+                findings.append(f"{name} has {totals['entries']} entries for {committed} payments")
+            if totals["in_doubt"]:
+                findings.append(f"{name} has {totals['in_doubt']} transactions in doubt")
+            if totals["wrong_balances"]:
+                findings.append(f"{name} has {totals['wrong_balances']} balances that do not match its journal")
+            checksum += totals["checksum"]
+            declines += totals["declines"]
+        if checksum:
+            findings.append("the debits do not match the credits")
+        if declines != declined:
+            findings.append(f"{declines} declines are recorded instead of {declined}")
+        return findings
 
 
 class Aborted(Exception):
-    """A bank has refused, and the transaction is rolled back at both."""
+    """A bank has refused a single payment, which is rolled back at both."""
 
 
 class _Lane(NamedTuple):
@@ -114,8 +124,7 @@ class Coordinator:
         self._last_agent = last_agent
         self._finishing: set[asyncio.Task[None]] = set()
         self._idle = asyncio.LifoQueue[_Lane]()  # few callers stay on few lanes, whose caches are warm
-        for lane in lanes:
-            self._idle.put_nowait(lane)
+        self._idle_for_batches = asyncio.LifoQueue[_Lane]()
 
     @classmethod
     async def connect(cls, banks: Banks, log: DecisionLog, last_agent: bool) -> Self:
@@ -124,32 +133,45 @@ class Coordinator:
         async def open_lane(number: int) -> _Lane:
             return _Lane(number, [await server.connect() for server in banks.servers.values()])
 
-        return cls(await asyncio.gather(*map(open_lane, range(banks.lanes))), log, last_agent)
+        coordinator = cls(await asyncio.gather(*map(open_lane, range(banks.lanes))), log, last_agent)
+        await asyncio.gather(*map(coordinator._release, coordinator._lanes))
+        return coordinator
 
     async def close(self) -> None:
-        """Close all lanes."""
-        await self.drain()
+        """Wait until the banks know every decision, and close all lanes."""
+        await asyncio.gather(*self._finishing)
         await asyncio.gather(*(bank.close() for lane in self._lanes for bank in lane.banks))
 
-    async def drain(self) -> None:
-        """Wait until the banks know every decision."""
-        await asyncio.gather(*self._finishing)
-
-    async def pay(self, transfers: Sequence[Transfer]) -> None:
-        """Commit all transfers in one transaction, and return when that is durable. Raises `Aborted`."""
+    async def pay(self, transfer: Transfer) -> None:
+        """Commit a single payment, and return when that is durable. Raises `Aborted`."""
         lane, gid = await self._idle.get(), str(uuid7())
         try:
-            if len(transfers) > 1:
-                prepared = await self._commit_many(lane, gid, transfers)
-            else:
-                prepared = await self._commit_one(lane, gid, transfers[0])
+            prepared = await self._commit_one(lane, gid, transfer)
         except asyncpg.PostgresError as error:
-            await asyncio.gather(*(_roll_back(bank, gid) for bank in lane.banks))
-            self._idle.put_nowait(lane)
+            await self._abort(lane, gid)
             raise Aborted(str(error)) from error
-        task = asyncio.create_task(self._finish(lane, gid, prepared))
-        self._finishing.add(task)
-        task.add_done_callback(self._finishing.discard)
+        self._finish_later(lane, gid, prepared)
+
+    async def pay_many(self, transfers: Collection[Transfer]) -> dict[str, str]:
+        """Decide each of these payments, whose IDs differ, and return when that is durable.
+
+        The result has the outcome of ``debit_many`` for each payment that was not newly committed, by its ID.
+        """
+        first, second = ([transfer for transfer in transfers if transfer[1].bank == bank] for bank in (0, 1))
+        while True:
+            lane, gid = await self._idle_for_batches.get(), str(uuid7())
+            try:
+                at_first, at_second = await _both(_debit_many(lane, 0, first), _debit_many(lane, 1, second))
+                await _both(
+                    _prepare_many(lane, 0, gid, [transfer for transfer in second if transfer[0] not in at_second]),
+                    _prepare_many(lane, 1, gid, [transfer for transfer in first if transfer[0] not in at_first]),
+                )
+            except asyncpg.UniqueViolationError:  # The original of a repeat was still committing on another lane.
+                await self._abort(lane, gid)
+            else:
+                await self._log.record(gid)
+                self._finish_later(lane, gid, lane.banks)
+                return at_first | at_second
 
     async def _commit_one(self, lane: _Lane, gid: str, transfer: Transfer) -> Sequence[asyncpg.Connection]:
         """Decide; return the banks that have prepared."""
@@ -165,26 +187,10 @@ class Coordinator:
         await self._log.record(gid)
         return lane.banks
 
-    async def _commit_many(
-        self, lane: _Lane, gid: str, transfers: Sequence[Transfer]
-    ) -> Sequence[asyncpg.Connection]:
-        """Decide; return the banks that have prepared."""
-        # Each payment as the first bank sees it: its customer, the other bank's, and what the former gains.
-        rows = [
-            (key, payee.customer, payer.customer, amount)
-            if payer.bank
-            else (key, payer.customer, payee.customer, -amount)
-            for key, payer, payee, amount in transfers
-        ]
-        ids, first, second, moved = zip(*rows, strict=True)
-        keys, firsts, seconds = "{" + ",".join(ids) + "}", _format_array(first), _format_array(second)
-        gains, losses = _format_array(moved), _format_array([-amount for amount in moved])
-        await _both(
-            _prepare_many(lane.banks[0], gid, (keys, lane.number, firsts, seconds, gains)),
-            _prepare_many(lane.banks[1], gid, (keys, lane.number, seconds, firsts, losses)),
-        )
-        await self._log.record(gid)
-        return lane.banks
+    def _finish_later(self, lane: _Lane, gid: str, prepared: Sequence[asyncpg.Connection]) -> None:
+        task = asyncio.create_task(self._finish(lane, gid, prepared))
+        self._finishing.add(task)
+        task.add_done_callback(self._finishing.discard)
 
     async def _finish(self, lane: _Lane, gid: str, prepared: Sequence[asyncpg.Connection]) -> None:
         statement = f"COMMIT PREPARED '{gid}'"
@@ -192,14 +198,27 @@ class Coordinator:
             await prepared[0].execute(statement)
         else:
             await _both(*(bank.execute(statement) for bank in prepared))
-        self._idle.put_nowait(lane)
+        await self._release(lane)
+
+    async def _abort(self, lane: _Lane, gid: str) -> None:
+        await _both(*(_roll_back(bank, gid) for bank in lane.banks))
+        await self._release(lane)
+
+    async def _release(self, lane: _Lane) -> None:
+        if lane.number < BATCH_LANES:
+            await _both(*(bank.execute("BEGIN") for bank in lane.banks))
+            self._idle_for_batches.put_nowait(lane)
+        else:
+            self._idle.put_nowait(lane)
 
 
-async def _both(first: Coroutine[Any, Any, object], second: Coroutine[Any, Any, object]) -> None:
+async def _both(
+    first: Coroutine[Any, Any, _Result], second: Coroutine[Any, Any, _Result]
+) -> tuple[_Result, _Result]:
     """Run two statements in parallel. Unlike `asyncio.gather`, wait for both also if one fails."""
     task = asyncio.create_task(second)
     try:
-        await first
+        return await first, await task
     finally:
         await task
 
@@ -209,55 +228,28 @@ async def _prepare_one(bank: asyncpg.Connection, gid: str, posting: tuple[str, i
     await bank.execute("BEGIN; SELECT post('{}', {}, {}, {}, {}); PREPARE TRANSACTION '{}'".format(*posting, gid))
 
 
-async def _prepare_many(bank: asyncpg.Connection, gid: str, postings: tuple[str, int, str, str, str]) -> None:
-    """Prepare in one round trip. A message with several statements has no parameters, so the arrays are text."""
-    statements = "BEGIN; SELECT post_many('{}', {}, '{}', '{}', '{}'); PREPARE TRANSACTION '{}'"
-    await bank.execute(statements.format(*postings, gid))
+async def _debit_many(lane: _Lane, bank: int, transfers: Sequence[Transfer]) -> dict[str, str]:
+    query = "SELECT * FROM debit_many($2::text::uuid[], $1, $3::text::int[], $4::text::int[], $5::text::bigint[])"
+    return dict(await lane.banks[bank].fetch(query, lane.number, *_format_columns(transfers)))
 
 
-def _format_array(numbers: Sequence[int]) -> str:
-    return "{" + msgspec.json.encode(numbers)[1:-1].decode() + "}"
+async def _prepare_many(lane: _Lane, bank: int, gid: str, transfers: Sequence[Transfer]) -> None:
+    """Credit the payees and prepare, in one round trip. A message with several statements has no parameters."""
+    keys, payers, payees, amounts = _format_columns(transfers)
+    await lane.banks[bank].execute(
+        f"SELECT credit_many('{keys}', {lane.number}, '{payees}', '{payers}', '{amounts}');"
+        f" PREPARE TRANSACTION '{gid}'"
+    )
+
+
+def _format_columns(transfers: Sequence[Transfer]) -> list[str]:
+    """Return the IDs, the payers, the payees and the amounts as array literals."""
+    keys, payers, payees, amounts = zip(*transfers, strict=True) if transfers else [()] * 4
+    columns = keys, [payer.customer for payer in payers], [payee.customer for payee in payees], amounts
+    return ["{" + msgspec.json.encode(column)[1:-1].decode() + "}" for column in columns]
 
 
 async def _roll_back(bank: asyncpg.Connection, gid: str) -> None:
     await bank.execute("ROLLBACK")
     with suppress(asyncpg.UndefinedObjectError):  # this bank has not prepared
         await bank.execute(f"ROLLBACK PREPARED '{gid}'")
-
-
-class BareCallers:
-    """The bare peer: the payments of a load generator's configuration, from callers inside this process."""
-
-    def __init__(self, coordinator: Coordinator, banks: Banks, config: GeneratorConfig) -> None:
-        self._coordinator = coordinator
-        self._config = config
-        accounts = banks.directory()
-        self._payers: list[Iterator[Transfer]] = [
-            (
-                (str(uuid7()), accounts[source], accounts[target], 1)
-                for source, target in config.account_pairs(payer)
-            )
-            for payer in config.payers
-        ]
-
-    async def pay(self, for_s: float) -> Samples:
-        """Pay for this long, then wait for the payments in flight."""
-        samples, until_s, batch = Samples(), time.monotonic() + for_s, self._config.batch
-
-        def is_over() -> bool:
-            return time.monotonic() >= until_s
-
-        async def pay_next(transfers: Iterator[Transfer]) -> None:
-            sent_s = time.monotonic()
-            await self._coordinator.pay(list(islice(transfers, batch)))
-            samples.record(COMMITTED, sent_s, batch)
-
-        async def call(transfers: Iterator[Transfer]) -> None:
-            if per_s := self._config.arrivals_per_s / self._config.callers:
-                await arrive_randomly(per_s, partial(pay_next, transfers), is_over)
-            while not is_over():
-                await pay_next(transfers)
-
-        await asyncio.gather(*map(call, islice(cycle(self._payers), self._config.callers)))
-        await self._coordinator.drain()
-        return samples

@@ -9,8 +9,9 @@ import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Self
 
 import asyncpg
 
@@ -43,11 +44,35 @@ SETTINGS = {
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """One running server."""
+    """One database of a running server."""
 
     port: int
     pid: int
     certificates: ClusterFolder
+    socket_folder: str
+    database: str = _USER
+
+    @property
+    def connection_string(self) -> str:
+        """The settings with which libpq connects as `connect` does."""
+        files = self.certificates
+        return (
+            f"host=localhost port={self.port} user={_USER} dbname={self.database} sslmode=verify-full"
+            f" sslrootcert='{files.ca_certificate}' sslcert='{files.certificate('shell')}'"
+            f" sslkey='{files.key('shell')}'"
+        )
+
+    @property
+    def local_url(self) -> str:
+        """The database's URL on the server's Unix socket, without TLS."""
+        return f"postgresql://{_USER}@localhost:{self.port}/{self.database}?host={self.socket_folder}"
+
+    async def create_database(self, name: str) -> Self:
+        """Return a new database on the same server."""
+        connection = await self.connect()
+        await connection.execute(f"CREATE DATABASE {name}")
+        await connection.close()
+        return replace(self, database=name)
 
     async def connect(self) -> asyncpg.Connection:
         """Open a connection over TLS, with certificates on both sides. Waits for a server that is starting."""
@@ -56,7 +81,9 @@ class Server:
         deadline = Deadline()
         while True:
             try:
-                return await asyncpg.connect(host="localhost", port=self.port, user=_USER, database=_USER, ssl=tls)
+                return await asyncpg.connect(
+                    host="localhost", port=self.port, user=_USER, database=self.database, ssl=tls
+                )
             except (OSError, asyncpg.PostgresError):
                 if deadline.has_expired():
                     raise
@@ -77,7 +104,7 @@ def run_server(parent: Path, certificates: ClusterFolder) -> Iterator[Server]:
         _start(find_programs(), Path(root), port, certificates) as process,
     ):
         try:
-            yield Server(port, process.pid, certificates)
+            yield Server(port, process.pid, certificates, root)
         finally:
             process.send_signal(signal.SIGQUIT)  # an immediate shutdown, without a checkpoint
 
@@ -94,13 +121,15 @@ def _start(programs: Path, root: Path, port: int, certificates: ClusterFolder) -
     initdb = [str(programs / "initdb"), "-D", str(data), "-U", _USER, "--auth=reject", "-E", "UTF8", "--no-locale"]
     user = _user()
     subprocess.run(initdb, check=True, stdout=subprocess.DEVNULL, user=user, group=user)
-    settings = {**SETTINGS, "port": str(port), "unix_socket_directories": ""}
+    settings = {**SETTINGS, "port": str(port), "unix_socket_directories": str(root)}
     for key, file in (("ssl_ca_file", "ca.crt"), ("ssl_cert_file", "server.crt"), ("ssl_key_file", "server.key")):
         settings[key] = str(root / file)
     with (data / "postgresql.conf").open("a") as config:
         config.writelines(f"{key} = '{value}'\n" for key, value in settings.items())
-    # Admit anybody with a certificate of the authority, and nobody else.
-    (data / "pg_hba.conf").write_text("hostssl all all localhost trust clientcert=verify-ca\n")
+    # Admit anybody with a certificate of the authority. The socket is in a folder that only its owner can enter.
+    (data / "pg_hba.conf").write_text(
+        "hostssl all all localhost trust clientcert=verify-ca\nlocal all all trust\n"
+    )
     with (root / "output").open("wb") as output:
         return subprocess.Popen(
             [str(programs / "postgres"), "-D", str(data)],

@@ -1,58 +1,22 @@
-"""Stand-ins for the gateway, each in its own process: how they are served, and the empty server."""
+"""Serves a stand-in for the gateway in a process of its own."""
 
 import asyncio
 import gc
 import multiprocessing
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime, timedelta
 from multiprocessing.connection import Connection
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import grpc
 import uvloop
 
-from interbank.connection import REQUEST_ID_KEY
-from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
 from nodes.common.errors import CommandError
 from orchestrator.config.paths import ClusterFolder
 
-SESSION_LIFETIME = timedelta(hours=1)
-
-Context = grpc.aio.ServicerContext[Any, Any]
 ServicerFactory = Callable[[], Awaitable[payment_pb2_grpc.PaymentServiceServicer]]
-
-
-class EmptyServer(payment_pb2_grpc.PaymentServiceServicer):
-    """Answers every payment with *committed* at once: the bound for any service on grpc.aio."""
-
-    async def Login(self, request: pb.LoginRequest, context: Context) -> pb.LoginResponse:
-        """Return a token as long as a real one."""
-        response = pb.LoginResponse(token="t" * 480, user=request.user)
-        response.expires_at.FromDatetime(datetime.now(UTC) + SESSION_LIFETIME)
-        return response
-
-    async def Pay(self, request: pb.PayRequest, context: Context) -> pb.PayResponse:
-        """Answer at once."""
-        return pb.PayResponse(payment_id=request.payment_id, outcome=pb.OUTCOME_COMMITTED)
-
-    async def PayMany(
-        self, requests: AsyncIterator[pb.PayManyRequest], context: Context
-    ) -> AsyncIterator[pb.PayManyResponse]:
-        """Answer each message at once."""
-        await context.send_initial_metadata(((REQUEST_ID_KEY, "empty"),))
-        async for request in requests:
-            response = pb.PayManyResponse()
-            for payment in request.payments:
-                response.results.add(payment_id=payment.payment_id, outcome=pb.OUTCOME_COMMITTED)
-            yield response
-
-
-async def make_empty_server() -> EmptyServer:
-    """Return the empty server. Its other calls answer UNIMPLEMENTED."""
-    return EmptyServer()  # type: ignore[abstract]
 
 
 class Service(NamedTuple):

@@ -5,14 +5,12 @@ from typing import NamedTuple
 
 from tests.benchmarks.slices import Slice, median, median_ratio
 
-OURS, FAIR, BARE, EMPTY = "this project", "fair peer", "bare peer", "empty server"
+OURS, FAIR, DBOS = "this project", "fair peer", "DBOS"
+PEERS = FAIR, DBOS
 
 
 class Row(NamedTuple):
-    """One load, whose figure is the rate, or else the p50.
-
-    It has the slices of `OURS` and `FAIR`, and on loopback also those of `BARE` and `EMPTY`.
-    """
+    """The slices of each system under one load, whose figure is the rate, or else the p50."""
 
     title: str
     slices: Mapping[str, Sequence[Slice]]
@@ -20,14 +18,14 @@ class Row(NamedTuple):
     round_trip_ms: int = 0
 
     @property
-    def bounds(self) -> list[str]:
-        """The contestants other than `OURS` and `FAIR`."""
-        return [name for name in (BARE, EMPTY) if name in self.slices]
+    def place(self) -> str:
+        """Where the banks are."""
+        return f"Banks {self.round_trip_ms} ms away" if self.round_trip_ms else "Banks on loopback"
 
-    def ratio(self, name: str) -> float:
-        """Return the median of the rounds' ratios between a contestant and the fair peer."""
-        ratios = median_ratio(self.slices[name], self.slices[FAIR])
-        return ratios.p50_ms if self.is_latency else ratios.payments_per_s
+    def speed(self, peer: str) -> float:
+        """Return how many times as fast as a peer this project is, as the median over the rounds."""
+        ratios = median_ratio(self.slices[OURS], self.slices[peer])
+        return 1 / ratios.p50_ms if self.is_latency else ratios.payments_per_s
 
     def format_figure(self, name: str) -> str:
         """Return a contestant's median with its unit."""
@@ -49,18 +47,17 @@ def format_table(heading: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
 
 def format_peers(rows: Sequence[Row]) -> str:
     """Return the comparison with the peers at one distance, with a line for each load."""
-    title = f"load, banks {rows[0].round_trip_ms} ms away" if rows[0].round_trip_ms else "load, on loopback"
     lines = (
         [
             row.title + (", p50" if row.is_latency else ""),
-            *map(row.format_figure, (OURS, FAIR)),
-            f"**{row.ratio(OURS):.2f}**",
-            *map(row.format_figure, row.bounds),
-            " / ".join(f"{median(row.slices[name]).cpu_us:,.0f}" for name in (OURS, FAIR)),
+            *map(row.format_figure, (OURS, *PEERS)),
+            *(f"**{row.speed(peer):.2f}**" for peer in PEERS),
+            " / ".join(f"{median(row.slices[name]).cpu_us:,.0f}" for name in (OURS, *PEERS)),
         ]
         for row in rows
     )
-    return format_table([title, OURS, FAIR, "ratio", *rows[0].bounds, "CPU µs per payment, ours / fair"], lines)
+    speeds = [f"speed relative to {peer}" for peer in PEERS]
+    return format_table([rows[0].place, OURS, *PEERS, *speeds, "CPU µs per payment, ours / fair / DBOS"], lines)
 
 
 def put_between_marks(text: str, table: str, name: str = "bench-peers") -> str:
