@@ -6,7 +6,7 @@ from itertools import groupby
 
 from tests.benchmarks.table import DBOS, FAIR, OURS, Row
 
-_TITLE = "How many times as fast as each peer this project is"
+_TITLE = "Speed relative to each peer"
 _WIDTH, _TOP, _ROW_HEIGHT, _LONGEST_BAR = 860, 92, 26, 84
 _PANELS = {FAIR: (455, "two-phase commit on PostgreSQL"), DBOS: (710, "durable workflows on PostgreSQL")}
 """The position of each peer's axis, and its description."""

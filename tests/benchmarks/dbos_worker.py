@@ -76,7 +76,7 @@ def _move_many(payer: int, batch: Sequence[Order], bank: int) -> dict[str, str]:
 
 def _format_columns(payer: int, orders: Sequence[Order]) -> list[str]:
     """Return the arrays as text, which is cheaper than psycopg's conversion of each element."""
-    keys, _, payees, amounts = zip(*orders, strict=True) if orders else [()] * 4
+    keys, _, payees, amounts = list(zip(*orders, strict=True)) or [()] * 4
     return ["{" + json.dumps(column)[1:-1] + "}" for column in (keys, [payer] * len(keys), payees, amounts)]
 
 

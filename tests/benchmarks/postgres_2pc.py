@@ -244,7 +244,7 @@ async def _prepare_many(lane: _Lane, bank: int, gid: str, transfers: Sequence[Tr
 
 def _format_columns(transfers: Sequence[Transfer]) -> list[str]:
     """Return the IDs, the payers, the payees and the amounts as array literals."""
-    keys, payers, payees, amounts = zip(*transfers, strict=True) if transfers else [()] * 4
+    keys, payers, payees, amounts = list(zip(*transfers, strict=True)) or [()] * 4
     columns = keys, [payer.customer for payer in payers], [payee.customer for payee in payees], amounts
     return ["{" + msgspec.json.encode(column)[1:-1].decode() + "}" for column in columns]
 

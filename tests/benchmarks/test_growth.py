@@ -1,10 +1,8 @@
-"""The growth benchmark keeps its figures apart from their extrapolation, and survives a failed section."""
-
-import pytest
+"""The growth benchmark publishes each table separately, and survives a failed section."""
 
 from nodes.common.errors import CommandError
 from tests.benchmarks.growth import __main__ as growth
-from tests.benchmarks.growth import operating, sizing
+from tests.benchmarks.growth import operating
 from tests.benchmarks.growth.figures import Figure, Settings, format_figures
 
 RESTORE_S = operating.duration_title(operating.RESTORE)
@@ -18,22 +16,6 @@ FIGURES = [
 def test_a_target_is_judged_at_the_largest_size():
     figures = [Figure("peak, MB", 2000, 401, "large", at_most=400), Figure("peak, MB", 10, 0.5, at_most=400)]
     assert format_figures(figures).splitlines()[2] == "| peak, MB | 0.5 | 401 | ≤ 400: **missed** | large |"
-
-
-def test_disk_is_extrapolated_in_proportion_and_time_without_multiplying_its_fixed_part():
-    assert sizing.format_extrapolation(FIGURES).splitlines()[2:] == [
-        "| Gateway's database | 430 MB | 4.3 GB | 43 GB | 430 GB |",
-        "| Restore of a backup | 13 s | 100 s | 17 min | 2.8 h |",
-    ]
-
-
-@pytest.mark.parametrize(("store", "other"), [("sqlite", "postgresql"), ("postgresql", "sqlite")])
-def test_publishing_replaces_only_the_tables_of_its_store(store, other):
-    guide = sizing.publish(sizing.PAGE.read_text(encoding="utf-8"), other, FIGURES, "The other store.")
-    once = sizing.publish(guide, store, FIGURES, "Measured today.")
-    assert "The other store." in once
-    assert "Measured today." in once
-    assert sizing.publish(once, store, FIGURES, "Measured today.") == once
 
 
 def test_a_failed_section_loses_no_figure_and_a_later_run_finds_them_all(tmp_path, monkeypatch):
@@ -59,8 +41,10 @@ def test_a_ratio_needs_both_durations_at_one_size_and_is_published_apart_from_th
     ]
     figures = [Figure(operating.duration_title(name), size, value) for name, size, value in durations]
     [ratio] = operating.compare_with_baseline(figures)
-    page = sizing.publish(sizing.PAGE.read_text(encoding="utf-8"), "sqlite", FIGURES, "Measured earlier.")
-    page = sizing.publish_table(page, "compared", "sqlite", [ratio], "Compared today.")
-    page = sizing.publish_table(page, "recover-bank", "sqlite", FIGURES, "Recovered today.")
+    page = growth.PAGE.read_text(encoding="utf-8")
+    for store in ("sqlite", "postgresql"):
+        page = growth.publish_table(page, f"measured-{store}", store, FIGURES, "Measured earlier.")
+    page = growth.publish_table(page, "compared", "sqlite", [ratio], "Compared today.")
+    page = growth.publish_table(page, "recover-bank", "sqlite", FIGURES, "Recovered today.")
     assert f"| {ratio.title} | 2 | ≤ 1: **missed** |" in page
-    assert "Measured earlier." in page
+    assert page.count("Measured earlier.") == 2

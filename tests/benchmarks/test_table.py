@@ -6,30 +6,28 @@ import pytest
 
 from tests.benchmarks.chart import draw_chart
 from tests.benchmarks.slices import Slice
-from tests.benchmarks.table import BARE, EMPTY, FAIR, OURS, Row, format_peers, judge, put_between_marks
+from tests.benchmarks.table import DBOS, FAIR, OURS, Row, format_peers, judge, put_between_marks
 
 BEGIN, END = "<!-- bench-peers -->", "<!-- /bench-peers -->"
 
 
 def make_row(ours, is_latency=False):
     """Return a row of one round, in which a contestant's rate and latency are the same number."""
-    figures = {OURS: ours, FAIR: 2, BARE: 5, EMPTY: 8}
+    figures = {OURS: ours, FAIR: 2, DBOS: 8}
     return Row("load", {name: [Slice(figure, figure, 100)] for name, figure in figures.items()}, is_latency)
 
 
-def test_the_table_has_each_figure_with_its_unit_and_the_ratio_to_the_fair_peer():
-    assert format_peers([make_row(3), make_row(4.4, is_latency=True)]).splitlines()[2:] == [
-        "| load | 3/s | 2/s | **1.50** | 5/s | 8/s | 100 / 100 |",
-        "| load, p50 | 4.40 ms | 2.00 ms | **2.20** | 5.00 ms | 8.00 ms | 100 / 100 |",
+def test_the_table_has_each_figure_with_its_unit_and_the_speed_relative_to_each_peer():
+    assert format_peers([make_row(4), make_row(4, is_latency=True)]).splitlines()[2:] == [
+        "| load | 4/s | 2/s | 8/s | **2.00** | **0.50** | 100 / 100 / 100 |",
+        "| load, p50 | 4.00 ms | 2.00 ms | 8.00 ms | **0.50** | **2.00** | 100 / 100 / 100 |",
     ]
 
 
-def test_a_row_at_a_distance_names_its_round_trip_and_has_no_bounds():
-    distant = Row("load", {OURS: [Slice(3, 3, 100)], FAIR: [Slice(2, 2, 100)]}, round_trip_ms=20)
-    heading, _, line = format_peers([distant]).splitlines()
-    assert heading.startswith("| load, banks 20 ms away | this project | fair peer | ratio | CPU")
-    assert line == "| load | 3/s | 2/s | **1.50** | 100 / 100 |"
-    assert ">load, at 20 ms<" in draw_chart([make_row(3), distant])
+def test_a_row_at_a_distance_names_its_round_trip():
+    distant = make_row(3)._replace(round_trip_ms=20)
+    assert "20 ms away" in format_peers([distant])
+    assert "20 ms away" in draw_chart([make_row(3), distant])
 
 
 @pytest.mark.parametrize(
@@ -46,12 +44,11 @@ def test_a_figure_must_reach_a_minimum_and_stay_within_a_maximum(value, is_maxim
 
 
 @pytest.mark.parametrize(
-    ("is_latency", "ours", "kind", "label"),
-    [(False, 4, "faster", "2.00"), (False, 1, "slower", "0.50"), (True, 4, "slower", "0.50")],
+    ("is_latency", "labels"), [(False, ["faster 2.00", "slower 0.50"]), (True, ["slower 0.50", "faster 2.00"])]
 )
-def test_the_chart_shows_a_lower_rate_and_a_higher_latency_as_slower(is_latency, ours, kind, label):
-    chart = ElementTree.fromstring(draw_chart([make_row(ours, is_latency)]))
-    assert chart.findtext(f"{{*}}text[@class='{kind}']") == f"{label}\N{MULTIPLICATION SIGN}"
+def test_the_chart_shows_for_each_peer_a_lower_rate_and_a_higher_latency_as_slower(is_latency, labels):
+    texts = ElementTree.fromstring(draw_chart([make_row(4, is_latency)])).findall("{*}text[@class]")
+    assert [f"{text.get('class')} {text.text[:-1]}" for text in texts if text.get("class") != "note"] == labels
 
 
 def test_the_table_replaces_the_last_one():
