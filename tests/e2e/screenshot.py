@@ -1,41 +1,105 @@
-"""Retakes the README's picture of the console: `make screenshot`."""
+"""Retakes the pictures of the console, the approval page and the wallet: `make screenshot`."""
 
+import re
+import shlex
 import shutil
 import tempfile
+from base64 import b64encode
 from pathlib import Path
 
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import Browser, expect, sync_playwright
 
-from tests.support.running_cluster import ROOT, RunningCluster
+from interbank import MandateTerms
+from tests.support.browser import button
+from tests.support.running_cluster import ROOT, RunningCluster, call
 
+_IMAGES = ROOT / "docs/images"
 _CHART_MS = 18_000
 """How long the load runs before the kill, so that the charts have something to show."""
+
+
+def take_console(browser: Browser, cluster: RunningCluster) -> None:
+    page = browser.new_page(viewport={"width": 1280, "height": 900})
+    page.goto(cluster.console_url)
+    button(page, "Log in as dave").click()
+    page.get_by_role("switch", name="Demo load").click()
+    page.wait_for_timeout(_CHART_MS)
+    page.get_by_role("button", name="Kill ICICI").click()
+    page.mouse.move(0, 0)
+    expect(page.locator("#ledgers")).to_contain_text("checked after the last fault")
+    expect(page.locator("#toast")).to_be_empty()
+    charts = page.locator("#charts").bounding_box()
+    assert charts
+    page.set_viewport_size({"width": 1280, "height": round(charts["y"] + charts["height"]) + 14})
+    page.screenshot(path=_IMAGES / "console.png")
+    page.close()
+
+
+def take_approval(browser: Browser, cluster: RunningCluster) -> None:
+    """Show a payment, its receipt and a mandate side by side."""
+    terms = MandateTerms(per_charge_minor=19_900, per_period_minor=19_900, period="month")
+    with cluster.client("shop") as shop:
+        order = shop.create_payment_request("shop@HDFC", "250.00", "INR", description="Two bags of coffee")
+        club = shop.create_payment_request("shop@HDFC", "199.00", "INR", description="Tea club", mandate=terms)
+    page = browser.new_page(viewport={"width": 390, "height": 700})
+    approve = page.locator("form.approval .primary")
+    page.goto(order.url)
+    button(page, "Log in as alice").click()
+    expect(approve).to_be_enabled()
+    shots = [page.screenshot(full_page=True, animations="disabled")]
+    approve.click()
+    expect(page.locator(".short-reference")).to_be_visible()
+    shots.append(page.screenshot(full_page=True, animations="disabled"))
+    page.goto(club.url)
+    button(page, "Log in as alice").click()
+    expect(approve).to_be_enabled()
+    shots.append(page.screenshot(full_page=True, animations="disabled"))
+    images = "".join(f'<img src="data:image/png;base64,{b64encode(shot).decode()}">' for shot in shots)
+    sheet = browser.new_page()
+    sheet.set_content(f'<main style="display: inline-flex; align-items: start; gap: 14px">{images}</main>')
+    sheet.locator("main").screenshot(path=_IMAGES / "approval.png")
+
+
+def take_wallet(browser: Browser, parent: Path) -> None:
+    """Follow the README's closed loop, including its steps in the browser."""
+    section = (ROOT / "README.md").read_text().partition("## Run a closed loop")[2].partition("\n```\n")[0]
+    init, *commands = map(shlex.split, re.findall(r"(?m)^\$ \S+/cluster (.*)", section))
+    call(parent, *init).check_returncode()
+    folder = parent / init[1]
+    try:
+        output = "".join(call(folder, *command).stdout for command in commands)
+        page = browser.new_page(viewport={"width": 390, "height": 572}, device_scale_factor=2)
+        page.goto(link := re.findall(r"\S+/activate#\S+", output)[-1])
+        for name in "new_password", "repeated":
+            page.locator(f"[name={name}]").fill("violet tram at noon")
+        button(page, "Set the password").click()
+        page.get_by_role("link", name="Send money").click()
+        page.locator("[name=payee]").fill("cafe@FEST")
+        button(page, "Continue").click()
+        page.locator("[name=amount]").fill("3.50")
+        button(page, "Pay").click()
+        expect(page.locator(".short-reference")).to_be_visible()
+        page.goto(link.partition("/activate")[0])
+        expect(page.get_by_text("Lakeside Café")).to_be_visible()
+        page.screenshot(path=_IMAGES / "wallet.png", animations="disabled")
+    finally:
+        call(folder, "down")
 
 
 def main() -> None:
     expect.set_options(timeout=60_000)
     with (
         tempfile.TemporaryDirectory() as folder,
-        RunningCluster(Path(folder), is_web=True) as cluster,
         sync_playwright() as playwright,
         playwright.chromium.launch(
             executable_path=shutil.which("chromium-headless-shell") or shutil.which("chromium")
         ) as browser,
     ):
-        cluster.run("up")
-        page = browser.new_page(viewport={"width": 1280, "height": 900}, color_scheme="light")
-        page.goto(cluster.console_url)
-        page.get_by_role("button", name="Log in as dave").click()
-        page.get_by_role("switch", name="Demo load").click()
-        page.wait_for_timeout(_CHART_MS)
-        page.get_by_role("button", name="Kill ICICI").click()
-        page.mouse.move(0, 0)
-        expect(page.locator("#ledgers")).to_contain_text("checked after the last fault")
-        expect(page.locator("#toast")).to_be_empty()
-        charts = page.locator("#charts").bounding_box()
-        assert charts
-        page.set_viewport_size({"width": 1280, "height": round(charts["y"] + charts["height"]) + 14})
-        page.screenshot(path=ROOT / "docs/images/console.png")
+        take_wallet(browser, Path(folder))
+        with RunningCluster(Path(folder, "demo"), is_web=True) as cluster:
+            cluster.run("up")
+            take_approval(browser, cluster)
+            take_console(browser, cluster)
 
 
 if __name__ == "__main__":

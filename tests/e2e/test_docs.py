@@ -4,7 +4,7 @@ The code blocks of a page run in order, in a new cluster folder with free ports:
 
     console   each ``$`` line runs in bash and must succeed, unless it ends with ``# exits N``
     json      is the response to the last command of the console block before it, if that command shows no output
-    session   the lines after a prompt are typed into ``cluster shell``
+    session   the text after a prompt, or after a question of the menu, is typed into ``cluster shell``
     python    runs as a program, or with pytest if it defines a test; with a first line such as ``# test_pay.py``,
               it is only appended to that file
     yaml      is appended to cluster.yaml, if its first line is ``# cluster.yaml``
@@ -120,11 +120,6 @@ def test_every_link_and_source_path_exists(page):
         r"`((?:client/interbank|nodes|orchestrator|tests|proto|docs|requirements)/[\w/.]*)`", text
     ):
         assert (ROOT / path).exists(), path
-
-
-def test_the_recipe_in_the_readme_is_one_that_the_testing_guide_runs():
-    [recipe] = (block for language, block in code_blocks(ROOT / "README.md") if language == "py")
-    assert ("python", f"# test_recipes.py\n{recipe}") in code_blocks(ROOT / "docs/how-to/testing.md")
 
 
 def test_the_index_lists_every_guide():

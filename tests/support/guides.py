@@ -122,8 +122,10 @@ class Reader:
             assert not (place := find_difference(shown, json.loads(self.response))), f"{place}\n\n{self.response}"
 
     def session(self, block):
-        prompt = re.compile(r"^\w+> (.*\n)", re.MULTILINE)
-        typed, user = "".join(prompt.findall(block)), re.search(r"login (\w+)", block)[1]
+        # The shell asks for a password or a confirmation only on a terminal.
+        block = re.sub(r"(?m)^(Password for \w+:|\S+ belongs to a |.* \[y/N\] ).*\n", "", block)
+        prompt = re.compile(r"^(?:\w+>|(?:User|Your bank|Recipient|Amount)\b[^:\n]*:) (.*\n)", re.MULTILINE)
+        typed, user = "".join(prompt.findall(block)), re.search(r"(?:login|User:) (\w+)", block)[1]
         output = self.run("./cluster", "shell", "--keep-going", expect=None, stdin=typed, password=f"{user}123")
         assert_shows(prompt.sub("", block), output)
 
