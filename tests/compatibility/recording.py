@@ -9,9 +9,12 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from uuid import UUID
 
+import grpc
 import psycopg
 import yaml
 
@@ -19,7 +22,14 @@ import interbank
 from interbank.names import Identity, PeerKind
 from interbank.outbox import Outbox, OutboxState
 from interbank.tls import dial_blocking, load_client_tls
-from interbank.v1 import passkey_pb2, passkey_pb2_grpc, payment_pb2, payment_pb2_grpc
+from interbank.v1 import (
+    api_key_pb2,
+    api_key_pb2_grpc,
+    passkey_pb2,
+    passkey_pb2_grpc,
+    payment_pb2,
+    payment_pb2_grpc,
+)
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
@@ -64,10 +74,13 @@ def record(target: Path, buf: str, scratch: Path) -> None:
         for path in (path for pattern in _RECOVERY_FILES for path in folder.root.glob(pattern) if path.is_file()):
             files[f"recovery/{path.relative_to(folder.root)}.gz"] = path.read_bytes()
         assert not [path for path in folder.state.glob("*-wal") if path.stat().st_size]
-        for node in NODES:
-            url = postgres.create_database().url
+        urls = {node: postgres.create_database().url for node in NODES}
+        for node, url in urls.items():
             set_database(folder.root, node, url, postgres.password_file)
-            cluster.run("recover", "--yes")
+        cluster.run("recover", "--yes")
+        cluster.run("up", "--wait", "60s")  # The HTTP API's database is not moved, but filled again at the start.
+        cluster.run("down")
+        for node, url in urls.items():
             dump = f"{find_programs()}/pg_dump", "--inserts", "--no-owner", "--schema=interbank", url
             sql = subprocess.check_output(dump, env={**os.environ, "PGPASSWORD": PASSWORD})
             files[f"postgresql/{node}.sql.gz"] = re.sub(rb"(?m)^\\.*\n", b"", sql)  # commands for psql
@@ -114,7 +127,9 @@ def _make_history(cluster: RunningCluster) -> dict:
         cluster.run("user", "set", "bob", "--display-name", "Bob Müller")
         cluster.run("backup", "backups/full")
         cluster.run("user", "add", "frank", "--invite", "--account", "HDFC", "--display-name", "Frank Öztürk")
-        checkout = _make_checkout(cluster, client)
+        checkout = _make_checkout(cluster, client) | {"till": _pair_till(cluster)}
+        mistake = client.pay("alice@ICICI", "bob@HDFC", "0.10", "INR")
+        cluster.run("payment", "refund", mistake.transaction_id, "--reason", "wrong stall", "--by", "dave")
         _add_passkey(cluster, "charlie")
         paths = "/v1/payments?limit=100", "/v1/balances", "/v1/events?limit=100", ENDPOINTS
         responses = {path: bob.call("GET", path) for path in paths}
@@ -146,18 +161,33 @@ def _make_checkout(cluster: RunningCluster, alice: interbank.Client) -> dict:
     }
 
 
-def _add_passkey(cluster: RunningCluster, user: str) -> None:
-    tls, device = (
-        load_client_tls(cluster.folder / "certs", "shell", [None] * 3, None),
-        Authenticator(cluster.console_url),
-    )
+@contextmanager
+def _log_in(cluster: RunningCluster, user: str) -> Iterator[tuple[grpc.Channel, list[tuple[str, str]]]]:
+    """Yield a channel to the gateway and a session's metadata, for the calls that the library does not offer."""
+    tls = load_client_tls(cluster.folder / "certs", "shell", [None] * 3, None)
     gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
     with dial_blocking(f"localhost:{cluster.gateway_port}", tls, gateway) as channel:
         login = payment_pb2.LoginRequest(user=user, password=f"{user}123")
-        session = [("authorization", f"Bearer {payment_pb2_grpc.PaymentServiceStub(channel).Login(login).token}")]
+        token = payment_pb2_grpc.PaymentServiceStub(channel).Login(login).token
+        yield channel, [("authorization", f"Bearer {token}")]
+
+
+def _pair_till(cluster: RunningCluster) -> str:
+    """Give the shop a till, and return the till's key."""
+    with _log_in(cluster, "shop") as (channel, session):
+        stub = api_key_pb2_grpc.ApiKeyServiceStub(channel)
+        order = api_key_pb2.CreateApiKeyRequest(name="Till", password="shop123", scopes=["SCOPE_PAIRING"])
+        order.expires_in.FromSeconds(600)
+        code = stub.CreateApiKey(order, metadata=session).secret
+        return stub.PairTill(api_key_pb2.PairTillRequest(), metadata=[("authorization", f"Bearer {code}")]).secret
+
+
+def _add_passkey(cluster: RunningCluster, user: str) -> None:
+    device = Authenticator(cluster.console_url)
+    with _log_in(cluster, user) as (channel, session):
         stub = passkey_pb2_grpc.PasskeyServiceStub(channel)
         begin = passkey_pb2.BeginPasskeyRegistrationRequest(
-            origin=device.origin, name="Key", password=login.password
+            origin=device.origin, name="Key", password=f"{user}123"
         )
         credential = device.create(stub.BeginPasskeyRegistration(begin, metadata=session).options)
         stub.AddPasskey(passkey_pb2.AddPasskeyRequest(credential=credential, name="Key"), metadata=session)
