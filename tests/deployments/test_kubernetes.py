@@ -324,6 +324,7 @@ def test_the_upgrade_keeps_paying(upgrader):
     upgrader.host.write(f"{upgrader.folder}/cluster.yaml", CLUSTER_YAML + SAFEGUARDS)
     upgrader.follow("Upgrade")
     upgrader.wait_until_healthy()
+    assert "all records agree" in upgrader.follow("Run commands")
     upgrader.call_api("/v1/webhook_endpoints")
 
 
@@ -333,4 +334,4 @@ def test_the_commit_log_alone_recovers_the_payments_of_both_releases(upgrader):
     upgrader.wait_until_healthy()
     upgrader.follow("Back up")
     print(upgrader.payer.verify())  # noqa: T201
-    upgrader.follow("Run commands")
+    assert "all records agree" in upgrader.follow("Run commands")

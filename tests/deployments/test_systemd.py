@@ -163,7 +163,7 @@ def test_an_upgrade_keeps_every_payment_and_a_complete_commit_log(site):
     site.configure(NEW, SAFEGUARDS)
     for heading in ("Install", "Deliver the files", "Start the timers"):
         site.follow(heading)
-    site.follow("Check the result")
+    assert "all records agree" in site.follow("Check the result")
     payer.wait_for_commit()
     lose_databases(site.gateway)
     site.follow("Recover the cluster", 1, 2, 3)  # The gateway's host has no backup.
