@@ -35,7 +35,7 @@ def export() -> None:
 
     \b
     Examples:
-      cluster export kubernetes --image registry.example.org/interbank:1
+      cluster export kubernetes --image registry.example.org/interbank:3
       cluster export SBI          # short for: cluster export bank SBI
     """
 
@@ -123,7 +123,7 @@ def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, 
 
     \b
     Examples:
-      cluster export kubernetes --image registry.example.org/interbank:1
+      cluster export kubernetes --image registry.example.org/interbank:3
     """
     from orchestrator.deploy.kubernetes import export_kubernetes
 
