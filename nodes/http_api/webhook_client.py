@@ -16,6 +16,7 @@ import socket
 import ssl
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from http import HTTPStatus
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import NamedTuple
@@ -72,11 +73,15 @@ class WebhookClient:
         self._proxy = proxy
         self._allow = [ip_network(each) for each in allow]
         self._timeout_s = timeout_s
-        self._tls = ssl.create_default_context()
         # The event loop has few threads for this, which one slow name server would occupy.
         self._resolver = ThreadPoolExecutor(_LOOKUPS_MAX)
         self._lookups = WeakValueDictionary[str, asyncio.Semaphore]()
         self._idle = IdleConnections()
+
+    @cached_property
+    def _tls(self) -> ssl.SSLContext:
+        """Loading the system's certificates would add about 50 ms to every start of the API."""
+        return ssl.create_default_context()
 
     async def aclose(self) -> None:
         """Close the idle connections."""
