@@ -135,14 +135,14 @@ def tls(tmp_path):
 async def test_tls_verifies_the_name_of_the_url_at_the_checked_address(dns, tls, tmp_path, monkeypatch):
     names = []
     tls.sni_callback = lambda _connection, name, _context: names.append(name)
-    untrusting = WebhookClient(LOOPBACK)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "crt"))
-    client = WebhookClient(LOOPBACK)
+    untrusting, client = WebhookClient(LOOPBACK), WebhookClient(LOOPBACK)
     dns += [["127.0.0.1"]] * 3
     with receiving(tmp_path / "requests", tls) as receiver:
         url = f"https://shop.test:{receiver.port}/a?b=c"
         assert await client.post(url, {}, b"") == Reply(204)
         assert "CERTIFICATE_VERIFY_FAILED" in (await client.post(url.replace("shop", "other"), {}, b"")).error
+        monkeypatch.delenv("SSL_CERT_FILE")
         assert "CERTIFICATE_VERIFY_FAILED" in (await untrusting.post(url, {}, b"")).error
     (request,) = receiver.requests()
     assert (names[0], request["path"]) == ("shop.test", "/a?b=c")
