@@ -165,7 +165,7 @@ class PasskeyVerifier:
         if not caller.passkey_credential:
             options = webauthn.request_options(self._issue(_session_of(caller), digest), user.passkeys)
             raise PasskeyRequired(pb.PasskeyChallenge(options=options))
-        # The login has verified this exact response, so only the passkey's removal can have invalidated them.
+        # The login has verified this exact response, so only the passkey's removal can have invalidated it.
         response = sha256(caller.passkey_credential.encode()).digest()
         signer = self._paying_logins.pop((_session_of(caller), purchase, response), None)
         if passkey := next((each for each in user.passkeys if each.credential == signer), None):
