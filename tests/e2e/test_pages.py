@@ -917,6 +917,14 @@ def test_a_permanent_link_is_paid_after_a_login_that_is_restricted_for_a_merchan
     assert (balance(cluster, f"{newcomer}@ICICI"), is_logged_in(visitor)) == (9650, payee == "bob")
 
 
+def test_the_permanent_link_of_a_former_merchant_leads_to_an_ordinary_transfer(cluster, trader):
+    name, _, _ = trader
+    scan = partial(Visitor(cluster.url).get, f"/to/{name}@HDFC")
+    assert scan().location.startswith("/pay/")
+    cluster.run("user", "set", name, "--no-merchant")
+    wait_until(lambda: scan().location.startswith("/send/"), "the console to forget the merchant")
+
+
 @pytest.mark.slow
 @pytest.mark.ci
 def test_one_prompt_pays_any_code_once_from_an_account_that_covers_it(cluster, trader):
