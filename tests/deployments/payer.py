@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from tests.deployments.rig import OLD, Host
+from tests.support.logs import read_lines
 
 _PROGRAM = "/opt/payer/.venv/bin/python -P /recipes/paying.py"
 
@@ -62,8 +63,8 @@ class Payer:
 
     def answers(self, since: float = 0.0) -> list[Answer]:
         """Return the answers to the payments that were sent at the time ``since`` or later."""
-        *lines, _unfinished = (self._folder / "answers").read_text().split("\n")
-        return [answer for line in lines if (answer := Answer(**json.loads(line))).sent >= since]
+        lines = read_lines(self._folder / "answers")
+        return [answer for line in lines if (answer := Answer(**line)).sent >= since]
 
     def wait_for_commit(self, timeout: float = 120) -> float:
         """Wait until a payment that is sent from now on commits, and return the time of its answer."""

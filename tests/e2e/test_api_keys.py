@@ -91,7 +91,8 @@ def test_one_header_is_enough_and_the_audit_log_names_the_key(cluster, http):
     assert session.post("/v1/api_keys", json=body | {"password": "wrong"}).status_code == 403
     created = session.post("/v1/api_keys", json=body).raise_for_status().json()
     payment = pay(http(created["secret"])).raise_for_status().json()
-    [line] = [each for each in read_lines(cluster.folder / "logs") if each.get("api_key") == created["id"]]
+    audit_log = read_lines(cluster.folder / "logs/audit.log")
+    [line] = [each for each in audit_log if each.get("api_key") == created["id"]]
     assert (line["action"], line["user"], line["payment_id"]) == ("pay", "alice", payment["id"])
     assert line["host"] in ("127.0.0.1", "::1")
     listed = session.get("/v1/api_keys").json()["data"][0]

@@ -4,7 +4,6 @@ The tests are in one file so that they share one cluster. A test that changes a 
 """
 
 import csv
-import json
 import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
@@ -41,6 +40,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from tests.support.authenticator import Authenticator
 from tests.support.fake_provider import fake_provider
+from tests.support.logs import read_lines
 from tests.support.pages import HOSTILE, Visitor, activate, open_link, read_events, serve_console
 from tests.support.registry import cached_hash
 from tests.support.running_cluster import RunningCluster
@@ -298,17 +298,20 @@ def test_a_role_that_may_not_use_a_route_is_denied_on_the_record_whatever_its_fo
     payment = {"action": "refund", "payment_id": str(uuid4()), "amount": "1"}
     mistakes = {"amount": "much", "verb": "deposit", "per_day": "much", "days": "many"}
     empty = dict.fromkeys(("action", "reference", "payment_id", "original_id", "bank"))
+    log = cluster.config.folder.audit_log("gateway")
+    seen = len(read_lines(log))
 
     def has_new_denial():
-        return ("denied", user) in [(line["action"], line.get("user")) for line in map(json.loads, log)]
+        nonlocal seen
+        lines = read_lines(log, skip=seen)
+        seen += len(lines)
+        return ("denied", user) in [(line["action"], line.get("user")) for line in lines]
 
-    with cluster.config.folder.audit_log("gateway").open() as log:
-        log.read()
-        for method, path, users in routes:
-            if users and user not in users:
-                for fields in (payment, mistakes, empty) if method == "POST" else ({},):
-                    assert_refused(send(visit(user), method, path, **fields), 403, "permission_denied")
-                    wait_until(has_new_denial, f"the denial of {method} {path}")
+    for method, path, users in routes:
+        if users and user not in users:
+            for fields in (payment, mistakes, empty) if method == "POST" else ({},):
+                assert_refused(send(visit(user), method, path, **fields), 403, "permission_denied")
+                wait_until(has_new_denial, f"the denial of {method} {path}")
 
 
 def test_no_route_shows_an_anonymous_visitor_the_address_of_a_gateway_that_is_down(cluster, routes):
@@ -698,7 +701,7 @@ def test_the_audit_log_has_the_browsers_address_and_not_the_consoles(cluster):
         visitor.get("/users")
 
     def read_hosts():
-        lines = map(json.loads, cluster.config.folder.audit_log("gateway").read_text().split("\n")[:-1])
+        lines = read_lines(cluster.config.folder.audit_log("gateway"))
         return {line["action"]: line.get("host") for line in lines if line.get("user") == user}
 
     wait_until(lambda: "denied" in read_hosts(), "the denial")

@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from tests.support.logs import read_lines
 from tests.support.lost_holds import HOLDS, LOST, insert_holds
 from tests.support.timing import wait_until
 
@@ -49,7 +50,7 @@ def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_
     assert "is resolved as committed" in cluster.run(*resolve, "--commit").stderr
     wait_until(lambda: cluster.run("indoubt", "ls").stdout == "Nothing is in doubt.\n", "both banks post it")
     assert "is not in doubt at" in cluster.run(*resolve, "--abort", expect=1).stderr
-    audit_log = map(json.loads, (cluster.folder / "logs" / "audit.log").read_text().splitlines())
+    audit_log = read_lines(cluster.folder / "logs" / "audit.log")
     [line] = [line for line in audit_log if line["action"] == "resolve"]
     assert (line["payment_id"], line["commit"], line["actor"]) == (LOST, True, "eve")
 

@@ -11,6 +11,7 @@ from interbank import Unauthenticated
 from nodes.security.passwords import hash_password
 from tests.support.browser import assert_finished, button, confirm, is_submission
 from tests.support.failpoints import held_at
+from tests.support.logs import read_lines
 from tests.support.pages import activate
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
@@ -73,8 +74,7 @@ def post(page, path, **form):
 
 def audited(cluster, action):
     files = cluster.folder.glob("logs/gateway-*/audit.log")
-    records = (json.loads(line) for file in files for line in file.read_text().splitlines())
-    return [record for record in records if record["action"] == action]
+    return [record for file in files for record in read_lines(file) if record["action"] == action]
 
 
 @pytest.mark.ci

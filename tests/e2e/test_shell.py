@@ -18,6 +18,7 @@ from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
 from orchestrator.cli.shell import shell as shell_command
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
+from tests.support.logs import read_lines
 from tests.support.running_cluster import DEADLINE_S
 from tests.support.timing import wait_until
 
@@ -109,8 +110,8 @@ def test_an_auditor_sees_all_accounts_and_a_customer_only_their_own(cluster):
 
 
 def test_the_metrics_count_every_payment(cluster):
-    lines = (cluster.folder / "logs" / "transactions.json").read_text().splitlines()
-    committed = sum(json.loads(line)["outcome"] == "committed" for line in lines)
+    lines = read_lines(cluster.folder / "logs" / "transactions.json")
+    committed = sum(line["outcome"] == "committed" for line in lines)
     listen = f"localhost:{reserve_port()}"
     with cluster.begin("metrics", "--listen", listen, stderr=subprocess.PIPE) as serving:
         address = serving.stderr.readline().strip()

@@ -1,7 +1,6 @@
 """Traces, as an OTLP/HTTP receiver decodes them with the protocol's own messages."""
 
 import asyncio
-import json
 import secrets
 import socket
 import ssl
@@ -20,6 +19,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.proto.trace.v1.trace_pb2 import Status
 
 from interbank import AsyncClient, Client, PaymentOrder
+from tests.support.logs import read_lines
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
@@ -276,7 +276,7 @@ def test_a_collector_that_never_answers_harms_neither_payments_nor_the_shutdown(
         silent.settimeout(30)
         with silent.accept()[0]:
             cluster.run("down")
-    events = map(json.loads, (tmp_path / "logs/supervisor.log").read_text().splitlines())
+    events = read_lines(tmp_path / "logs/supervisor.log")
     assert {each["reason_code"] for each in events if each["event"] == "terminated"} == {"exited"}
 
 

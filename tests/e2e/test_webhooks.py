@@ -1,6 +1,5 @@
 """Webhooks from a real cluster, verified by the library of the specification."""
 
-import json
 import os
 import shutil
 import signal
@@ -19,6 +18,7 @@ from orchestrator.config.paths import ClusterFolder
 from tests.support import webhooks
 from tests.support.http_api import ENDPOINTS, Customer, await_payments, verified
 from tests.support.http_api import receiver as receiver
+from tests.support.logs import read_lines
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
@@ -183,7 +183,7 @@ def test_a_replay_sends_the_wanted_types_of_events_after_a_cursor_again(bob, pay
 
 
 def audited(cluster, endpoint, action):
-    lines = map(json.loads, ClusterFolder(cluster.folder).audit_log("gateway").read_text().split("\n")[:-1])
+    lines = read_lines(ClusterFolder(cluster.folder).audit_log("gateway"))
     return [
         each
         for each in lines

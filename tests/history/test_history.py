@@ -4,7 +4,6 @@ steps.py contains the history, observations.py what is compared, and differences
 The history is written once. Each test starts from a copy of the stopped cluster, so the tests are independent.
 """
 
-import json
 import os
 import re
 import shutil
@@ -20,6 +19,7 @@ from tests.history.cluster import BANKS, STORES, Clients, create_cluster
 from tests.history.differences import KNOWN_DIFFERENCES, find_surprises
 from tests.history.observations import observe, to_plain
 from tests.history.steps import BY_EVE, HISTORY, PROBES, SECOND_PASSWORD, run_probes, write_history
+from tests.support.logs import read_lines
 from tests.support.own_ledger import assert_reconciles
 from tests.support.timing import wait_until
 
@@ -111,7 +111,7 @@ def test_a_repeated_order_returns_the_recorded_outcome(sqlite):
 
 @pytest.mark.ci
 def test_the_transaction_log_has_the_fields_of_each_kind(cluster):
-    written = [json.loads(line) for line in (cluster.folder / "logs/transactions.json").read_text().splitlines()]
+    written = read_lines(cluster.folder / "logs/transactions.json")
     assert {line["kind"] for line in written} == {kind.name.lower() for kind in Kind}
     lines = {line["payment_id"]: line for line in written}
     authorization, capture, refund = (lines[payment_id_from_key(key)] for key in ("order", "taken", "returned"))

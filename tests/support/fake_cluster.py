@@ -17,6 +17,7 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.down import stop_cluster
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.restart_policy import RestartPolicy
+from tests.support.logs import read_lines
 from tests.support.timing import wait_until
 
 HERE = Path(__file__).parent
@@ -77,7 +78,7 @@ class FakeCluster:
 
     def events(self, name: str | None = None) -> list[tuple[str, str, str]]:
         """Return (node, event, text) for every line of the event log, or only for the events called ``name``."""
-        entries = map(json.loads, (self.folder.logs / "supervisor.log").read_text().splitlines())
+        entries = read_lines(self.folder.logs / "supervisor.log")
         return [(each["node"], each["event"], each["text"]) for each in entries if name in (None, each["event"])]
 
     def daemon(self) -> psutil.Process:

@@ -1,4 +1,4 @@
-"""A log that discards its lines, a sample denial, and a reader for the audit log."""
+"""A log that discards its lines, a sample denial, and a reader for logs in JSON lines."""
 
 import json
 from io import BytesIO
@@ -16,6 +16,11 @@ DENIAL = Denial(
 )
 
 
-def read_lines(folder: Path) -> list[dict[str, Any]]:
-    """Return the lines of the audit log in ``folder``."""
-    return [json.loads(line) for line in (folder / "audit.log").read_text().splitlines()]
+def read_lines(log: Path, skip: int = 0) -> list[dict[str, Any]]:
+    """Return the complete lines of a file of JSON lines, except for the first ``skip``.
+
+    Use it for every file that another process appends to. Even a line that is written with a single system call
+    becomes visible one page at a time, so the file may end in the middle of a line.
+    """
+    *lines, _unfinished = log.read_bytes().split(b"\n")
+    return [json.loads(line) for line in lines[skip:]]

@@ -2,8 +2,8 @@
 
 import grpc
 
+from tests.support.logs import read_lines
 from tests.support.running_cluster import DEADLINE_S
-from tests.support.running_nodes import read_lines
 
 CODE = grpc.StatusCode
 

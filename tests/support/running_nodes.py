@@ -1,7 +1,6 @@
 """A gateway and banks as real processes, without a supervisor, on free ports and in their own folder."""
 
 import asyncio
-import json
 import os
 import signal
 import subprocess
@@ -46,11 +45,6 @@ BANKS = {
     "SBI": {"alice": 250_000, "charlie": 600_000},
 }
 USERS = {"alice": "customer", "bob": "customer", "charlie": "customer", "dave": "operator", "eve": "auditor"}
-
-
-def read_lines(log: Path) -> list[dict[str, Any]]:
-    """Return the lines of a node's log, without an unfinished last one."""
-    return [json.loads(line) for line in log.read_text().splitlines(keepends=True) if line.endswith("\n")]
 
 
 def node_of(name: str) -> str:

@@ -1,7 +1,6 @@
 """A real `NodeServer` on loopback with a stub payment service, and helpers to call it."""
 
 import asyncio
-import json
 import socket
 import ssl
 from collections.abc import AsyncIterator
@@ -21,6 +20,7 @@ from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import open_event_log
 from orchestrator.config.ports import reserve_port
 from tests.support.credentials import Authority
+from tests.support.logs import read_lines
 from tests.support.raw_http2 import RawConnection
 from tests.support.timing import until
 
@@ -103,7 +103,7 @@ class StubGateway:
         """Return the log lines of an event, once there are at least ``count``."""
 
         def read():
-            return [line for line in map(json.loads, self.log.read_text().splitlines()) if line["event"] == event]
+            return [line for line in read_lines(self.log) if line["event"] == event]
 
         await until(lambda: len(read()) >= count)
         return read()

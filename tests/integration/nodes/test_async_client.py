@@ -28,7 +28,8 @@ from interbank.connection import REQUEST_ID_KEY
 from interbank.names import PeerKind
 from interbank.tls import load_tls
 from tests.support.credentials import read_token, sign_token
-from tests.support.running_nodes import DEADLINE_S, read_lines
+from tests.support.logs import read_lines
+from tests.support.running_nodes import DEADLINE_S
 from tests.support.timing import until, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]

@@ -11,7 +11,8 @@ from interbank import IdempotencyConflict, MandateTerms, PaymentOrder
 from interbank.names import PeerKind
 from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2, file_pb2_grpc, payment_pb2, payment_pb2_grpc
 from nodes.core.registry import Bank
-from tests.support.running_nodes import DEADLINE_S, connect, read_lines
+from tests.support.logs import read_lines
+from tests.support.running_nodes import DEADLINE_S, connect
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 

@@ -10,7 +10,8 @@ from nodes.bank.roll_forward import roll_forward
 from nodes.bank_history.reader import BankHistory
 from nodes.storage import database_at
 from orchestrator.config.ports import reserve_port
-from tests.support.running_nodes import RunningNodes, read_lines
+from tests.support.logs import read_lines
+from tests.support.running_nodes import RunningNodes
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]

@@ -15,7 +15,8 @@ from interbank.v1 import payment_pb2 as pb
 from tests.integration.handshakes.stress import handshake
 from tests.support.credentials import Authority, swap_in
 from tests.support.load import ROUTES, Load
-from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, read_lines
+from tests.support.logs import read_lines
+from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
 from tests.support.statuses import warning_codes
 from tests.support.timing import wait_until
 

@@ -38,8 +38,9 @@ from nodes.storage import database_at
 from orchestrator.admin.client import AdminClient
 from orchestrator.config.ports import reserve_port
 from tests.support.authenticator import Authenticator, read_challenge
+from tests.support.logs import read_lines
 from tests.support.registry import cached_hash
-from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of, read_lines
+from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, node_of
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(180)]

@@ -14,7 +14,8 @@ from interbank.v1 import payment_pb2
 from interbank.v1 import settlement_pb2 as pb
 from nodes.core.registry import Bank
 from tests.support.load import ROUTES, Load
-from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes, read_lines
+from tests.support.logs import read_lines
+from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]

@@ -11,7 +11,8 @@ from interbank.names import PeerKind
 from nodes.bank import main as bank
 from nodes.storage.sqlite.bank import SqliteBankStore
 from tests.support.banks import open_bank
-from tests.support.running_nodes import DEADLINE_S, RunningNodes, read_lines
+from tests.support.logs import read_lines
+from tests.support.running_nodes import DEADLINE_S, RunningNodes
 from tests.support.timing import until
 
 pytestmark = pytest.mark.cluster

@@ -6,7 +6,8 @@ import signal
 import pytest
 
 from tests.support.in_process_cluster import InProcessCluster
-from tests.support.running_nodes import RunningNodes, read_lines
+from tests.support.logs import read_lines
+from tests.support.running_nodes import RunningNodes
 from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster

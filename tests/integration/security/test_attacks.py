@@ -6,7 +6,6 @@ tests/unit/nodes/rpc.
 """
 
 import hmac
-import json
 import signal
 import ssl
 import threading
@@ -38,6 +37,7 @@ from tests.integration.security.target import (
     votes_from_proto,
 )
 from tests.support.credentials import CLUSTER, Authority, encode_part, read_token, sign_token
+from tests.support.logs import read_lines
 from tests.support.prepares import altered, make_prepare
 from tests.support.raw_http2 import (
     END_HEADERS,
@@ -476,11 +476,8 @@ def test_a_method_path_that_is_not_valid_text_is_rejected_and_ends_no_node(targe
 def test_user_input_stays_on_one_line_of_the_log(target):
     bank = 'HDFC"}\n{"event":"forged","bank":"HDFC'
     target.call(BALANCE, payment_pb2.GetBalanceRequest(bank=bank), metadata=target.as_user())
-
-    def read_whole_lines():
-        return (target.nodes.folder / "gateway.log").read_text().rpartition("\n")[0]
-
-    wait_until(lambda: "forged" in read_whole_lines(), "the line of the call")
-    events = [json.loads(line) for line in read_whole_lines().splitlines()]
+    log = target.nodes.folder / "gateway.log"
+    wait_until(lambda: "forged" in str(read_lines(log)), "the line of the call")
+    events = read_lines(log)
     assert not [event for event in events if event["event"] == "forged"]
     assert [event for event in events if event.get("request") == {"bank": bank}]

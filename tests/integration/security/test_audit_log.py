@@ -1,19 +1,18 @@
 """Every change of state, and every denial, can be traced to its caller."""
 
-import json
-
 import pytest
 
 from interbank.names import PeerKind
 from interbank.v1 import payment_pb2
 from tests.integration.security.target import CODE, transact_request
+from tests.support.logs import read_lines
 from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 
 
 def read(target, name):
-    return [json.loads(line) for line in (target.nodes.folder / name).read_text().splitlines()]
+    return read_lines(target.nodes.folder / name)
 
 
 def test_each_decision_has_a_line_with_its_payer_and_the_certificate_that_called(target):

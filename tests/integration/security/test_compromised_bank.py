@@ -16,9 +16,9 @@ from nodes.rpc.clock_service import describe_time
 from nodes.wire.codec import prepares_from_proto, votes_to_proto
 from orchestrator.config.ports import reserve_port
 from tests.integration.security.target import CODE, run_target
+from tests.support.logs import read_lines
 from tests.support.prepares import acknowledge
 from tests.support.registry import cached_hash
-from tests.support.running_nodes import read_lines
 from tests.support.statuses import warning_codes
 from tests.support.timing import wait_until
 

@@ -8,8 +8,8 @@ from interbank.names import PeerKind
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.roles import Role
 from tests.integration.security.target import CODE
+from tests.support.logs import read_lines
 from tests.support.registry import banks_request, cached_hash, users_request
-from tests.support.running_nodes import read_lines
 
 pytestmark = pytest.mark.cluster
 WHY = {"actor": "priya", "reason": "why"}

@@ -1,7 +1,6 @@
 """Every response has an ID under which its request is logged, and no node accepts an order for a fault."""
 
 import asyncio
-import json
 import re
 
 import jwt
@@ -9,6 +8,7 @@ import pytest
 
 from interbank.api_key_format import new_api_key
 from nodes.http_server.server import WebServer
+from tests.support.logs import read_lines
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ async def send(serve, tmp_path):
         response = (await reader.read()).decode()
         writer.close()
         [request_id] = re.findall(r"request-id: (http_\w{24})\r", response)
-        lines = map(json.loads, (tmp_path / "console.log").read_text().splitlines())
+        lines = read_lines(tmp_path / "console.log")
         return int(response.split()[1]), [line for line in lines if line.get("request_id") == request_id]
 
     return send

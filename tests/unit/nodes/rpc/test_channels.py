@@ -1,7 +1,6 @@
 """Channels between nodes, and the request log of a synchronous client."""
 
 import asyncio
-import json
 
 import grpc
 import pytest
@@ -13,6 +12,7 @@ from interbank.v1 import payment_pb2
 from nodes.rpc.channels import ClientLoggingInterceptor, guard_channel
 from nodes.telemetry.logs import open_event_log
 from tests.support.credentials import CLUSTER
+from tests.support.logs import read_lines
 from tests.support.stub_gateway import login, pay
 from tests.support.timing import until
 
@@ -64,7 +64,7 @@ async def test_a_synchronous_client_logs_one_line_for_each_call_under_the_server
                 pay(channel)
 
     await asyncio.to_thread(call)
-    lines, served = map(json.loads, log.read_text().splitlines()), await gateway.lines("rpc", count=2)
+    lines, served = read_lines(log), await gateway.lines("rpc", count=2)
     for line, served_line in zip(lines, served, strict=True):
         assert line["peer"] == f"{CLUSTER}/gateway"
         for key in ("rpc", "request_id", "request", "response", "code", "details"):

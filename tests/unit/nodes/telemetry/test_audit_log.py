@@ -22,7 +22,7 @@ async def test_untrusted_text_is_truncated_and_stays_on_one_line(audit, tmp_path
     audit.record(BANK, "register", address='x"}\n{"action":"forged' + "y" * 1000)
     audit.deny(DENIAL._replace(details='"}\n{"action":"forged"}', about={"user": "a\nb"}))
     audit.flush()
-    registered, denied = read_lines(tmp_path)
+    registered, denied = read_lines(tmp_path / "audit.log")
     assert registered["action"] == "register"
     assert "user" not in registered
     assert len(registered["address"]) < 300
@@ -35,7 +35,7 @@ async def test_denials_beyond_the_rate_limit_are_only_counted(audit, tmp_path, c
     clock.now_s += 1
     audit.deny(DENIAL)
     audit.flush()
-    found = read_lines(tmp_path)
+    found = read_lines(tmp_path / "audit.log")
     assert len(found) == 1001
     assert found[-1]["suppressed"] == 4000
 
@@ -45,7 +45,7 @@ async def test_endless_denials_of_one_certificate_do_not_hide_those_of_others(au
         audit.deny(DENIAL)
     audit.deny(DENIAL._replace(thumbprint="another"))
     audit.flush()
-    assert read_lines(tmp_path)[-1]["thumbprint"] == "another"
+    assert read_lines(tmp_path / "audit.log")[-1]["thumbprint"] == "another"
 
 
 async def test_endless_denials_of_one_source_do_not_hide_those_of_others(audit, tmp_path):
@@ -53,7 +53,7 @@ async def test_endless_denials_of_one_source_do_not_hide_those_of_others(audit, 
         audit.deny(DENIAL._replace(about={"host": f"2001:db8::{number:x}"}))
     audit.deny(DENIAL._replace(about={"host": "192.0.2.1"}))
     audit.flush()
-    found = read_lines(tmp_path)
+    found = read_lines(tmp_path / "audit.log")
     assert (len(found), found[-1]["host"]) == (1001, "192.0.2.1")
 
 
@@ -62,7 +62,7 @@ async def test_a_clock_set_back_hides_no_denials(audit, tmp_path, clock):
     clock.now_s -= 3600
     audit.deny(DENIAL)
     audit.flush()
-    assert len(read_lines(tmp_path)) == 2
+    assert len(read_lines(tmp_path / "audit.log")) == 2
 
 
 async def test_a_full_file_is_archived_and_no_line_is_lost(tmp_path, clock, monkeypatch):

@@ -30,7 +30,7 @@ async def audit(tmp_path, clock):
 async def test_a_payment_has_a_line_with_the_caller_and_the_request(audit, tmp_path):
     audit.record_payments(ALICE, [PAYMENT, replace(PAYMENT, amount_minor=7)])
     audit.flush()
-    first, second = read_lines(tmp_path)
+    first, second = read_lines(tmp_path / "audit.log")
     assert first == {
         "at": "2027-01-15T08:00:00.000000Z",
         "certificate": "payments.test/client/shell",
@@ -52,7 +52,7 @@ async def test_the_hash_of_an_activation_link_is_not_logged(audit, tmp_path):
         ALICE, User("bob", Role.CUSTOMER, "", "", activation=Activation("hash", 5)), "created", "why"
     )
     audit.flush()
-    assert read_lines(tmp_path)[0]["record"]["activation"] == {"digest": "", "expires_at_us": 5}
+    assert read_lines(tmp_path / "audit.log")[0]["record"]["activation"] == {"digest": "", "expires_at_us": 5}
 
 
 async def test_the_lines_of_one_event_loop_iteration_are_written_together(audit, tmp_path, monkeypatch):
@@ -71,7 +71,7 @@ async def test_every_payment_is_logged_however_many_denials_there_are(audit, tmp
         audit.deny(DENIAL)
         audit.record_payments(ALICE, [PAYMENT])
     audit.flush()
-    assert sum(line["action"] == "pay" for line in read_lines(tmp_path)) == 5000
+    assert sum(line["action"] == "pay" for line in read_lines(tmp_path / "audit.log")) == 5000
 
 
 @pytest.mark.slow
@@ -89,7 +89,7 @@ async def test_only_an_exact_repeat_of_a_read_at_the_console_is_left_out(audit, 
         for change in changes * 2:
             audit.record_console_call(SimpleNamespace(**usual | change), is_read=is_read)
     audit.flush()
-    assert [line["action"] for line in read_lines(tmp_path)] == ["read"] * 5 + ["request"] * 10
+    assert [line["action"] for line in read_lines(tmp_path / "audit.log")] == ["read"] * 5 + ["request"] * 10
 
 
 @pytest.mark.slow
@@ -97,7 +97,7 @@ async def test_an_operators_void_is_logged_with_its_original_its_actor_and_its_r
     audit.record_payments(ALICE, [PAYMENT])
     audit.record_request(ALICE, replace(void_of(PAYMENT, bytes(16), BY_OPERATOR, "stuck"), actor="eve"))
     audit.flush()
-    paid, void = read_lines(tmp_path)
+    paid, void = read_lines(tmp_path / "audit.log")
     about = {"action": "void", "original_id": paid["payment_id"], "actor": "eve", "reason": "stuck"}
     assert void == paid | about | {"payment_id": "00000000-0000-0000-0000-000000000000"}
 
