@@ -1,10 +1,10 @@
 """Inspects processes, and restricts what they may do."""
 
-import gc
 import os
 import resource
+import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -41,10 +41,20 @@ def command_line(process: psutil.Process) -> list[str]:
         return []
 
 
-def count_open_fds() -> int:
-    """Return how many descriptors this process has open, after garbage of earlier tests is collected."""
-    gc.collect()
-    return psutil.Process().num_fds()
+def open_descriptors() -> set[tuple[int, int]]:
+    """Return the number and the inode of each descriptor of this process that is not a socket.
+
+    To find a leak, check that a later result is a subset of an earlier one. Counting would be unreliable, because
+    the garbage collector and gRPC's threads may close the descriptors of earlier tests at any time. Sockets are
+    omitted because those threads also reconnect.
+    """
+    found = set()
+    for path in Path("/dev/fd").iterdir():
+        with suppress(OSError):  # The descriptor has been closed since it was listed.
+            status = os.fstat(descriptor := int(path.name))
+            if not stat.S_ISSOCK(status.st_mode):
+                found.add((descriptor, status.st_ino))
+    return found
 
 
 def processes_of(folder: Path) -> list[int]:

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from nodes.common.lock import LockHeld, file_lock, is_held, owner_pid
-from tests.support.processes import count_open_fds
+from tests.support.processes import open_descriptors
 
 OWNER = """
 import sys
@@ -28,13 +28,14 @@ def path(tmp_path):
 
 def test_a_second_lock_names_the_owner_and_leaks_no_descriptor(path):
     with file_lock(path):
-        descriptors = count_open_fds()
+        descriptors = open_descriptors()
         message = (
             f"supervisor.lock is held by process {os.getpid()}, .*: wait for that process to finish, or stop it"
         )
         with pytest.raises(LockHeld, match=message), file_lock(path, timeout_s=0.05):
             pass
-        assert (is_held(path), count_open_fds()) == (True, descriptors)
+        assert is_held(path)
+        assert open_descriptors() <= descriptors
     assert not is_held(path)
 
 

@@ -8,7 +8,7 @@ import pytest
 from nodes.common.errors import ConfigError
 from nodes.telemetry import log_file
 from nodes.telemetry.log_file import LogFile
-from tests.support.processes import count_open_fds
+from tests.support.processes import open_descriptors
 
 STDERR = 2
 
@@ -41,12 +41,12 @@ def disk(monkeypatch):
 
 
 def test_a_full_file_is_rotated_and_the_oldest_backup_is_deleted(tmp_path, path):
+    before = open_descriptors()
     file = LogFile(path, max_bytes=100)
-    before = count_open_fds()
     for number in range(40):
         file.write(f"{number:049}\n".encode())
-    assert count_open_fds() == before
     file.close()
+    assert open_descriptors() <= before
     kept = sorted(path.name for path in tmp_path.iterdir())
     assert kept == ["x.log", *(f"x.log.{number}" for number in range(1, 6))]
     assert path.read_text().splitlines()[-1] == f"{39:049}"
@@ -67,15 +67,15 @@ def test_a_log_whose_folder_was_moved_is_reopened_unless_the_whole_cluster_was_m
 ):
     monkeypatch.setattr(log_file, "_REOPEN_CHECK_INTERVAL_S", 0)
     path = tmp_path / "cluster" / "logs" / "x.log"
+    before = open_descriptors()
     file = LogFile(path)
-    before = count_open_fds()
     file.write(b"one\n")
     path.parent.rename(tmp_path / "moved")
     if is_moved:
         path.parent.parent.rmdir()
     file.write(b"two\n")
-    assert count_open_fds() == before
     file.close()
+    assert open_descriptors() <= before
     assert path.exists() != is_moved
     assert (tmp_path / "moved" / "x.log").read_bytes() == (b"one\ntwo\n" if is_moved else b"one\n")
 
@@ -126,14 +126,14 @@ def test_a_line_torn_before_a_restart_does_not_spoil_the_first_one_after_it(path
 
 def test_lines_go_to_the_file_that_logrotate_has_put_in_place(tmp_path, path, monkeypatch):
     monkeypatch.setattr(log_file, "_REOPEN_CHECK_INTERVAL_S", 0)
+    before = open_descriptors()
     file = LogFile(path)
-    before = count_open_fds()
     file.write(b"one\n")
     path.rename(tmp_path / "moved")
     path.touch()
     file.write(b"two\n")
-    assert count_open_fds() == before
     file.close()
+    assert open_descriptors() <= before
     assert path.read_bytes() == b"two\n"
 
 

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from orchestrator.supervisor.process import OUTPUT_MAX_BYTES, ChildProcess, HelperProcess, Lifeline, trim_output
-from tests.support.processes import count_open_fds, is_alive
+from tests.support.processes import is_alive, open_descriptors
 from tests.support.timing import until, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -43,14 +43,11 @@ async def exit_code(process):
 
 
 async def test_the_exit_code_is_reported_and_no_zombie_or_descriptor_remains(spawn):
-    descriptors = count_open_fds()
+    descriptors = open_descriptors()
     process = spawn(python("raise SystemExit(78)"))
     assert await exit_code(process) == 78
-    assert (psutil.pid_exists(process.pid), count_open_fds(), process.usage()) == (
-        False,
-        descriptors,
-        (None, None),
-    )
+    assert (psutil.pid_exists(process.pid), process.usage()) == (False, (None, None))
+    assert open_descriptors() <= descriptors
 
 
 async def test_a_paused_process_can_be_terminated(spawn):
