@@ -3,12 +3,14 @@
 import gc
 import os
 import signal
+from datetime import UTC
 from pathlib import Path
 
 import pytest
 
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S, scale_deadlines
 from nodes.common import clock as node_clock
+from nodes.common.local_time import set_zone
 from tests.support.durations import pytest_addoption, pytest_terminal_summary  # noqa: F401 - hooks
 from tests.support.postgres import postgres  # noqa: F401 - a fixture
 from tests.support.timing import PAYMENT_TIMEOUT_S, Clock
@@ -72,6 +74,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def _reset_process_clock() -> None:
     """Undo the start of the clock by an earlier test that has run the ``main`` of a node in this process."""
     vars(node_clock.clock).update(vars(node_clock.Clock()))
+
+
+@pytest.fixture(autouse=True)
+def _reset_time_zone() -> None:
+    """Give this process the time zone of a test cluster, whichever zone an earlier test has adopted."""
+    set_zone(UTC)
 
 
 @pytest.fixture
