@@ -22,6 +22,7 @@ from interbank.names import PeerKind
 from interbank.tls import Tls
 from nodes.audit.remote import NodeClient
 from nodes.common.errors import CommandError
+from nodes.common.local_time import set_zone
 from nodes.common.location import LogLocation
 from nodes.common.lock import file_lock, is_held
 from nodes.core.process_names import GATEWAY
@@ -61,9 +62,10 @@ class Surroundings(Struct, frozen=True, kw_only=True):
 
 
 def read_gateway_options(arguments: Sequence[str]) -> GatewayOptions:
-    """Parse the gateway's command line, and adopt its deadlines. Raises `click.UsageError`."""
+    """Parse the gateway's command line, and adopt its deadlines and time zone. Raises `click.UsageError`."""
     gateway = GatewayOptions(**main.make_context(GATEWAY, list(arguments)).params)
     scale_deadlines(gateway.payment_timeout)
+    set_zone(gateway.time_zone)
     return gateway
 
 

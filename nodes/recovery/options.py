@@ -1,11 +1,13 @@
 """What an operator asks of a recovery, whether through `cluster recover` or through a deployment's job."""
 
 from collections.abc import Callable, Sequence
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 
 from msgspec import Struct
 
 from nodes.common.errors import CommandError
+from nodes.common.local_time import resolve_time
 from nodes.common.location import MANIFEST
 from nodes.recovery.manifest import Backup, find_backups
 from nodes.recovery.replay import Heads
@@ -19,7 +21,8 @@ class RecoveryOptions(Struct, frozen=True, kw_only=True):
     reason: str
     backup: Path | None = None
     keys: Path | None = None
-    to_us: int | None = None
+    to_us: int | date | None = None
+    """May be the result of `parse_time`, because a new machine learns its time zone only from the backup."""
     is_unauthenticated: bool = False
     dry_run: bool = False
     announce: Callable[[str], None] = lambda _: None
@@ -43,7 +46,13 @@ class RecoveryOptions(Struct, frozen=True, kw_only=True):
         return backups
 
     def order(self, heads: Heads, backups: Sequence[Backup], *, reports: Path) -> RecoveryOrder:
-        """Return the order for these options, to which the caller adds what it knows about the cluster."""
+        """Return the order for these options, to which the caller adds what it knows about the cluster.
+
+        Call `set_zone` first. Raises `CommandError` as `resolve_time` does.
+        """
+        to_us = self.to_us
+        if isinstance(to_us, date):
+            to_us = max(0, (resolve_time(to_us) - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1))
         return RecoveryOrder(
             actor=self.actor,
             reason=self.reason,
@@ -51,7 +60,7 @@ class RecoveryOptions(Struct, frozen=True, kw_only=True):
             reports=reports,
             backups=backups,
             needs_backup=self.backup is not None,
-            to_us=self.to_us,
+            to_us=to_us,
             dry_run=self.dry_run,
             announce=self.announce,
             confirm=self.confirm,

@@ -20,6 +20,7 @@ from datetime import UTC, datetime
 from msgspec import Struct
 from msgspec.structs import replace
 
+from nodes.common.local_time import format_with_offset
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
@@ -78,8 +79,8 @@ class StepBack(Struct, kw_only=True):
 
 
 def format_time(at_us: int) -> str:
-    """Return a Unix time in microseconds in a form that ``--to`` accepts."""
-    return f"{datetime.fromtimestamp(at_us // 1_000_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    """Return a Unix time in microseconds in the cluster's time zone, in a form that ``--to`` accepts."""
+    return format_with_offset(datetime.fromtimestamp(at_us // 1_000_000, UTC))
 
 
 async def choose_backup(latest: GatewayStore, backups: Sequence[Backup], to_us: int) -> Backup:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from interbank.deadlines import scale_deadlines
 from nodes.common.errors import CommandError, ConfigError
+from nodes.common.local_time import set_zone
 from nodes.common.location import MANIFEST, Location
 from nodes.common.lock import cluster_lock, is_held
 from nodes.core.process_names import GATEWAY
@@ -65,8 +66,6 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
         filled, order = _prepare(folder, options, scratch if options.dry_run else None)
         config = filled.config
         if not options.dry_run:
-            for note in filled.notes:  # If the command stops below, its repetition does not produce them again.
-                options.announce(note)
             refuse_foreign_commit_logs(config, folder)
         locations = {
             node: config.database(node, folder) for node in config.nodes if node not in config.remote_banks
@@ -120,8 +119,12 @@ def _prepare(
         folder.root / "backups", keys.backup, folder.read_cluster_id(), is_required=not folder.config.exists()
     )
     filled = _fill(folder, backups, keys, options, into)
+    if into is None:
+        for note in filled.notes:  # If the command stops below, its repetition does not produce them again.
+            options.announce(note)
     config = filled.config
     scale_deadlines(config.gateway.payment_timeout)  # On a new machine, cluster.yaml has only just arrived.
+    set_zone(ZoneInfo(config.time_zone))
     own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}
     heads = Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated)
     return filled, replace(

@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,6 +11,7 @@ import click
 from interbank.names import fold_bank, is_user_name
 from interbank.sanitize import escape_unprintable
 from nodes.common.errors import CommandError
+from nodes.common.local_time import parse_time
 from orchestrator.cli.keys import keys_option
 from orchestrator.cli.options import (
     FILE,
@@ -33,21 +33,13 @@ if TYPE_CHECKING:
 
 _BACKUP_DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
 
-
-def _parse_time(text: str) -> int:
-    """Return a time or an age as a Unix time in microseconds. Raises ValueError."""
-    from orchestrator.admin.logs import parse_time
-
-    return max(0, (parse_time(text) - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1))
-
-
 to_option = click.option(
     "--to",
     "to_us",
     metavar="TIME",
-    type=_parse_time,
-    help="Go back to this moment, and discard everything after it. TIME is a timestamp such as"
-    " 2026-01-31T10:00:00Z, a local time such as '2026-01-31 10:00', or an age such as 1h.",
+    type=parse_time,
+    help="Go back to this moment, and discard everything after it. TIME is a time in the cluster's time zone such"
+    " as '2026-01-31 10:00', a timestamp such as 2026-01-31T10:00:00Z, or an age such as 1h.",
 )
 _SHARED_OPTIONS = (
     click.option("-y", "--yes", is_flag=True, help="Carry out the plan without asking for confirmation."),

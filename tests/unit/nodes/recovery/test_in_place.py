@@ -132,3 +132,9 @@ def test_a_start_on_empty_volumes_does_not_outrank_the_files_that_return_later(s
     start_gateway(site)
     with open_store(site.paths["gateway"]) as store:
         assert run_without_loop(store.read_decisions(0, 99)) == site.before["gateway"]
+
+
+def test_the_job_reads_and_shows_times_in_the_clusters_zone(site):
+    site.folder.config.write_text(site.folder.config.read_text() + "time_zone: Europe/Berlin\n")
+    assert "2027-01-03 00:00:50+01:00" in run_job(site, "--to", "2027-01-03 00:00:50")
+    assert "2026-03-29 02:30:00+02:00" in run_job(site, "--to", "2026-03-29 02:30")

@@ -123,8 +123,8 @@ def test_a_step_back_and_its_undoing_can_be_repeated_after_a_kill(site, paid):
 
 @pytest.mark.usefixtures("paid")
 def test_a_time_outside_the_kept_history_is_refused_with_the_times_that_are_possible(site):
-    site.assert_refused("from 1970-01-01T00:00:50Z to 1970-01-01T02:00:20Z", to_us=1)
-    site.assert_refused("ends at 1970-01-01T02:00:20Z", to_us=9 * MOMENT_US)
+    site.assert_refused(r"from 1970-01-01 00:00:50\+00:00 to 1970-01-01 02:00:20\+00:00", to_us=1)
+    site.assert_refused(r"ends at 1970-01-01 02:00:20\+00:00", to_us=9 * MOMENT_US)
 
 
 @pytest.mark.usefixtures("paid")

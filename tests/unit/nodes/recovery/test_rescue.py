@@ -96,10 +96,10 @@ def test_yes_alone_is_not_enough_if_a_ledger_shows_that_more_existed(site):
     with unshipped(site) as nodes:
         nodes.pay(7)
     before = site.files()
-    with pytest.raises(CommandError, match=r"1970-01-01T00:00:50Z.*--accept-loss"):
+    with pytest.raises(CommandError, match=r"1970-01-01 00:00:50\+00:00.*--accept-loss"):
         run("--yes")
     assert site.files() == before
-    assert "1970-01-01T00:00:50Z" in run("--accept-loss").output
+    assert "1970-01-01 00:00:50+00:00" in run("--accept-loss").output
     assert gains(site) == {"alice@ICICI": -7, "bob@HDFC": 7}
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 from unittest.mock import patch
 
@@ -26,6 +27,7 @@ from orchestrator.backup.recover_cluster import rehearse
 from orchestrator.cli.main import cluster
 from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import init_folder
 from orchestrator.config.users import read_users
 from orchestrator.pki.authority import load_trusted
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity
@@ -375,3 +377,23 @@ def test_keys_from_before_a_new_ca_authenticate_everything_but_do_not_bring_back
     result = new.recover(**options)
     assert (result.decisions, result.is_full_audit) == (8, False)
     assert replaced not in load_trusted(new.folder)
+
+
+@pytest.mark.parametrize("machine", ["the same", "an empty one", "a new checkout"])
+def test_times_are_read_and_shown_in_the_zone_of_the_recovered_cluster(site, run, tmp_path, machine):
+    site.folder.config.write_text(site.folder.config.read_text() + "time_zone: Europe/Berlin\n")
+    site.lose("backups")
+    site.back_up("second")
+    new, options = move_to_new_machine(site, tmp_path)
+    if machine == "a new checkout":
+        init_folder(new.root)
+
+    def go_back(time):
+        arguments = [f"--{name}={path}" for name, path in options.items()]
+        return run(
+            "recover", *arguments, "--to", time, "--yes", folder=(site if machine == "the same" else new).root
+        )
+
+    assert "'2026-10-25 02:30:00+02:00' or '2026-10-25 02:30:00+01:00'" in go_back("2026-10-25 02:30").stderr
+    late = go_back("2027-01-03 00:00:50").stderr
+    assert re.search(r"ends at 1970-01-01 01:\S+\+01:00, and not after 2027-01-03 00:00:50\+01:00", late), late
