@@ -20,6 +20,7 @@ from interbank.sanitize import escape_unprintable
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1.checkout_pb2 import PaymentRequest
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
+from nodes.common.local_time import format_with_offset
 from nodes.control.codes import EventCode, ReasonCode
 from nodes.core.kinds import (
     CUSTOMER_TRANSFERS,
@@ -269,7 +270,7 @@ def describe_transaction(trace: PaymentTrace) -> list[str]:
     if mandate_id := payment.mandate_id or payment.original_mandate_id:
         lines.append(f"mandate: {mandate_id}")
     if payment.HasField("expires_at"):
-        lines.append(f"deadline: {payment.expires_at.ToDatetime(UTC):%Y-%m-%dT%H:%M:%SZ}")
+        lines.append(f"deadline: {format_with_offset(payment.expires_at.ToDatetime(UTC))}")
     if payment.released_minor:
         lines.append(f"released: {released}")
     if payment.ended_by_id:

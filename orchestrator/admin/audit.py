@@ -22,6 +22,7 @@ from nodes.audit.remote import read_snapshot, read_unlisted
 from nodes.audit.unlisted import UnlistedAccount, find_unlisted
 from nodes.audit.verify_chain import find_rewritten
 from nodes.common.errors import CommandError
+from nodes.common.local_time import format_local
 from nodes.common.location import MANIFEST, Location
 from nodes.common.lock import cluster_read_lock
 from nodes.core.hash_chain import ChainHead, genesis_head
@@ -42,7 +43,6 @@ from orchestrator.admin.status import describe_nodes
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.formats import pluralize
-from orchestrator.output.local_time import to_local
 from orchestrator.supervisor import postgres
 
 _ATTEMPTS = 3
@@ -367,8 +367,8 @@ def describe_report(report: AuditReport, *, is_offline: bool = False) -> list[st
     """Return a line for each finding, warning and operator action, and a summary as the last line."""
     lines = list(map(str, report.findings_and_warnings))
     for recovery in report.recoveries:
-        at = to_local(datetime.fromtimestamp(min(max(recovery.at_us / 1_000_000, 0), _TIME_MAX_S), UTC))
-        lines.append(f"{recovery.summary} by {recovery.actor}, {at:%Y-%m-%d %H:%M}: {recovery.reason}")
+        at = datetime.fromtimestamp(min(max(recovery.at_us / 1_000_000, 0), _TIME_MAX_S), UTC)
+        lines.append(f"{recovery.summary} by {recovery.actor}, {format_local(at, 'minutes')}: {recovery.reason}")
     lines += (
         f"resolved by {each.actor} as {'committed' if each.commit else 'aborted'}: payment"
         f" {format_payment_id(each.payment_id)} of {each.initiator}, epoch {each.epoch}: {each.reason}"

@@ -4,6 +4,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from interbank.names import split_transaction_id
 from interbank.v1.bank_pb2 import TRANSACTION_STATE_PREPARED
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
 from nodes.common.errors import CommandError
+from nodes.common.local_time import format_with_offset
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind
 from nodes.core.process_names import GATEWAY
 from nodes.presentation.explain import Evidence, TimelineEvent, parse_microseconds, read_node_events, record_events
@@ -126,7 +128,7 @@ def audit_log_events(logs: Path, payment_id: str, user: str, times_us: Sequence[
 def _describe_session(audit_logs: Sequence[Path], request: _Line) -> str:
     times_us, needle = [parse_microseconds(request["at"])], f'"session":"{request["session"]}"'
     for line in _search(audit_logs, times_us, needle, lambda line: line["action"] in ("login", "change-password")):
-        return f"who logged in at {line['at']} from {line['host']}"
+        return f"who logged in at {format_with_offset(datetime.fromisoformat(line['at']))} from {line['host']}"
     return "whose login is not in any audit.log on this host"
 
 

@@ -1,18 +1,15 @@
-"""Prints the nodes' logs and the supervisor's events, and parses the times that select them."""
+"""Prints the nodes' logs and the supervisor's events."""
 
 import json
-import re
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 import click
 
 from interbank.sanitize import escape_unprintable
-from nodes.telemetry.log_reader import LogLine, format_time
-from orchestrator.output.local_time import from_local, to_local
-
-_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+from nodes.common.local_time import format_local
+from nodes.telemetry.log_reader import LogLine
 
 _PREFIX_FIELDS = ("ts", "time", "node", "event", "level")
 _NODE_COLORS = ("cyan", "green", "magenta", "blue", "yellow", "bright_cyan", "bright_magenta")
@@ -23,29 +20,6 @@ _EVENT_COLORS = {
     **dict.fromkeys(("backoff", "not-ready"), "yellow"),
     **dict.fromkeys(("killed", "fatal"), "red"),
 }
-
-
-def parse_since(text: str, now: datetime | None = None) -> str:
-    """Return the result of `parse_time` as a log time."""
-    return format_time(parse_time(text, now).timestamp())
-
-
-def parse_time(text: str, now: datetime | None = None) -> datetime:
-    """Convert an age (``90s``, ``5m``, ``2h``, ``1d``) or an RFC 3339 time to a UTC time. Raises ValueError."""
-    if match := re.fullmatch(r"(\d{1,9})([smhd])", text):
-        age_s = int(match[1]) * _UNIT_SECONDS[match[2]]
-        return datetime.fromtimestamp(max(0.0, (now or datetime.now(UTC)).timestamp() - age_s), UTC)
-    try:
-        at = datetime.fromisoformat(text)
-        return (at if at.tzinfo else from_local(at)).astimezone(UTC)
-    except (ValueError, OverflowError):
-        raise ValueError(
-            f"{text!r} is not a time; use an age such as 90s, 5m, 2h or 1d, or a timestamp such as"
-            " 2026-01-31T10:00:00Z"
-        ) from None
-
-
-# Output
 
 
 def print_log_line(line: LogLine, output: str) -> None:
@@ -79,7 +53,7 @@ def event_printer(output: str) -> Callable[[Mapping[str, Any]], None]:
 
 def _prefix(time: str, node: str) -> str:
     try:
-        local_time = to_local(datetime.fromisoformat(time)).replace(tzinfo=None).isoformat(" ", "milliseconds")
+        local_time = format_local(datetime.fromisoformat(time), "milliseconds")
     except ValueError:
         local_time = "---------- --:--:--.---"
     return f"{local_time} {click.style(node.ljust(10), fg=_NODE_COLORS[sum(node.encode()) % len(_NODE_COLORS)])}"

@@ -7,6 +7,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank.money import format_amount
 from interbank.v1 import settlement_pb2 as pb
+from nodes.common.local_time import format_with_offset
 from nodes.core.settlement import check_positions
 from nodes.presentation.settlement import Settlement, describe_debt, describe_state
 from nodes.wire.codec import positions_from_proto
@@ -14,7 +15,6 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
-from orchestrator.output.local_time import format_with_offset
 
 _BILATERAL_COLUMNS_MAX = 10
 _ATTEMPTS = 3
@@ -52,7 +52,8 @@ def describe_positions(settlement: Settlement, *, wide: bool = False) -> list[st
             rows.append([bank, *owed, _signed(net_minor, currency), currency])
         rows.append(["sum", *("" for _ in others), _signed(total_minor, currency), currency])
         lines += render_table(rows)
-    return [*lines, f"at {settlement.at}, {pluralize(settlement.decisions, 'decision')}"]
+    at = format_with_offset(datetime.fromisoformat(settlement.at))
+    return [*lines, f"at {at}, {pluralize(settlement.decisions, 'decision')}"]
 
 
 # -- windows --------------------------------------------------------------------

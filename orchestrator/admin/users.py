@@ -15,6 +15,7 @@ from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2, checkout_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.common.errors import CommandError
+from nodes.common.local_time import format_with_offset
 from nodes.common.waiting import Deadline
 from nodes.control.client import is_responding
 from orchestrator.admin.client import connect_gateway
@@ -101,7 +102,8 @@ def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dic
                     f" `cluster user set {user.name} --display-name NAME`"
                 )
         if link:
-            notes.append(f"give this link only to {user.name}; it works once, until {link['expires_at']}")
+            until = format_with_offset(datetime.fromisoformat(link["expires_at"]))
+            notes.append(f"give this link only to {user.name}; it works once, until {until}")
         elif user.needs_password and not user.is_disabled and not user.HasField("link_expires_at"):
             notes.append(
                 f"{user.name} cannot log in until you run `cluster user invite {user.name}` or"

@@ -16,6 +16,7 @@ import click
 from interbank.money import format_money
 from interbank.names import fold_node, fold_user, format_transaction_id, id_from_name, split_transaction_id
 from nodes.common.errors import CommandError
+from nodes.common.local_time import format_local, format_with_offset
 from orchestrator.cli.accounts import payment_refund, payment_void
 from orchestrator.cli.options import (
     PAYMENT_ID,
@@ -29,7 +30,6 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import AUDIT_FAILED, FAILED, INCOMPLETE, OK
-from orchestrator.output.local_time import format_with_offset, to_local
 from orchestrator.output.pipes import exit_with_reader
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ def audit(
                 if not watch:
                     raise
                 lines = [str(error), *getattr(error, "__notes__", ())]
-                _echo((f"{_time_of_day()}  cannot audit: {line}" for line in lines), err=True)
+                _echo((f"{_now()}  cannot audit: {line}" for line in lines), err=True)
                 if output == "json":
                     click.echo(json.dumps({"error": "\n".join(lines), "exit_code": FAILED}))
             except DamagedPage as error:
@@ -146,7 +146,7 @@ def audit(
                     click.echo(json.dumps(report_to_json(report)))
                 else:
                     *details, summary = describe_report(report, is_offline=files)
-                    _echo([*details, f"{_time_of_day()}  {summary}" if watch else summary])
+                    _echo([*details, f"{_now()}  {summary}" if watch else summary])
                 if not watch:
                     sys.exit(AUDIT_FAILED if report.findings else INCOMPLETE if report.absent else OK)
             time.sleep(_WATCH_INTERVAL_S)
@@ -283,7 +283,7 @@ def _describe_trace(trace: "PaymentTrace") -> list[str]:
     from nodes.presentation.explain import describe_outcome, describe_transaction
 
     paid = trace.payment
-    requested, decided = (_timestamp(each.ToMicroseconds()) for each in (paid.created_at, paid.decided_at))
+    requested, decided = (_local(each.ToMicroseconds()) for each in (paid.created_at, paid.decided_at))
     decision = f"{describe_outcome(paid)}, requested at {requested}, decided at {decided}, epoch {trace.epoch}"
     banks = []
     for bank in trace.banks:
@@ -291,7 +291,7 @@ def _describe_trace(trace: "PaymentTrace") -> list[str]:
             banks.append((f"{bank.bank}:", f"cannot be queried: {bank.error}"))
         for each in bank.transactions:
             state = TransactionState.Name(each.state).removeprefix("TRANSACTION_STATE_").lower()
-            banks.append((f"{bank.bank}:", f"{state} at {_timestamp(each.at_us)}, epoch {each.key.epoch}"))
+            banks.append((f"{bank.bank}:", f"{state} at {_local(each.at_us)}, epoch {each.key.epoch}"))
     return [
         *describe_transaction(trace),
         *render_table([("gateway:", decision), *banks]),
@@ -324,8 +324,9 @@ def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
     payment_uuid = UUID(split_transaction_id(id_from_name(name))[0])
     with errors_naming(name, "ID"):
         found = gather_evidence(load_config(folder.config), id_from_name(name))
+    format_time = _timestamp if output == "json" else _local
     for evidence in found:
-        rows = [(_timestamp(each.at_us), each.node, each.text) for each in make_timeline(evidence)]
+        rows = [(format_time(each.at_us), each.node, each.text) for each in make_timeline(evidence)]
         summary, conclusion = describe_transaction(evidence.trace) if evidence.trace else [], conclude(evidence)
         if output == "json":
             timeline = [{"at": at, "node": node, "event": event} for at, node, event in rows]
@@ -469,8 +470,12 @@ def _echo(lines: Iterable[str], *, err: bool = False) -> None:
         click.echo(line, err=err)
 
 
-def _time_of_day() -> str:
-    return f"{to_local(datetime.now(UTC)):%H:%M:%S}"
+def _now() -> str:
+    return format_local(datetime.now(UTC))
+
+
+def _local(at_us: int) -> str:
+    return format_with_offset(datetime.fromtimestamp(at_us / 1_000_000, UTC), "microseconds") if at_us else "-"
 
 
 def _timestamp(at_us: int) -> str:

@@ -21,7 +21,9 @@ from interbank.names import (
 )
 from interbank.sanitize import decode_text
 from nodes.common.errors import CommandError, ConfigError
+from nodes.common.local_time import set_zone
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, find_config, has_content
+from orchestrator.config.time_zone import read_time_zone
 from orchestrator.output.formats import parse_duration
 
 _SUMMARY_MAX = 1000
@@ -109,7 +111,7 @@ def complete_node(ctx: click.Context, _: click.Parameter, incomplete: str) -> li
 
 
 def require_folder(file: Path) -> ClusterFolder:
-    """Return the cluster directory that contains ``file``, which is a cluster.yaml.
+    """Return the cluster directory that contains ``file``, which is a cluster.yaml, and adopt its time zone.
 
     Raises `CommandError` if the file is missing, or if the cluster belongs to another user.
     """
@@ -129,6 +131,7 @@ def require_folder(file: Path) -> ClusterFolder:
         is_unused = directory != folder.state and not directory.is_symlink() and not has_content(directory)
         if directory.exists() and not is_unused:
             _require_owner(directory)
+    set_zone(read_time_zone(file))
     return folder
 
 

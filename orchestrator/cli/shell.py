@@ -17,7 +17,6 @@ from nodes.common.errors import CommandError
 from orchestrator.cli.options import DURATION, folder_option, password_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import OK
-from orchestrator.output.local_time import load_zone
 
 if TYPE_CHECKING:
     from orchestrator.shell.session import Passwords
@@ -131,7 +130,6 @@ def shell(
     from orchestrator.shell.commands import Interpreter
     from orchestrator.shell.session import ShellSession, connect
 
-    load_zone()  # now, and not between two payments
     config = load_config(folder.config)
     wait_s = deadlines.call_s if wait_s is None else wait_s
     enable_storage_failpoints(folder.failpoint_file("shell") if config.is_test else None)

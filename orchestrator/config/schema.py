@@ -63,6 +63,7 @@ from orchestrator.config.field_types import (
 )
 from orchestrator.config.ledger import ExampleLedgerConfig, LedgerConfig, parse_ledger
 from orchestrator.config.paths import COMMIT_LOG
+from orchestrator.config.time_zone import DEFAULT_TIME_ZONE
 
 NO_CAP = "none"
 DEFAULT_CURRENCY = "INR"
@@ -704,10 +705,10 @@ class ClusterSettings(Section):
     code for which the standard defines a minor unit, such as `EUR`, `XOF` or `TND`. The code is case-insensitive.
     The default is `INR`.
     """
-    time_zone: Annotated[str, AfterValidator(lambda name: parse_time_zone(name).key)] = "UTC"
+    time_zone: Annotated[str, AfterValidator(lambda name: parse_time_zone(name).key)] = DEFAULT_TIME_ZONE
     """The time zone in which the cluster's calendar day begins and ends. It determines when daily limits reset and
-    when scheduled settlement windows close. Write an IANA time zone name, such as `Asia/Kolkata`. The default is
-    `UTC`.
+    when scheduled settlement windows close. The console, the shell and all commands show and read times in this
+    zone. Write an IANA time zone name, such as `Asia/Kolkata`. The default is `UTC`.
     """
     max_clock_offset: Annotated[float, BeforeValidator(parse_clock_offset)] = MAX_OFFSET_DEFAULT_S
     """The maximum difference that is tolerated between the clocks of two nodes. A node whose clock is wrong by

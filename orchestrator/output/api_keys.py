@@ -7,8 +7,8 @@ from typing import Any
 
 from interbank import ApiKey
 from interbank.money import format_money
+from nodes.common.local_time import format_local
 from orchestrator.output.console import render_table
-from orchestrator.output.local_time import format_local
 
 
 def render_api_keys(keys: Sequence[ApiKey]) -> list[str]:

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from interbank import Mandate, MandateTerms
 from interbank.money import format_money
+from nodes.common.local_time import format_local
 from nodes.presentation.mandates import describe_period
 from orchestrator.output.console import render_table
-from orchestrator.output.local_time import format_local
 
 
 def describe_terms(terms: MandateTerms, currency: str) -> str:

@@ -23,6 +23,7 @@ from cryptography import x509
 from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
 from nodes.common.files import atomic_write
+from nodes.common.local_time import format_with_offset
 from nodes.security.private_keys import key_pem
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
@@ -119,7 +120,7 @@ def require_not_postdated(folder: ClusterFolder) -> None:
     """Raise `CommandError` if the CA is not valid yet. Such a CA is not replaced, as the clock may be wrong."""
     certificate = load_signing_certificate(folder)
     if certificate is not None and certificate.not_valid_before_utc > datetime.now(UTC):
-        start = f"{certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
+        start = format_with_offset(certificate.not_valid_before_utc)
         raise CommandError(
             f"{folder.ca_certificate} is not valid before {start}: check this machine's clock. If the clock is"
             f" correct, delete that file and run `cluster up` {_NEW_CA}"

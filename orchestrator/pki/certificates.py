@@ -42,6 +42,7 @@ from interbank.tls import (
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.hung_disk import within_timeout
+from nodes.common.local_time import format_with_offset
 from nodes.core.process_names import API, CONSOLE, GATEWAY
 from nodes.security.private_keys import generate_key, key_pem
 from nodes.security.trust_record import TRUST_RECORD_NAME
@@ -353,8 +354,8 @@ def sign_certificate(leaf: LeafSpec, ca: KeyPair, key: PublicKey, start: int) ->
     validity = Validity(datetime.fromtimestamp(start, UTC), datetime.now(UTC) + LEAF_LIFETIME)
     if start - now > _WAIT_S_MAX:
         raise CommandError(
-            f"{leaf.identity.path} was revoked as of {validity.not_before:%Y-%m-%d %H:%M} UTC, and cannot get a"
-            " new certificate before then: check this machine's clock"
+            f"{leaf.identity.path} was revoked as of {format_with_offset(validity.not_before)}, and cannot get"
+            " a new certificate before then: check this machine's clock"
         )
     time.sleep(max(0.0, start - now))  # only if the predecessor was revoked in this second
     # Clients require the name of the last revocation now, and that of ``start`` if older certificates are revoked.

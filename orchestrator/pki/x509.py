@@ -19,6 +19,7 @@ from interbank.sanitize import decode_text
 from interbank.tls import PRIVATE_KEY_BLOCK
 from nodes.common.failpoints import failpoint
 from nodes.common.files import atomic_write
+from nodes.common.local_time import to_local
 from nodes.security.private_keys import generate_key, key_pem
 
 PrivateKey = ec.EllipticCurvePrivateKey
@@ -150,8 +151,8 @@ def diagnose_validity(certificate: x509.Certificate, margin: timedelta) -> str |
     """Return why a certificate is not valid now or expires within ``margin``, or None if it is fine."""
     now, start, end = datetime.now(UTC), certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if end < now + margin:
-        return f"{'expired' if end < now else 'expires'} on {end:%Y-%m-%d}"
-    return f"is not valid before {start:%Y-%m-%d}" if start > now else None
+        return f"{'expired' if end < now else 'expires'} on {to_local(end):%Y-%m-%d}"
+    return f"is not valid before {to_local(start):%Y-%m-%d}" if start > now else None
 
 
 # Files

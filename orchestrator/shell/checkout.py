@@ -15,9 +15,9 @@ from interbank import Checkout, ClientError, Event, MandateTerms, PaymentRequest
 from interbank.money import format_money, parse_amount
 from interbank.sanitize import quote
 from nodes.common.errors import CommandError
+from nodes.common.local_time import format_local
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import DECLINED, OK
-from orchestrator.output.local_time import format_local
 from orchestrator.output.mandates import describe_terms, render_mandates
 from orchestrator.shell import parser
 from orchestrator.shell.rendering import Output, json_fields, render_history, render_transaction

@@ -31,8 +31,8 @@ from interbank.names import (
     payment_id_from_key,
 )
 from interbank.sanitize import quote
+from nodes.common.local_time import resolve_time
 from nodes.presentation.mandates import PERIODS
-from orchestrator.output.local_time import from_local
 from orchestrator.shell.help import TOPICS
 
 MENU = """\
@@ -704,8 +704,8 @@ def _parse_statement(words: list[str]) -> Command:
 
 
 def _midnight(day: str, days_later: int = 0) -> datetime:
-    """Return the start of a day in the machine's time zone, in which the shell also shows times."""
-    return from_local(datetime.fromisoformat(day) + timedelta(days_later))
+    """Return the start of a day in the cluster's time zone."""
+    return resolve_time(date.fromisoformat(day) + timedelta(days_later))
 
 
 def _parse_range(text: str, usage: str) -> tuple[str, str]:

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from itertools import chain, groupby
 from tempfile import SpooledTemporaryFile, gettempdir
 from typing import IO
+from zoneinfo import ZoneInfo
 
 import click
 
@@ -17,6 +18,7 @@ from interbank import Client, Movement, StatementPart, StatementSummary
 from interbank.money import format_money
 from interbank.statement_formats import create_encoder
 from nodes.common.errors import CommandError
+from nodes.common.local_time import format_local
 from orchestrator.output.console import fit_terminal, render_long_table
 from orchestrator.shell.parser import ShowStatement
 from orchestrator.shell.session import ShellSession
@@ -86,7 +88,7 @@ def _render_table(summary: StatementSummary, movements: Iterable[Movement]) -> I
     currency, local = summary.currency, summary.local_time
     rows = (
         (
-            f"{local(movement.payment.decided_at):%Y-%m-%d %H:%M:%S}",
+            format_local(local(movement.payment.decided_at), zone=ZoneInfo(summary.time_zone)),
             movement.payment.transaction_id,
             movement.payment.kind,
             movement.counterparty,

@@ -84,7 +84,7 @@ def test_a_running_cluster_is_audited_and_its_positions_sum_to_zero(cluster):
     }
     *positions, period = cluster.run("settlement").stdout.splitlines()
     assert positions == SETTLEMENT.splitlines()
-    assert period.endswith(f"Z, {OPENINGS + 1} decisions")
+    assert period.endswith(f"+00:00, {OPENINGS + 1} decisions")
 
 
 def test_the_opening_of_an_account_is_listed_as_that(cluster):
@@ -118,7 +118,9 @@ def test_a_payment_is_explained_from_the_outbox_to_the_decision(cluster, transac
         ]
         assert [line for line in timeline if line in steps] == steps
     [request] = [line for line in timeline if line.startswith("gateway: requested by ")]
-    assert re.search(r"alice with the certificate client/shell, who logged in at \S+Z from (::1|127\.0)", request)
+    assert re.search(
+        r"alice with the certificate client/shell, who logged in at \S+ \S+ from (::1|127\.0)", request
+    )
     assert conclusion == "It was paid: all of its banks voted yes, and the gateway decided to commit."
 
 

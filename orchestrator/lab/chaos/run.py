@@ -13,6 +13,7 @@ Sources: Jepsen (bank test, histories, nemeses), TigerBeetle's Vortex, etcd's ro
 import json
 import shlex
 import shutil
+import time
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -27,9 +28,8 @@ from nodes.common.errors import CommandError
 from nodes.common.waiting import poll
 from nodes.control.client import SupervisorNotRunning, SupervisorTimeout
 from nodes.core.process_names import GATEWAY, POSTGRES
-from nodes.telemetry.log_reader import LogFilter, read_last
+from nodes.telemetry.log_reader import LogFilter, format_time, read_last
 from orchestrator.admin.audit import audit_running, bank_databases
-from orchestrator.admin.logs import parse_since
 from orchestrator.config.topology import require_test_profile
 from orchestrator.lab.chaos.nemesis import FaultEvent, Nemesis, Schedule
 from orchestrator.lab.harness import checker, checkout, kinds
@@ -282,7 +282,7 @@ def run_chaos(cluster: ClusterHandle, schedule: Schedule, log: Callable[[str], N
     If ``user`` is empty, the cluster must be newly created from `cluster_spec`. Otherwise, the cluster must have
     passed `validate_existing`, and all payments are made between that user's own accounts. Raises `CommandError`.
     """
-    since = LogFilter(since=parse_since("0s"))
+    since = LogFilter(since=format_time(time.time()))
     with ExitStack() as cleanup:
         cleanup.callback(cluster.down)
         cluster.up()

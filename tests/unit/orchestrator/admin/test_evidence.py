@@ -24,7 +24,7 @@ def test_the_session_of_a_request_is_found_even_in_a_rotated_audit_log(tmp_path)
     assert not audit_log_events(tmp_path, ID, "eve", [0])
     events = audit_log_events(tmp_path, ID, "alice", [0])
     assert [event.text for event in events] == [
-        "requested by alice with the certificate client/till, who logged in at 1970-01-01T00:00:01Z from ::1",
+        "requested by alice with the certificate client/till, who logged in at 1970-01-01 00:00:01+00:00 from ::1",
         "requested by alice with the certificate client/till, whose login is not in any audit.log on this host",
     ]
 

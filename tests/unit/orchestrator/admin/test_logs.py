@@ -3,13 +3,13 @@
 import json
 import os
 import re
-import time
-from datetime import UTC, datetime
+from zoneinfo import ZoneInfo
 
 import pytest
 
+from nodes.common.local_time import set_zone
 from nodes.telemetry.log_reader import LogFilter, LogFollower, LogLine, read_last
-from orchestrator.admin.logs import event_printer, parse_since, print_log_line
+from orchestrator.admin.logs import event_printer, print_log_line
 
 
 def write(path, *seconds, **fields):
@@ -139,30 +139,6 @@ def test_a_follower_survives_rotation_and_truncation(tmp_path):
     assert events(list(follower.read_new(LogFilter()))) == ["HDFC.log 4"]
 
 
-@pytest.mark.parametrize(
-    ("text", "since"),
-    [
-        ("90s", "2026-03-01T11:58:30.000Z"),
-        ("5m", "2026-03-01T11:55:00.000Z"),
-        ("2h", "2026-03-01T10:00:00.000Z"),
-        ("1d", "2026-02-28T12:00:00.000Z"),
-        ("999999999d", "1970-01-01T00:00:00.000Z"),
-        ("2026-01-31T10:00:00Z", "2026-01-31T10:00:00.000Z"),
-        ("2026-01-31T10:00:00+05:30", "2026-01-31T04:30:00.000Z"),
-    ],
-)
-def test_a_time_is_absolute_or_relative_to_now(text, since):
-    assert parse_since(text, datetime(2026, 3, 1, 12, tzinfo=UTC)) == since
-
-
-@pytest.mark.parametrize(
-    "text", ["", "5", "m", "-5m", "5 minutes", "yesterday", "1.5h", "0001-01-01T00:00:00+05:00"]
-)
-def test_an_invalid_time_is_rejected(text):
-    with pytest.raises(ValueError, match="is not a time; use an age such as 90s, 5m"):
-        parse_since(text)
-
-
 ESCAPES = "\x1b]0;owned\x07\x1b[2J"
 
 
@@ -184,15 +160,12 @@ def test_an_event_sends_no_control_characters(capsys):
     assert capsys.readouterr().out.rstrip("\n").isprintable()
 
 
-def test_lines_show_the_local_date_and_time(capsys, monkeypatch):
-    monkeypatch.setenv("TZ", "Asia/Kolkata")
-    time.tzset()
+def test_lines_show_the_local_date_and_time(capsys):
+    set_zone(ZoneInfo("Asia/Kolkata"))
     event_printer("table")(
         {"time": "2026-03-01T18:30:00.250Z", "node": "HDFC", "event": "ready", "text": "serving"}
     )
     print_log_line(LogLine("2026-03-01T18:29:59.999Z", "gateway", "stopped"), "table")
-    monkeypatch.undo()
-    time.tzset()
     assert [line[:23] for line in capsys.readouterr().out.splitlines()] == [
         "2026-03-02 00:00:00.250",
         "2026-03-01 23:59:59.999",

@@ -77,3 +77,34 @@ def test_an_http_request_is_found_in_a_replicas_rotated_log_and_not_in_a_line_th
     assert json.loads(run("logs", "--http-request", wanted, "-o", "json").stdout)["user"] == "bob"
     assert run("logs", "--http-request", unknown).code == 1
     assert run("logs", "--http-request", "order-1").code == 2
+
+
+@pytest.fixture
+def repeated_hour(tmp_path):
+    """Write a log with a line before the hour that repeats in Berlin, and a line in each pass through it."""
+    (tmp_path / "logs").mkdir()
+    times = "2026-10-24T23:30:00.000000Z", "2026-10-25T00:30:00.000000Z", "2026-10-25T01:30:00.000000Z"
+    lines = [json.dumps({"ts": time, "event": "ready"}) + "\n" for time in times]
+    (tmp_path / "logs" / "gateway.log").write_text("".join(lines))
+    return times
+
+
+def test_logs_show_and_read_times_in_the_clusters_zone(run, tmp_path, monkeypatch, repeated_hour):
+    monkeypatch.setenv("TZ", "Mars/Olympus")
+    (tmp_path / "cluster.yaml").write_text("time_zone: Europe/Berlin\nan_invalid_key: 1\n")
+    shown = [line.partition(" gateway")[0] for line in run("logs").stdout.splitlines()]
+    assert shown == ["2026-10-25 01:30:00.000", "2026-10-25 02:30:00.000+02:00", "2026-10-25 02:30:00.000+01:00"]
+    for pasted, stored in zip(shown, repeated_hour, strict=True):
+        first, *_ = run("logs", "--since", pasted, "-o", "json").stdout.splitlines()
+        assert json.loads(first)["time"] == stored
+    refused = run("logs", "--since", "2026-10-25 02:30")
+    assert (refused.code, refused.stdout, "02:30:00+02:00" in refused.stderr) == (1, "", True)
+
+
+@pytest.mark.parametrize("text", ["", "banks: [", "time_zone: Berlin", "time_zone: UTC\ntime_zone: Asia/Tokyo"])
+def test_logs_stay_readable_but_guess_no_zone_if_cluster_yaml_leaves_it_in_doubt(
+    run, tmp_path, repeated_hour, text
+):
+    (tmp_path / "cluster.yaml").write_text(text)
+    assert run("logs", "--since", "2026-10-25T01:00Z").stdout.startswith("2026-10-25 01:30:00.000+00:00 ")
+    assert run("logs", "--since", "2026-10-25 01:00").code == 1
