@@ -276,6 +276,7 @@ class _RemoteReader:
         passwords = {user: each for page in state for user, each in page.passwords.items()}
         names = {row.user: row for page in state for row in page.display_names}
         endpoints = {row.id: row for page in state for row in page.webhook_endpoints}
+        truncations = [row for page in state for row in page.truncations]
         return GatewayRecords(
             epoch=epoch,
             decisions=self._spool(spool, self._fetch_records(progress), list[Decision]),
@@ -285,7 +286,9 @@ class _RemoteReader:
                 recoveries, resolutions, windows, changes
             ),
             recoveries=recoveries,
-            registry=RegistryRecords(changes, list(users), passwords, [*names.values()], [*endpoints.values()]),
+            registry=RegistryRecords(
+                changes, list(users), passwords, [*names.values()], [*endpoints.values()], truncations
+            ),
             windows=windows,
             files=[each for page in state for each in page.files],
             count=self.count,

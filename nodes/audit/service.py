@@ -29,7 +29,7 @@ from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFil
 from nodes.core.registry import RegistryChange, StoredPassword, UserRow
 from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
-from nodes.core.webhooks import Endpoint
+from nodes.core.webhooks import Endpoint, Truncation
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, PermissionDenied, Unimplemented, invalid_fields
 from nodes.storage.errors import DamagedPage
@@ -73,6 +73,7 @@ class StatePage(Record, frozen=True):
     users: Sequence[UserRow] = ()
     display_names: Sequence[DisplayName] = ()
     webhook_endpoints: Sequence[Endpoint] = ()
+    truncations: Sequence[Truncation] = ()
 
 
 class SnapshotExpired(Exception):
@@ -179,6 +180,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
                 webhook_endpoints=await store.tables.endpoints.read_rows(first_endpoint, _ENDPOINTS_PAGE)
                 if request.include_passwords
                 else [],
+                truncations=(await store.tables.truncations())[rows] if request.include_passwords else [],
             )
 
         if request.include_passwords:

@@ -23,7 +23,7 @@ from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, 
 from nodes.core.process_names import GATEWAY
 from nodes.core.registry import RegistryChange, StoredPassword, UserRow, retired_banks
 from nodes.core.settlement import Window
-from nodes.core.webhooks import Endpoint
+from nodes.core.webhooks import Endpoint, Truncation
 
 RECORDS_LOST = "nothing: the gateway's records of it were lost"
 """The ``recorded`` text of a `Contradiction` that marks an attempt as needing a heuristic decision.
@@ -188,6 +188,7 @@ class RegistryRecords(Struct, frozen=True):
     passwords: Mapping[str, StoredPassword] = {}
     display_names: Sequence[DisplayName] = ()
     webhook_endpoints: Sequence[Endpoint] = ()
+    truncations: Sequence[Truncation] = ()
 
 
 class RegisteredFile(Record, frozen=True):

@@ -1,6 +1,7 @@
-"""A webhook endpoint, as the gateway stores it. No hash chain covers it, because it contains secrets."""
+"""What the gateway stores for webhooks. No hash chain covers these records, because endpoints contain secrets."""
 
 from enum import IntEnum
+from hashlib import sha256
 
 from nodes.core.models import Record
 
@@ -43,6 +44,24 @@ class Endpoint(Record, frozen=True):
     replay_id: str = ""
     """Changes with each replay, which invalidates the position that the HTTP API has reached."""
     provisional: Provisional = Provisional.NO
+    known_truncations: int = 0
+    """The number of the last `Truncation` that was reported to the endpoint, or that preceded its creation."""
 
     def __repr__(self) -> str:
         return f"Endpoint({self.id!r})"  # without the secrets
+
+
+class Truncation(Record, frozen=True):
+    """A recovery that may have lost outcomes. Truncations are numbered consecutively, from 1."""
+
+    number: int
+    epoch: int
+    """The last epoch of the recovered history. A decision of a later epoch was made after the recovery."""
+    recovered_at_us: int
+    """The time of the recovery. Unlike the number, it differs from that of a truncation which was itself lost."""
+    ends_at_us: int
+    """The time up to which the recovered history is complete."""
+
+    def event_id(self, user: str) -> str:
+        """Return the ID of the event that reports this truncation to a user's endpoints."""
+        return "evt_" + sha256(f"{user} truncation {self.recovered_at_us}".encode()).hexdigest()[:32]

@@ -14,6 +14,7 @@ replaces. Start reading at `roll_forward`:
     rules          derives the gateway's records from the banks' records, without any I/O
     point_in_time  goes back to an earlier time, without bringing back withdrawn access
     access         ends the sessions and activation links
+    truncation     records that outcomes may have been lost, so that webhook endpoints are told
     old_endpoints  takes the webhook endpoints of release 2.0 from a backup
     in_place       recovers a deployed gateway on its own volumes
 

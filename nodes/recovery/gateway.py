@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from datetime import UTC, tzinfo
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
@@ -32,6 +32,7 @@ from nodes.recovery.replay import (
 )
 from nodes.recovery.rescue import BuildTrial, Rescue
 from nodes.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
+from nodes.recovery.truncation import record_truncation
 from nodes.storage.commit_log import Fault
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import with_serial
@@ -48,6 +49,7 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     reason: str
     heads: Heads
     time_zone: tzinfo = UTC
+    ordered_at_us: int = field(default_factory=lambda: time.time_ns() // 1000)
 
 
 class GatewayRecoveryResult(Struct, kw_only=True):
@@ -201,6 +203,8 @@ async def complete_history(
     result.committed, result.declined = rescue.appended[Outcome.COMMITTED], rescue.appended[Outcome.DECLINED]
     result.rescued, result.dropped = dict(rescue.count(dropped=False)), dict(rescue.count(dropped=True))
     result.without_password = await end_sessions(store, order.actor)
+    if result.losses or not heads.are_in_place:  # Nothing shows that a shipped copy of the log is complete.
+        await record_truncation(store, store, order.ordered_at_us, result.ends_at_us)
 
     # A new timeline makes the gateway write its whole log again, which is needless if the old one can continue.
     is_intact = start.log and not any(log.fault is Fault.DAMAGED for log in start.logs)

@@ -48,6 +48,7 @@ from nodes.recovery.gateway import (
 )
 from nodes.recovery.manifest import Backup
 from nodes.recovery.replay import next_timeline, raise_epoch
+from nodes.recovery.truncation import record_truncation
 from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import with_serial
@@ -148,6 +149,7 @@ async def step_back(
     await _copy_user_tables(store, latest, at_us)
     await _keep_settings(store, latest, order.actor)
     await end_sessions(store, order.actor)
+    await record_truncation(store, latest, order.ordered_at_us, result.ends_at_us)
     note = RegistryWrites(notes={WENT_BACK_NOTE: str((await store.tables.position()).epoch)})
     timeline = next_timeline(order.heads, position, goes_back=True)
     await store.commit(with_serial(GatewayChanges(registry=note), timeline, 0))

@@ -1,5 +1,6 @@
 """Webhooks from a real cluster, verified by the library of the specification."""
 
+import json
 import os
 import shutil
 import signal
@@ -9,7 +10,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import UTC, datetime
 
 import pytest
 
@@ -321,3 +322,29 @@ def test_endpoints_keep_their_secrets_and_states_when_all_databases_are_lost(clu
     assert [each["data"]["id"] for each in verified(newer, receiver.file)] == [pending] * 2
     wait_until(bob.log_in, "the API is back")
     assert bob.call("GET", ENDPOINTS) == before
+
+
+def test_going_back_is_reported_once_and_a_payment_with_a_lost_key_gets_a_new_id(cluster, bob, receiver):
+    def pay_order(amount_minor):
+        with Customer(cluster, "alice") as alice:
+            wait_until(alice.log_in, "the API is back")
+            alice.headers["Idempotency-Key"] = "order-1043"
+            accounts = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC"}
+            alice.call("POST", "/v1/payments", **accounts, amount_minor=amount_minor, currency="INR")
+
+    endpoint = bob.register(receiver.url, event_types=["payment.committed"])
+    cluster.run("backup")
+    moment = datetime.now(UTC)
+    pay_order("100")
+    bob.attempts(endpoint, 1)
+    cluster.run("down")
+    result = json.loads(cluster.run("recover", "--to", moment.isoformat(), "--yes", "-o", "json").stdout)
+    cluster.run("up")
+    wait_until(lambda: len(receiver.requests()) > 1, "the report")
+    pay_order("200")
+    wait_until(lambda: len(receiver.requests()) > 2, "the new payment")
+    wait_until(bob.log_in, "the API is back")
+    lost, report, new = verified(endpoint, receiver.file)
+    assert (report["type"], new["data"]["amount_minor"]) == ("history.truncated", "200")
+    assert datetime.fromisoformat(report["data"]["history_ends_at"]).timestamp() == result["ends_at_us"] / 1e6
+    assert lost["id"] != new["id"]

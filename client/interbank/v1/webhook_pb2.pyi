@@ -105,6 +105,32 @@ class EndpointPosition(google.protobuf.message.Message):
 Global___EndpointPosition: typing_extensions.TypeAlias = EndpointPosition
 
 @typing.final
+class Truncation(google.protobuf.message.Message):
+    """A recovery that may have lost outcomes. Each endpoint that existed at the time receives one event about it."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    EVENT_ID_FIELD_NUMBER: builtins.int
+    RECOVERED_AT_US_FIELD_NUMBER: builtins.int
+    ENDS_AT_US_FIELD_NUMBER: builtins.int
+    event_id: builtins.str
+    """The ID of the event."""
+    recovered_at_us: builtins.int
+    """The time of the recovery, as Unix time in microseconds."""
+    ends_at_us: builtins.int
+    """The time up to which the recovered history is complete, as Unix time in microseconds."""
+    def __init__(
+        self,
+        *,
+        event_id: builtins.str = ...,
+        recovered_at_us: builtins.int = ...,
+        ends_at_us: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ends_at_us", b"ends_at_us", "event_id", b"event_id", "recovered_at_us", b"recovered_at_us"]) -> None: ...
+
+Global___Truncation: typing_extensions.TypeAlias = Truncation
+
+@typing.final
 class Grant(google.protobuf.message.Message):
     """A record of the credentials that were used to set up a webhook endpoint. The grant becomes invalid as soon as
     any of those credentials does. A grant is not itself a credential, and does not authorize any call.
@@ -336,6 +362,7 @@ class CheckEndpointResponse(google.protobuf.message.Message):
     ENDPOINT_FIELD_NUMBER: builtins.int
     LOST_CURSORS_FIELD_NUMBER: builtins.int
     RESUME_AFTER_FIELD_NUMBER: builtins.int
+    TRUNCATIONS_FIELD_NUMBER: builtins.int
     resume_after: builtins.str
     """The cursor after which to read the feed. It is that of `position`, unless that position is invalid or lies
     before the endpoint's checkpoint.
@@ -352,6 +379,10 @@ class CheckEndpointResponse(google.protobuf.message.Message):
     def lost_cursors(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Those of `cursors` whose events a recovery has dropped. These events must not be sent."""
 
+    @property
+    def truncations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Truncation]:
+        """The truncations that have yet to be reported to the endpoint, oldest first. Set `position` to obtain them."""
+
     def __init__(
         self,
         *,
@@ -359,9 +390,10 @@ class CheckEndpointResponse(google.protobuf.message.Message):
         endpoint: Global___Endpoint | None = ...,
         lost_cursors: collections.abc.Iterable[builtins.str] | None = ...,
         resume_after: builtins.str = ...,
+        truncations: collections.abc.Iterable[Global___Truncation] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant", "lost_cursors", b"lost_cursors", "resume_after", b"resume_after"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant", "lost_cursors", b"lost_cursors", "resume_after", b"resume_after", "truncations", b"truncations"]) -> None: ...
 
 Global___CheckEndpointResponse: typing_extensions.TypeAlias = CheckEndpointResponse
 
@@ -439,21 +471,43 @@ class RecordProgressRequest(google.protobuf.message.Message):
         def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class FinishedTruncationsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     FINISHED_FIELD_NUMBER: builtins.int
     GONE_FIELD_NUMBER: builtins.int
+    FINISHED_TRUNCATIONS_FIELD_NUMBER: builtins.int
     gone: builtins.str
     """The ID of an endpoint that has responded with status 410, if any."""
     @property
     def finished(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___EndpointPosition]:
         """Maps the IDs of up to 100 endpoints to the position up to which no event remains to be sent."""
 
+    @property
+    def finished_truncations(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """Maps the IDs of up to 100 endpoints to the `Truncation.event_id` up to which no truncation remains to be sent."""
+
     def __init__(
         self,
         *,
         finished: collections.abc.Mapping[builtins.str, Global___EndpointPosition] | None = ...,
         gone: builtins.str = ...,
+        finished_truncations: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["finished", b"finished", "gone", b"gone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["finished", b"finished", "finished_truncations", b"finished_truncations", "gone", b"gone"]) -> None: ...
 
 Global___RecordProgressRequest: typing_extensions.TypeAlias = RecordProgressRequest
 

@@ -5,6 +5,10 @@ Most decisions produce one event, and the approval of a payment request produces
 A cursor identifies the last event that was read by its payment ID and a digest of the user, the initiator and the
 time. It does not use the sequence number, which would reveal how many payments other users make, and which could
 silently point to a different event after a recovery.
+
+An event ID derives from the transaction's idempotency key, which can be used again if a recovery has lost the
+transaction. The ID therefore also depends on the last such recovery before the decision. The decision's epoch
+identifies that recovery, because the epoch stays the same if the decision is later rescued from the ledgers.
 """
 
 import hashlib
@@ -19,6 +23,7 @@ from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.kinds import APPROVALS, TRAITS
 from nodes.core.models import LOST_MEMO, PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind
+from nodes.core.webhooks import Truncation
 from nodes.gateway.batch import ReadState
 from nodes.gateway.codecs.checkout import mandate_to_proto, request_to_proto
 from nodes.gateway.queries.views import encode_payments
@@ -86,8 +91,12 @@ async def read_events(
     requests = {key for key, each in related.items() if each.transaction.kind is Kind.REQUEST}
     found = [each for each in found if each.type != _PAID or each.decision.transaction.reference in requests]
     payments = await encode_payments(store, [position.decision for position in found], user)
+    truncations = await store.tables.truncations() if found else []
     return pb.ListEventsResponse(
-        events=[_event_of(*pair, user, related, base_url) for pair in zip(found, payments, strict=True)],
+        events=[
+            _event_of(position, _event_id(position, user, truncations), payment, user, related, base_url)
+            for position, payment in zip(found, payments, strict=True)
+        ],
         cursor=cursor,
         has_more=has_more,
     )
@@ -186,19 +195,14 @@ async def _load_related(store: GatewayStore, positions: Sequence[_Position]) -> 
 
 def _event_of(
     position: _Position,
+    event_id: str,
     payment: payment_pb2.Payment,
     user: str,
     related: Mapping[IdempotencyKey, Decision],
     base_url: str,
 ) -> pb.Event:
     decision, transaction = position.decision, position.decision.transaction
-    event = pb.Event(
-        # Without the time, which a recovery changes. With the outcome, because a lost decline may commit later.
-        event_id="evt_" + _digest(position, user, int(decision.outcome))[:16].hex(),
-        type=position.type,
-        payment=payment,
-        cursor=_cursor_of(position, user),
-    )
+    event = pb.Event(event_id=event_id, type=position.type, payment=payment, cursor=_cursor_of(position, user))
     if position.type in (_GRANTED, _PAID):
         # The payment's own event has the amount. A program may add up the events of every type.
         event.payment.ClearField("amount_minor")
@@ -213,6 +217,14 @@ def _event_of(
         request = related.get(granted.transaction.reference) if granted.transaction.reference else None
         event.mandate.CopyFrom(mandate_to_proto(granted, ending, request, user))
     return event
+
+
+def _event_id(position: _Position, user: str, truncations: Sequence[Truncation]) -> str:
+    # Without the time, which a recovery changes. With the outcome, because a lost decline may commit later.
+    digest = _digest(position, user, int(position.decision.outcome))
+    if earlier := [truncation for truncation in truncations if truncation.epoch < position.decision.epoch]:
+        digest = hashlib.sha256(digest + str(earlier[-1].recovered_at_us).encode()).digest()
+    return "evt_" + digest[:16].hex()
 
 
 def _cursor_of(position: _Position, user: str) -> str:

@@ -80,7 +80,13 @@ class WebhookGateway:
                 clock.now_us(),
             )
             decision = Decision(
-                state.last_sequence + 1, 1, payment, Outcome.COMMITTED, Reason.NONE, now_us, now_us
+                state.last_sequence + 1,
+                state.coordinator.epoch,
+                payment,
+                Outcome.COMMITTED,
+                Reason.NONE,
+                now_us,
+                now_us,
             )
             await store_decisions(state.store, [decision], state.chain)
             state.coordinator.last_sequence += 1

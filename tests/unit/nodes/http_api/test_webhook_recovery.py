@@ -12,10 +12,12 @@ from standardwebhooks import Webhook
 
 from interbank.errors import InvalidArgument
 from interbank.v1 import feed_pb2
+from nodes.common.clock import clock
 from nodes.http_api import webhook_sender
 from nodes.http_api.schemas import event_to_json
 from nodes.http_api.webhook_client import Reply
 from nodes.http_api.webhook_sender import Sender, Webhooks, new_delivery, new_secret
+from nodes.recovery.truncation import record_truncation
 from nodes.storage import database_at, sqlite
 from nodes.storage.copy import clone_node
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
@@ -32,7 +34,7 @@ SECRET = new_secret()
 
 
 class Site(WebhookGateway):
-    """A gateway, and a shop that rejects the events whose memos are in ``failing``."""
+    """A gateway, and a shop that rejects the events whose memos, or ends of the history, are in ``failing``."""
 
     async def open(self, location):
         self.database = database_at(location)
@@ -47,13 +49,15 @@ class Site(WebhookGateway):
         await self.node.engine.query(lambda state: state.store.commit(changes))
 
     async def post(self, _url, headers, body, _user):
-        memo = Webhook(SECRET).verify(body, headers)["data"]["memo"]
+        data = Webhook(SECRET).verify(body, headers)["data"]
+        memo = data.get("history_ends_at") or data["memo"]
+        self.requests.append(memo)
         self.received[memo] = headers["webhook-id"]
         return Reply(503 if memo in self.failing else 204)
 
     @asynccontextmanager
     async def sending(self, file, failing=()):
-        self.received, self.failing = {}, failing
+        self.received, self.requests, self.failing = {}, [], failing
         async with aclosing(WebhookStore(file)) as store:
             for delivery in await store.pending("we_1", 99):
                 await store.retry("we_1", delivery.event_id, 0)
@@ -66,6 +70,12 @@ class Site(WebhookGateway):
         while getattr(await self.stored(), "cursor", None) != cursor or (store and await store.pending("we_1", 1)):
             assert not deadline.has_expired()
             await asyncio.sleep(0.005)
+
+    async def truncate(self, ends_at_s):
+        """Record a recovery that ends the history in the first minute of 1970, and return that time."""
+        times_us = clock.now_us(), ends_at_s * 1_000_000
+        await self.node.engine.query(lambda state: record_truncation(state.store, state.store, *times_us))
+        return f"1970-01-01T00:00:{ends_at_s:02}Z"
 
     async def listed(self, file):
         async with aclosing(WebhookStore(file)) as store:
@@ -154,6 +164,54 @@ async def test_a_surviving_api_sends_all_of_the_new_history_and_none_of_the_drop
     assert old_ids.isdisjoint(site.received.values())
     with pytest.raises(InvalidArgument):
         await site.feed.ListEvents(feed_pb2.ListEventsRequest(after=lost))
+
+
+@pytest.mark.parametrize("then", ["api.db", "empty.db"], ids=["a crash", "a lost database"])
+async def test_each_truncation_is_sent_until_it_is_acknowledged_and_then_never_again(site, tmp_path, then):
+    await site.change("event_types", event_types=["refund.committed"])
+    first, second = await site.truncate(20), await site.truncate(10)
+    async with site.sending(tmp_path / "api.db", failing=[first]):
+        await until(lambda: len(site.received) == 2)
+        await two_polls(site)
+    ids = site.received
+    async with site.sending(tmp_path / then):
+        await until(lambda: first in site.received)
+        await two_polls(site), await two_polls(site)
+    assert sorted(site.requests) == ([first] if then == "api.db" else [second, first])
+    assert site.received.items() <= ids.items()
+    assert ids[first] != ids[second]
+    async with site.sending(tmp_path / "another.db"):
+        await site.reach(await site.pay("of another type"))
+    assert not site.requests
+
+
+async def test_a_truncation_waits_for_a_disabled_endpoint_and_skips_a_later_one(site, tmp_path):
+    await site.change("disable")
+    end = await site.truncate(10)
+    await site.change("create", "we_2", cursor=await site.pay("missed"), secret=SECRET)
+    async with site.sending(tmp_path / "api.db"):
+        await site.pay("new")
+        await until(lambda: site.requests)
+        await two_polls(site)
+        assert site.requests == ["new"]
+        await site.change("enable")
+        await until(lambda: len(site.requests) == 4)
+    assert site.received.keys() == {end, "missed", "new"}
+
+
+async def test_a_backup_keeps_the_truncations_and_which_of_them_an_endpoint_knows(site, tmp_path):
+    await site.truncate(20)
+    async with site.sending(tmp_path / "api.db"):
+        await until(lambda: site.requests)
+        await two_polls(site), await two_polls(site)
+    pending = await site.truncate(10)
+    await site.close()
+    await clone_node(site.database, database_at(tmp_path / "backup.db"), "gateway")
+    await site.open(tmp_path / "backup.db")
+    async with site.sending(tmp_path / "empty.db"):
+        await until(lambda: site.requests)
+        await two_polls(site)
+    assert site.requests == [pending]
 
 
 @pytest.fixture
