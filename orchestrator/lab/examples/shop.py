@@ -237,6 +237,10 @@ async def receive_event(request: Request) -> None:
     if event["type"].startswith(("payment_request.", "mandate.")):
         for order in sql("SELECT id FROM orders WHERE id = ?", event["data"]["metadata"].get("order")):
             await run_in_threadpool(refresh, order["id"])  # after an error, the event is sent again
+    elif event["type"] == "history.truncated":  # The goods may have been shipped, so a person must decide.
+        logging.error(
+            "payments after %s may have been undone: check those orders", event["data"]["history_ends_at"]
+        )
 
 
 # -- for the staff --------------------------------------------------------------

@@ -119,6 +119,9 @@ class InterbankProvider(BasicProvider):
             event = interbank_http.verify_webhook(request.body, request.headers, self._webhook_secret)
         except InvalidWebhook as error:
             raise PaymentError(str(error), code=HTTPStatus.BAD_REQUEST) from None
+        if event["type"] == "history.truncated":
+            message = "The gateway may have lost the payments and refunds after %s. Compare them with its records."
+            logger.error(message, event["data"]["history_ends_at"])
         token = event["data"].get("id" if event["type"].startswith("payment_request.") else "request_id")
         if not token or not get_payment_model()._default_manager.filter(token=token).exists():
             # The framework's own answer would be 400 or 404, which makes the gateway resend the event for days.

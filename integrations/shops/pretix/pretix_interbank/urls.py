@@ -60,7 +60,12 @@ def webhook(request: HttpRequest, organizer_id: int, connection: str) -> HttpRes
         hint = verify_webhook(request.body, request.headers, webhook_secret(organizer, connection))
     except InvalidWebhook:
         return HttpResponse(status=HTTPStatus.BAD_REQUEST)
-    if hint["type"] in EVENT_TYPES:
+    if hint["type"] == "history.truncated":
+        message = (
+            "The gateway may have lost the payments and refunds of %s after %s. Compare them with its records."
+        )
+        logger.error(message, organizer.slug, hint["data"]["history_ends_at"])
+    elif hint["type"] in EVENT_TYPES:
         try:
             with scope(organizer=organizer):
                 follow_hint(OrderPayment.objects.filter(order__event__organizer=organizer), hint)

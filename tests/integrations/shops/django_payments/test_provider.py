@@ -463,6 +463,9 @@ def test_a_forged_webhook_changes_nothing_even_with_the_right_secret(shop):
 @pytest.mark.ci
 def test_events_that_concern_no_payment_of_the_shop_are_acknowledged(shop):
     assert post_event(shop, shop.webhook_secret, "webhook.test", endpoint_id="1") == 200
+    assert (
+        post_event(shop, shop.webhook_secret, "history.truncated", history_ends_at="2027-01-01T00:00:00Z") == 200
+    )
     assert post_event(shop, shop.webhook_secret, "payment.committed", request_id=None) == 200
     assert post_event(shop, shop.webhook_secret, "payment_request.paid", id="of another shop") == 200
 

@@ -356,6 +356,10 @@ def test_a_forged_webhook_changes_nothing(shop):
     # Even a thief of the endpoint's secret can only make the plugin ask the gateway.
     [(secret,)] = shop.sql("SELECT value FROM pretixbase_organizer_settingsstore WHERE key LIKE 'interbank_%'")
     assert signed(genuine.body.replace(paid.encode(), unpaid.encode()), secret) == 204
+    assert (
+        signed(b'{"type": "history.truncated", "data": {"history_ends_at": "2027-01-01T00:00:00Z"}}', secret)
+        == 204
+    )
     assert shop.states(unpaid) == ("n", ["created"], [])
     assert shop.front.forward(genuine).status == 204
 
