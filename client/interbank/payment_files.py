@@ -29,11 +29,11 @@ from interbank.names import normalize_account, normalize_bic, normalize_iban, no
 from interbank.sanitize import MEMO_MAX, quote, validate_memo
 from interbank.spreadsheets import (
     EncodingError,
+    Header,
     LocalAmounts,
     blank_if_marker,
     choose_encoding,
     detect_separator,
-    fold_column_name,
 )
 
 FILE_BYTES_MAX = 128 * 2**20
@@ -41,7 +41,6 @@ FILE_PAYMENTS_MAX = 200_000
 
 _REFERENCE_MAX = 35
 _COLUMNS = ("payer", "payee", "amount", "currency", "memo", "end_to_end_id")
-_COLUMN_NAMES = {name.replace("_", ""): name for name in (*_COLUMNS, "creditor_reference")}
 _LINE_MAX = 65_535
 _ENCODING_OPTION = 'encoding="windows-1252"'
 _SPLIT_AMOUNT = re.compile(r"[^\d,]*\d{1,3}(,\d{2,3})*,\d{3}(\.\d+)?( ?[A-Z]{3})?(?=,|$)")
@@ -328,7 +327,7 @@ class _Reader:
         delimiter = detect_separator(next(self._chunks(), ""))
         if sum(each.count(delimiter) + each.count("\n") for each in self._chunks()) > 50 * FILE_PAYMENTS_MAX:
             return self._note(1, "FF01", "the file has too many cells; split it")  # each takes memory
-        header: list[str] = []
+        header: Header | None = None
         rows, end = csv.reader(self._lines(), delimiter=delimiter, strict=True, skipinitialspace=True), 0
         try:
             for row in rows:
@@ -338,26 +337,21 @@ class _Reader:
                 if header:
                     self._add_row(line, header, cells, delimiter)
                     continue
-                header = [cell and _COLUMN_NAMES.get(fold_column_name(cell), "?") for cell in cells]
-                names = [*filter(None, header)]
-                if len({*names}) < len(names) or "?" in names or not {*_COLUMNS[:3]} <= {*names}:
-                    rule = "payer, payee and amount, and optionally currency, memo, end_to_end_id and"
-                    found = quote(delimiter.join(row))
-                    return self._note(
-                        line, "FF01", f"the header must contain {rule} creditor_reference, but it is {found}"
-                    )
+                try:
+                    header = Header(cells, _COLUMNS[:3], (*_COLUMNS[3:], "creditor_reference"))
+                except ValueError as error:
+                    return self._note(line, "FF01", str(error))
         except csv.Error as error:
             self._note(end + 1, "FF01", f"the row is not valid CSV ({error}); check its quotation marks")
         return None
 
-    def _add_row(self, line: int, header: list[str], cells: list[str], delimiter: str) -> None:
-        # In a longer or shorter row, an unquoted separator may have moved the amount, or the file may be cut off.
-        if len(cells) != len(header) or any(cell for cell, name in zip(cells, header, strict=True) if not name):
-            advice = f"give one value for each column, and quote a value that contains {delimiter!r}"
-            self._note(line, "FF01", f"the row's values do not match the header; {advice}")
+    def _add_row(self, line: int, header: Header, cells: list[str], delimiter: str) -> None:
+        try:
+            fields = {name: (line, cell) for name, cell in header.match(cells, delimiter).items()}
+        except ValueError as error:
+            self._note(line, "FF01", str(error))
             return
-        fields = {name: (line, cell) for name, cell in zip(header, cells, strict=True) if name}
-        amount, rest = fields["amount"][1], ",".join(cells[header.index("amount") :])
+        amount, rest = fields["amount"][1], ",".join(cells[header.columns.index("amount") :])
         if delimiter == "," and "," not in amount and (split := _SPLIT_AMOUNT.match(rest)):
             advice = "if that is one amount, quote it; otherwise write the amount with its decimal places"
             self._note(line, "AM12", f"{quote(split[0])} is split at its comma; {advice}")

@@ -3,7 +3,7 @@
 import codecs
 import io
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 from interbank.sanitize import detect_encoding, quote
 
@@ -19,6 +19,7 @@ _WIDE_ENCODINGS = {
     b"\0<\0?": "utf-16be",
 }
 _BYTE_ORDER_MARKS = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE
+_UNKNOWN_COLUMNS_MAX = 20
 _AMOUNT_TEXT_MAX = 60
 _AMOUNT_PARTS = re.compile(r"(\D*)(\d(?:.*\d)?)(\D*)")
 _LOCAL_NUMBER = re.compile(
@@ -36,6 +37,63 @@ class EncodingError(UnicodeError):
     def __init__(self, line: int, message: str) -> None:
         super().__init__(message)
         self.line = line
+
+
+class Header:
+    """The header row of a CSV file, in which the meaning of every column must be known.
+
+    ``titles`` are the row's cells, which are compared with the other arguments by `fold_column_name`. A column
+    that is neither ``required``, ``optional`` nor ``ignored`` could change what a row means, so it raises
+    ValueError, whose message ends with ``advice``. A missing or repeated column also raises ValueError.
+    """
+
+    def __init__(
+        self,
+        titles: Sequence[str],
+        required: Sequence[str],
+        optional: Sequence[str] = (),
+        ignored: Collection[str] = (),
+        advice: str = "rename it or remove it",
+    ) -> None:
+        known = {fold_column_name(name): name for name in (*required, *optional)}
+        skipped, folded = {*map(fold_column_name, ignored)}, [*map(fold_column_name, titles)]
+        self.titles = titles
+        self.columns = ["" if name in skipped else known.get(name, "") for name in folded]
+        """For each title, its name in ``required`` or ``optional``. It is empty for a blank or ignored title."""
+        self.ignored = [title for title, name in zip(titles, folded, strict=True) if title and name in skipped]
+        """The titles of the ignored columns."""
+        if missing := [name for name in required if name not in self.columns]:
+            raise ValueError(f"the header must contain the column {missing[0]}: add it, or rename a column")
+        seen = set[str]()
+        for title, name in zip(titles, folded, strict=True):
+            if title and name in seen:
+                raise ValueError(
+                    f"the column {quote(title)} is repeated: keep one, and rename or remove the other"
+                )
+            seen.update([name] if title else [])
+        expected = known.keys() | skipped
+        if unknown := [
+            title for title, name in zip(titles, folded, strict=True) if title and name not in expected
+        ]:
+            names = ", ".join(map(quote, unknown[:_UNKNOWN_COLUMNS_MAX]))
+            subject = f"the column {names} is" if len(unknown) == 1 else f"each of the columns {names} is"
+            raise ValueError(f"{subject} unknown (the known columns are {', '.join(known.values())}): {advice}")
+
+    def match(self, cells: Sequence[str], separator: str) -> dict[str, str]:
+        """Return a row's cells by the names in `columns`. Raises ValueError if a cell has no certain column."""
+        # In a longer or shorter row, an unquoted separator may have moved the amount, or the file may be cut off.
+        if len(cells) != len(self.titles):
+            raise ValueError(
+                f"the row's {len(cells):,} values do not match the header's {len(self.titles):,} columns: give one"
+                f" value for each column, and quote a value that contains {separator!r}"
+            )
+        for number, (title, cell) in enumerate(zip(self.titles, cells, strict=True), 1):
+            if cell and not title:
+                raise ValueError(
+                    f"column {number} contains {quote(cell)}, but has no name in the header: name or remove the"
+                    f" column, and quote a value that contains {separator!r}"
+                )
+        return {name: cell for name, cell in zip(self.columns, cells, strict=True) if name}
 
 
 class LocalAmounts:

@@ -2,10 +2,19 @@
 
 import csv
 import io
+import re
+from collections.abc import Sequence
 from pathlib import Path
 
-from interbank.spreadsheets import EncodingError, blank_if_marker, choose_encoding, detect_separator
+from interbank.sanitize import quote
+from interbank.spreadsheets import EncodingError, Header, blank_if_marker, choose_encoding, detect_separator
 from nodes.common.errors import CommandError
+
+IGNORE_ADVICE = "rename or remove it, or pass `--ignore-column NAME` if it does not affect what a row means"
+"""The advice for an unknown column, from a command that has this option."""
+_SPLIT_AMOUNT = re.compile(r"[^\d,]*\d+,\d{1,3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s])?")
+_ROUNDED_NUMBER = re.compile(r"[0-9]([.,][0-9]+)?E\+[0-9]+")
+"""How Excel saves a number of twelve or more digits."""
 
 
 def read_csv(path: Path, encoding: str) -> tuple[str, list[tuple[int, list[str]]]]:
@@ -28,3 +37,22 @@ def read_csv(path: Path, encoding: str) -> tuple[str, list[tuple[int, list[str]]
             f"{path}, line {line}: the row is not valid CSV ({error}); check its quotation marks"
         ) from None
     return separator, rows
+
+
+def refuse_split_amount(header: Header, cells: Sequence[str], separator: str, column: str) -> None:
+    """Raise ValueError if the amount in ``column`` may continue in the next cell.
+
+    In a row that lacks its last value, an unquoted 12,50 would be read as 12.
+    """
+    if separator == "," and column in header.columns:
+        amount, *following = cells[header.columns.index(column) :]
+        if following and _SPLIT_AMOUNT.fullmatch(joined := f"{amount},{following[0]}"):
+            raise ValueError(
+                f"if {quote(joined)} is one amount, quote it; otherwise write the {column} with its decimals"
+            )
+
+
+def refuse_rounded_number(cell: str, column: str) -> None:
+    """Raise ValueError if a spreadsheet has treated the identifier in ``column`` as a number, and rounded it."""
+    if _ROUNDED_NUMBER.fullmatch(cell):
+        raise ValueError(f"a spreadsheet has rounded the {column} to {cell}; format its column as text")

@@ -11,12 +11,17 @@ so the gateway's records alone show what the batch has done, however the file ha
     a committed amount is left over                          warn, because removing a row undoes nothing
     both are left over                                       report an error: a completed row was changed
 
+A row with a value in the column ``id`` belongs to no batch. Its payment ID is derived only from that *row ID* and
+the number of earlier attempts, so it is committed once, whichever files and batches contain it. Using a row ID for
+another account, amount or kind is an error. If the row ID is unused, the table above still applies, because the
+batch may have begun without row IDs.
+
 An account's rows are ordered one at a time. Two runs at once therefore use the same IDs, and cannot both commit.
 """
 
-import re
+import unicodedata
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,22 +33,21 @@ from interbank.money import PAYMENT_MAX, fold_currency, format_money, parse_amou
 from interbank.names import normalize_account
 from interbank.payment_files import file_payment_id
 from interbank.sanitize import quote, validate_memo
-from interbank.spreadsheets import LocalAmounts, fold_column_name
+from interbank.spreadsheets import Header, LocalAmounts
 from interbank.v1.account_pb2 import ChangeAccountRequest, ChangeAccountResponse
 from interbank.v1.operator_pb2 import BankStatus
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE, OUTCOME_COMMITTED, Balance, Payment, TransactionKind
 from nodes.common.errors import CommandError
 from nodes.core.models import BY_OPERATOR, Kind, Reason
 from orchestrator.admin.client import AdminClient, query_banks
-from orchestrator.admin.csv_files import read_csv
+from orchestrator.admin.csv_files import IGNORE_ADVICE, read_csv, refuse_rounded_number, refuse_split_amount
 from orchestrator.admin.users import confirm
 from orchestrator.config.topology import ClusterConfig
 
-_COLUMNS = "account", "amount", "currency", "reason"
-_RESERVED_COLUMNS = "kind", "type", "direction"
-"""Columns that an operator would wrongly expect to choose between a deposit and a withdrawal."""
+_KINDS = Kind.DEPOSIT, Kind.WITHDRAWAL
 _WHOLE_BALANCE = "all"
-_SPLIT_AMOUNT = re.compile(r"[^\d,]*\d+,\d{1,3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s])?")
+_ROW_ID_MARK = "1d1d"
+"""Precedes the attempt's number in the payment ID of a row that has a row ID."""
 _CONCURRENT_ACCOUNTS = 16
 _SEARCH_PAGE = 500
 _EXAMPLES_MAX = 5
@@ -56,6 +60,8 @@ class Row(NamedTuple):
     account: str
     amount_minor: int
     reason: str
+    row_id: str
+    """The normalized value of the column ``id``. It is empty if the file has no such column."""
 
 
 @dataclass
@@ -64,6 +70,7 @@ class Plan:
 
     rows: list[Row] = field(default_factory=list)
     earlier_minor: list[int] = field(default_factory=list)
+    has_row_ids: bool = False
     empty: int = 0
     """The number of whole balances that are skipped because nothing is available."""
     warnings: list[str] = field(default_factory=list)
@@ -82,28 +89,42 @@ class FundingFile:
         self._plan = Plan()
         self._errors: list[tuple[int, str]] = []
         self._attempts = Counter[str]()
+        """The next unused number of each series of payment IDs, by the series' first ID."""
+        self._identified: dict[str, Payment] = {}
+        """The committed transaction of each row ID, by the first ID of its series."""
+        self._lookalikes: set[tuple[str, int, str]] = set()
+        """The account, amount and reason of each of those transactions."""
+        self._matched: list[Row] = []
+        """The rows that count as completed because of the batch's committed amounts."""
         self._room_minor: dict[str, int] = {}
         """The room under the ceiling of each bank that has reported one."""
 
-    def read(self, source: Path, encoding: str, reason: str) -> Plan:
+    def read(self, source: Path, encoding: str, reason: str, ignored_columns: Collection[str]) -> Plan:
         """Compare the file with the cluster, and change nothing. Raises `CommandError` with all of its errors.
 
         ``reason`` applies to the rows that have none of their own.
         """
-        by_account = _group(list(self._parse(*read_csv(source, encoding), reason)))
+        by_account = _group(list(self._parse(*read_csv(source, encoding), reason, ignored_columns)))
         committed = self._load_committed()
         balances = self._load_balances({account.partition("@")[2] for account in by_account})
         for account, rows in by_account.items():
             try:
-                self._plan_account(rows, committed[account], balances.get(account))
+                self._plan_account(self._skip_identified(rows), committed[account], balances.get(account))
             except ValueError as error:
                 self._errors.append((rows[0].line, f"{account} {error}"))
         if self._kind is Kind.DEPOSIT:
             self._check_ceilings()
         if errors := [f"{source}, line {line}: {error}" for line, error in sorted(self._errors)]:
             raise CommandError("\n".join(["no money was moved, because the file has errors:", *errors]))
-        if repeated := [f"{name} ({_list_lines(rows)})" for name, rows in by_account.items() if len(rows) > 1]:
+        repeated = [f"{name} ({_list_lines(rows)})" for name, rows in by_account.items() if len(rows) > 1]
+        if repeated and not self._plan.has_row_ids:
             self._plan.warnings.append(f"these accounts are repeated, and every row counts: {_shorten(repeated)}")
+        if assumed := sorted(row for row in self._matched if row.row_id):
+            self._plan.warnings.append(
+                f"{self._money(sum(row.amount_minor for row in assumed))} on {_list_lines(assumed)} is skipped,"
+                " because this --id has already moved the same amounts without recording their ids: if the rows"
+                " are new, use a new --id; otherwise, leave them out of later files"
+            )
         self._plan.warnings += [
             f"{self._money(minor)} for {account} is no longer in the file, but was completed and is not undone"
             for account, amounts in committed.items()
@@ -111,33 +132,39 @@ class FundingFile:
         ]
         return self._plan
 
-    def _parse(self, separator: str, lines: list[tuple[int, list[str]]], reason: str) -> Iterator[Row]:
+    def _parse(
+        self, separator: str, lines: list[tuple[int, list[str]]], reason: str, ignored: Collection[str]
+    ) -> Iterator[Row]:
         line, titles = lines[0] if lines else (1, [])
-        columns = [fold_column_name(title) for title in titles]
-        named = [*filter(None, columns)]
-        if not {"account", "amount"} <= {*named} or len({*named}) < len(named) or {*named} & {*_RESERVED_COLUMNS}:
-            rule = "other columns must be distinct, and cannot be kind, type or direction"
-            self._errors.append((line, f"the header must contain the columns account and amount; {rule}"))
+        advice = f"{IGNORE_ADVICE}; every row is then a {self._kind.name.lower()}, whatever that column contains"
+        try:
+            header = Header(titles, ("account", "amount"), ("currency", "reason", "id"), ignored, advice)
+        except ValueError as error:
+            self._errors.append((line, str(error)))
             return
         if len(lines) == 1:
             self._errors.append((line, "no rows follow the header"))
-        if ignored := [quote(title) for title in titles if fold_column_name(title) not in ("", *_COLUMNS)]:
-            self._plan.warnings.append(f"these columns are ignored: {', '.join(ignored)}")
-        amounts = LocalAmounts()
+        if header.ignored:
+            self._plan.warnings.append(f"these columns are ignored: {', '.join(map(quote, header.ignored))}")
+        self._plan.has_row_ids = "id" in header.columns
+        amounts, first_lines = LocalAmounts(), dict[str, int]()
         for line, cells in lines[1:]:
             try:
-                values = _match_columns(columns, cells, separator)
+                values = header.match(cells, separator)
+                refuse_split_amount(header, cells, separator, "amount")
                 if fold_currency(values.get("currency", "")) not in ("", self._config.currency):
                     raise ValueError(f"the currency must be {self._config.currency}")
                 amount_minor = self._parse_amount(
                     amounts.delocalize(line, values["amount"], separator), values["amount"]
                 )
-                yield Row(
-                    line,
-                    normalize_account(values["account"]),
-                    amount_minor,
-                    parse_reason(values.get("reason") or reason),
-                )
+                row_id = _parse_row_id(values["id"]) if "id" in values else ""
+                if row_id and first_lines.setdefault(row_id, line) != line:
+                    raise ValueError(
+                        f"the id {quote(values['id'])} is also on line {first_lines[row_id]}: remove a row that is"
+                        " repeated, or give each row its own id"
+                    )
+                account = normalize_account(values["account"])
+                yield Row(line, account, amount_minor, parse_reason(values.get("reason") or reason), row_id)
             except ValueError as error:
                 self._errors.append((line, str(error)))
         self._errors = self._errors or list(amounts.find_ambiguous())
@@ -148,23 +175,42 @@ class FundingFile:
         try:
             amount_minor = parse_amount(text, self._config.currency)
         except ValueError as error:
-            raise ValueError(str(error).replace(quote(text), quote(as_written))) from None
+            problem = str(error).replace(quote(text), quote(as_written))
+            if any(sign in text for sign in "-\u2212("):  # A debit must not be corrected into a credit.
+                problem = (
+                    f"{quote(as_written)} may be negative, but every row is a {self._kind.name.lower()} of a"
+                    " positive amount: put deposits and withdrawals into separate files, without signs"
+                )
+            raise ValueError(f"amount: {problem}") from None
         if not amount_minor:
             raise ValueError("the amount is zero: remove the row")
         return amount_minor
 
     def _load_committed(self) -> defaultdict[str, list[int]]:
-        """Return the batch's committed amounts by account, and note each account's next unused ID."""
+        """Return the batch's committed amounts by account, and note the used row IDs and payment IDs."""
         committed = defaultdict[str, list[int]](list)
-        for found in self._gateway.search_payments(kind=self._kind, page_size=_SEARCH_PAGE):
-            payment = found.payment
-            account = self._account_of(payment)
-            attempt = int(payment.payment_id[-8:], 16)
-            if payment.payment_id == file_payment_id(account, self._batch, attempt):
-                self._attempts[account] = max(self._attempts[account], attempt + 1)
-                if payment.outcome == OUTCOME_COMMITTED:
-                    committed[account].append(payment.amount_minor)
+        for kind in _KINDS if self._plan.has_row_ids else [self._kind]:
+            for found in self._gateway.search_payments(kind=kind, page_size=_SEARCH_PAGE):
+                payment = found.payment
+                account, is_committed = _account_of(payment), payment.outcome == OUTCOME_COMMITTED
+                series, attempt = f"{payment.payment_id[:-4]}0000", int(payment.payment_id[-4:], 16)
+                if series.endswith(f"{_ROW_ID_MARK}0000"):
+                    if is_committed:
+                        self._identified[series] = payment
+                        self._lookalikes.add((account, payment.amount_minor, payment.memo))
+                elif kind is self._kind and series[:-8] == file_payment_id(account, self._batch, 0)[:-8]:
+                    series, attempt = file_payment_id(account, self._batch, 0), int(payment.payment_id[-8:], 16)
+                    if is_committed:
+                        committed[account].append(payment.amount_minor)
+                else:
+                    continue
+                self._attempts[series] = max(self._attempts[series], attempt + 1)
         return committed
+
+    def _payment_id(self, row: Row, attempt: int = 0) -> str:
+        if row.row_id:
+            return file_payment_id("", row.row_id, int(f"{_ROW_ID_MARK}0000", 16) + attempt)
+        return file_payment_id(row.account, self._batch, attempt)
 
     def _load_balances(self, banks: set[str]) -> dict[str, Balance]:
         balances: dict[str, Balance] = {}
@@ -175,6 +221,8 @@ class FundingFile:
             statuses, _ = query_banks(self._config, lambda node: node.status().bank, [bank])
             # A remote bank may accept calls only from the gateway. It still enforces both rules in its votes.
             status = statuses.get(bank, BankStatus())
+            if bank not in statuses and self._kind is Kind.DEPOSIT:
+                self._plan.warnings.append(f"the ceiling of {bank} cannot be checked, so it may decline some rows")
             if status.HasField("ceiling_room_minor"):
                 self._room_minor[bank] = status.ceiling_room_minor
             if self._config.banks[bank].ledger or status.HasField("own_ledger"):
@@ -194,8 +242,31 @@ class FundingFile:
                 )
                 self._errors.append((max(rows, key=lambda row: row.amount_minor).line, problem))
 
+    def _skip_identified(self, rows: list[Row]) -> list[Row]:
+        """Return the rows whose row IDs no transaction has used, and report those that contradict one."""
+        unused = []
+        for row in rows:
+            if not (earlier := self._identified.get(self._payment_id(row))):
+                unused.append(row)
+                continue
+            account, amount_minor = _account_of(earlier), earlier.amount_minor
+            if (Kind(earlier.kind), account) == (self._kind, row.account) and row.amount_minor in (
+                0,
+                amount_minor,
+            ):
+                self._plan.earlier_minor.append(amount_minor)
+            else:
+                problem = (
+                    f"the id already belongs to a {Kind(earlier.kind).name.lower()} of {self._money(amount_minor)}"
+                    f" for {account}: restore or remove the row, or give it a new id if it is another transaction"
+                )
+                self._errors.append((row.line, problem))
+        return unused
+
     def _plan_account(self, rows: list[Row], committed: list[int], balance: Balance | None) -> None:
         """Plan one account's rows, and remove their amounts from ``committed``. Raises ValueError."""
+        if not rows:
+            return
         plan, first = self._plan, rows[0]
         if balance is None:
             raise ValueError("does not exist: `cluster account ls` lists the accounts")
@@ -206,6 +277,14 @@ class FundingFile:
             if first.amount_minor
             else self._plan_payout(first, committed, balance)
         )
+        # Nothing else shows that a file has lost its column of row IDs since an earlier run.
+        if any(
+            not row.row_id and (row.account, row.amount_minor, row.reason) in self._lookalikes for row in pending
+        ):
+            raise ValueError(
+                "already has a transaction with this amount and reason, from a file with the column id: add that"
+                " column, or give another reason if this row is new"
+            )
         if pending and balance.status != ACCOUNT_STATUS_ACTIVE:
             raise ValueError("is frozen or closed: unfreeze it, or remove the row")
         if any(row.amount_minor > PAYMENT_MAX for row in pending):
@@ -219,6 +298,7 @@ class FundingFile:
         for row in rows:
             if row.amount_minor in committed:
                 committed.remove(row.amount_minor)
+                self._matched.append(row)
                 self._plan.earlier_minor.append(row.amount_minor)
             else:
                 pending.append(row)
@@ -232,13 +312,15 @@ class FundingFile:
     def _plan_payout(self, row: Row, committed: list[int], balance: Balance) -> list[Row]:
         amount_minor = 0 if committed else balance.available_minor
         if committed:
+            self._matched.append(row._replace(amount_minor=sum(committed)))
             self._plan.earlier_minor.append(sum(committed))
             committed.clear()
         elif not amount_minor:
             self._plan.empty += 1
         if rest_minor := balance.posted_minor - amount_minor:
+            key = "a new id in the row" if row.row_id else "a new --id"
             self._plan.warnings.append(
-                f"{row.account} keeps {self._money(rest_minor)}: withdraw that later, with a new --id"
+                f"{row.account} keeps {self._money(rest_minor)}: withdraw that later, with {key}"
             )
         return [row._replace(amount_minor=amount_minor)] if amount_minor else []
 
@@ -257,15 +339,18 @@ class FundingFile:
                 reasons |= done.result()
                 progress(len(reasons))
         except IdempotencyConflict as error:
-            raise CommandError("another run has used this --id: repeat the command to see what is left") from error
+            raise CommandError(
+                "another run has ordered these rows: repeat the command to see what is left"
+            ) from error
         finally:
             threads.shutdown(cancel_futures=True)
         return {row: reason for row, reason in sorted(reasons.items()) if reason}
 
     def _order(self, row: Row, actor: str) -> ChangeAccountResponse:
+        series = self._payment_id(row)
         while True:
             request = ChangeAccountRequest(
-                payment_id=file_payment_id(row.account, self._batch, self._attempts[row.account]),
+                payment_id=self._payment_id(row, self._attempts[series]),
                 kind=TransactionKind.ValueType(self._kind),
                 account=row.account,
                 amount_minor=row.amount_minor,
@@ -273,27 +358,45 @@ class FundingFile:
                 actor=actor,
                 memo=row.reason,
             )
-            self._attempts[row.account] += 1
+            self._attempts[series] += 1
             try:
                 response = confirm(partial(self._gateway.change_account, request))
             except IdempotencyConflict:
-                if self._is_used_for_something_else(request):
+                if self._is_used_for_something_else(row, request.payment_id):
                     continue
                 raise
             # A decline that was recovered from a ledger has lost its kind, so the search did not find its ID.
             if not (response.replayed and response.payment.reason):
                 return response
 
-    def _is_used_for_something_else(self, request: ChangeAccountRequest) -> bool:
+    def _is_used_for_something_else(self, row: Row, payment_id: str) -> bool:
         # An operator who guesses the key can use an ID for a freeze, which must not block the batch.
+        def is_rival(payment: Payment) -> bool:
+            if row.row_id:
+                return Kind(payment.kind) in _KINDS
+            return (Kind(payment.kind), _account_of(payment)) == (self._kind, row.account)
+
         return any(
-            found.initiator == BY_OPERATOR
-            and (found.payment.kind != request.kind or self._account_of(found.payment) != request.account)
-            for found in self._gateway.search_payments(payment_id=request.payment_id)
+            found.initiator == BY_OPERATOR and not is_rival(found.payment)
+            for found in self._gateway.search_payments(payment_id=payment_id)
         )
 
-    def _account_of(self, payment: Payment) -> str:
-        return payment.payee_account if self._kind is Kind.DEPOSIT else payment.payer_account
+
+def _account_of(payment: Payment) -> str:
+    return payment.payee_account if Kind(payment.kind) is Kind.DEPOSIT else payment.payer_account
+
+
+def _parse_row_id(text: str) -> str:
+    """Return a row ID without the differences that retyping it or saving it from a spreadsheet can cause.
+
+    Payment IDs are derived from the result, so it must never change. Raises ValueError.
+    """
+    refuse_rounded_number(text, "id")
+    if not (row_id := "".join(unicodedata.normalize("NFKC", text).casefold().split())):
+        raise ValueError("the id is empty: give every row an id, or pass `--ignore-column id` to use none")
+    if not row_id.isprintable():
+        raise ValueError(f"the id {quote(text)} contains an invisible character: remove that character")
+    return (row_id.lstrip("0") or "0") if row_id.isdigit() else row_id
 
 
 def parse_reason(text: str) -> str:
@@ -307,20 +410,8 @@ def parse_reason(text: str) -> str:
     return reason
 
 
-def _match_columns(columns: list[str], cells: list[str], separator: str) -> dict[str, str]:
-    if len(cells) != len(columns) or any(cell and not column for column, cell in zip(columns, cells, strict=True)):
-        raise ValueError(f"give one value for each column, and quote a value that contains {separator!r}")
-    # In a row that lacks its last value, an unquoted 12,50 would be read as 12.
-    amount, *following = cells[columns.index("amount") :]
-    if following and _SPLIT_AMOUNT.fullmatch(joined := amount + separator + following[0]) and separator == ",":
-        raise ValueError(
-            f"if {quote(joined)} is one amount, quote it; otherwise write the amount with its decimals"
-        )
-    return dict(zip(columns, cells, strict=True))
-
-
 def _list_lines(rows: Sequence[Row]) -> str:
-    return f"lines {_shorten([str(row.line) for row in rows])}"
+    return f"{'line' if len(rows) == 1 else 'lines'} {_shorten([str(row.line) for row in rows])}"
 
 
 def _shorten(items: Sequence[str]) -> str:

@@ -22,7 +22,7 @@ import csv
 import io
 import re
 import unicodedata
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -32,24 +32,21 @@ from interbank.errors import FailedPrecondition, IdempotencyConflict
 from interbank.money import parse_amount
 from interbank.names import fold_bank, normalize_user
 from interbank.sanitize import escape_formula, quote
-from interbank.spreadsheets import (
-    fold_column_name,
-)
+from interbank.spreadsheets import Header, fold_column_name
 from interbank.v1 import admin_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.core.display_names import parse_display_name
 from orchestrator.admin.client import AdminClient, query_banks
-from orchestrator.admin.csv_files import read_csv
+from orchestrator.admin.csv_files import IGNORE_ADVICE, read_csv, refuse_split_amount
 from orchestrator.admin.users import INVITED, LINK_EXPIRED, confirm, describe_link, describe_status, list_users
 from orchestrator.config.topology import ClusterConfig
 
 _PENDING = "pending:"
 _LINK_COLUMNS = ["name", "link", "expires_at"]
-_MEMBER_COLUMNS = "name", "bank", "openingbalance"
-_RESERVED_COLUMNS = "link", "expiresat", "role", "password", "balance", "amount"
-"""Columns that would collide with the output, or that an operator would wrongly expect to take effect."""
+_MEMBER_COLUMNS = "name", "bank", "opening_balance"
+"""The columns that are not copied to the links file."""
 _SAVES_MAX = 20
 """How often the links file is rewritten during an import."""
 
@@ -86,7 +83,13 @@ class UserImport:
     """
 
     def __init__(
-        self, config: ClusterConfig, gateway: AdminClient, source: Path, links: Path, encoding: str = ""
+        self,
+        config: ClusterConfig,
+        gateway: AdminClient,
+        source: Path,
+        links: Path,
+        encoding: str,
+        ignored_columns: Collection[str],
     ) -> None:
         self._config, self._gateway, self._source, self._links = config, gateway, source, links
         self._rows = _read_links(links)
@@ -101,43 +104,38 @@ class UserImport:
         }
         self._members: dict[str, _Member] = {}
         self._separator, rows = read_csv(source, encoding)
-        if errors := [f"{source}, line {line}: {error}" for line, error in self._parse(rows)]:
+        if errors := [f"{source}, line {line}: {error}" for line, error in self._parse(rows, ignored_columns)]:
             raise CommandError("\n".join(["no user was added, because the file has errors:", *errors]))
 
-    def _parse(self, rows: list[tuple[int, list[str]]]) -> Iterator[tuple[int, str]]:
+    def _parse(self, rows: list[tuple[int, list[str]]], ignored: Collection[str]) -> Iterator[tuple[int, str]]:
         """Collect the members, and yield the line number and the message of each error."""
         line, titles = rows[0] if rows else (1, [])
-        columns = [fold_column_name(title) for title in titles]
-        named = [*filter(None, columns)]
-        if not {"name", "bank"} <= {*named} or len({*named}) < len(named) or {*named} & {*_RESERVED_COLUMNS}:
-            yield (
-                line,
-                (
-                    "the header must contain the columns name and bank, and may contain opening_balance and"
-                    " display_name; other columns must be distinct, and cannot be link, expires_at, role,"
-                    " password, balance or amount"
-                ),
-            )
+        try:
+            advice = f"{IGNORE_ADVICE}, which only copies the column to the links file"
+            header = Header(titles, ("name", "bank"), ("opening_balance", "display_name"), ignored, advice)
+            for title in header.ignored:
+                if fold_column_name(title) in map(fold_column_name, _LINK_COLUMNS):
+                    raise ValueError(f"the links file has its own column {quote(title)}: rename it or remove it")
+        except ValueError as error:
+            yield line, str(error)
             return
         first_lines: dict[str, int] = {}
         for line, cells in rows[1:]:
-            filled = [*zip(columns, titles, cells, strict=False)]
-            if len(cells) != len(columns) or any(cell and not column for column, _, cell in filled):
-                yield line, f"give one value for each column, and quote a value that contains {self._separator!r}"
-                continue
-            values = {column: cell for column, _, cell in filled}
-            others = {title: cell for column, title, cell in filled if column not in ("", *_MEMBER_COLUMNS)}
             try:
+                values = header.match(cells, self._separator)
+                refuse_split_amount(header, cells, self._separator, "opening_balance")
+                filled = zip(header.columns, titles, cells, strict=True)
+                others = {title: cell for column, title, cell in filled if title and column not in _MEMBER_COLUMNS}
                 name = normalize_user(values["name"])
                 if first_lines.setdefault(name, line) != line:
                     raise ValueError(f"{name} is also on line {first_lines[name]}: list each user only once")
-                opening_minor = self._parse_amount(values.get("openingbalance") or "0")
+                opening_minor = self._parse_amount(values.get("opening_balance") or "0")
                 self._members[name] = _Member(
                     line,
                     fold_bank(values["bank"]),
                     opening_minor,
                     others,
-                    _parse_name_cell(values.get("displayname", "")),
+                    _parse_name_cell(values.get("display_name", "")),
                 )
                 self._check(name, self._members[name])
             except ValueError as error:
@@ -148,7 +146,10 @@ class UserImport:
             if re.search(r"\.[0-9]{3}", text):
                 raise ValueError(f"{quote(text)} is an ambiguous amount: write it without a thousands separator")
             text = text.replace(",", ".")
-        return parse_amount(text, self._config.currency)
+        try:
+            return parse_amount(text, self._config.currency)
+        except ValueError as error:
+            raise ValueError(f"opening_balance: {error}") from None
 
     def _check(self, name: str, member: _Member) -> None:
         if member.bank not in self._config.banks:

@@ -1,17 +1,22 @@
 """`cluster customer`: the commands with which a bank manages its own customers."""
 
-import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from interbank.names import is_address_list, normalize_bank, normalize_user
-from interbank.spreadsheets import fold_column_name
+from interbank.spreadsheets import Header
 from nodes.common.errors import CommandError
 from nodes.core.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
-from orchestrator.cli.options import Group, adopt_deadlines, display_name_option, output_option
+from orchestrator.cli.options import (
+    Group,
+    adopt_deadlines,
+    display_name_option,
+    ignore_column_option,
+    output_option,
+)
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 
@@ -19,8 +24,6 @@ if TYPE_CHECKING:
     from interbank.v1.customer_pb2 import Customer
     from orchestrator.admin.customers import CustomerClient
 
-_ROUNDED_NUMBER = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+")
-"""How Excel saves a number of twelve or more digits."""
 _encoding_option = click.option(
     "--encoding",
     default="",
@@ -91,6 +94,7 @@ def customer() -> None:
 )
 @display_name_option
 @_encoding_option
+@ignore_column_option
 @_reason_option
 @_bank_options
 def customer_enrol(
@@ -100,6 +104,7 @@ def customer_enrol(
     display_name: str | None,
     file: Path | None,
     encoding: str,
+    ignored_columns: tuple[str, ...],
     reason: str,
     output: str,
     **options: Any,
@@ -116,7 +121,7 @@ def customer_enrol(
       cluster customer enrol --csv customers.csv --bank HDFC
     """
     if file and (name, subject, display_name) == (None, None, None):
-        customers = _read_customers(file, ["name", "subject"], encoding, allows_names=True)
+        customers = _read_customers(file, ["name", "subject"], encoding, ignored_columns, ["display_name"])
     elif name and subject is not None and not file:
         customers = {1: {"name": name, "subject": subject, "display_name": display_name or ""}}
     else:
@@ -147,6 +152,7 @@ def customer_enrol(
     " `name,old_subject,subject`, followed by one line for each customer.",
 )
 @_encoding_option
+@ignore_column_option
 @click.option("--reason", required=True, help="The reason for this change. It is recorded permanently.")
 @_bank_options
 def customer_relink(
@@ -156,6 +162,7 @@ def customer_relink(
     subject: str | None,
     file: Path | None,
     encoding: str,
+    ignored_columns: tuple[str, ...],
     reason: str,
     output: str,
     **options: Any,
@@ -175,7 +182,9 @@ def customer_relink(
       cluster customer relink --csv moved.csv --reason "moved to the new provider"
     """
     if file and (name, old_subject, subject) == (None, None, None):
-        customers = [*_read_customers(file, ["name", "old_subject", "subject"], encoding).values()]
+        customers = [
+            *_read_customers(file, ["name", "old_subject", "subject"], encoding, ignored_columns).values()
+        ]
     elif name and old_subject is not None and subject is not None and not file:
         customers = [{"name": name, "old_subject": old_subject, "subject": subject}]
     else:
@@ -231,31 +240,27 @@ def _connect(*, folder: Path, bank: str | None, gateway: str | None) -> "Custome
 
 
 def _read_customers(
-    file: Path, columns: list[str], encoding: str, *, allows_names: bool = False
+    file: Path, columns: list[str], encoding: str, ignored: Collection[str], optional: Sequence[str] = ()
 ) -> dict[int, dict[str, str]]:
     """Map each line number to its name and subjects, by column. All are checked before any is sent."""
     from nodes.core.display_names import parse_display_name
-    from orchestrator.admin.csv_files import read_csv
+    from orchestrator.admin.csv_files import IGNORE_ADVICE, read_csv, refuse_rounded_number
 
-    _, rows = read_csv(file, encoding)
+    separator, rows = read_csv(file, encoding)
     line, titles = rows[0] if rows else (1, [])
     customers, first_lines = {}, dict[tuple[str, str], int]()
     try:
-        header = [fold_column_name(cell) for cell in titles]
-        optional = ["displayname"] if allows_names and "displayname" in header else []
-        if sorted(filter(None, header)) != sorted(map(fold_column_name, columns + optional)):
-            raise ValueError(f"must be the header `{','.join(columns)}`")
+        header = Header(titles, columns, optional, ignored, IGNORE_ADVICE)
         for line, row in rows[1:]:
-            cells = dict(zip(header, row, strict=False))
-            display_name = cells.get("displayname", "")
-            name, *subjects = (cells.get(fold_column_name(column), "") for column in columns)
-            if not (name and all(map(is_identifier, subjects))) or sum(map(bool, row)) > len(columns) + bool(
-                display_name
-            ):
+            # Empty cells at the end of a row are optional, because no amount can slip into another column.
+            padded = row if any(row[len(titles) :]) else [*row, *[""] * len(titles)][: len(titles)]
+            cells = header.match(padded, separator)
+            display_name = cells.get("display_name", "")
+            name, *subjects = (cells[column] for column in columns)
+            if not (name and all(map(is_identifier, subjects))):
                 wanted = "a subject" if len(subjects) == 1 else "two subjects"
                 raise ValueError(f"must have a name and {wanted} of {IDENTIFIER_RULE}")
-            if _ROUNDED_NUMBER.fullmatch(subject := cells["subject"]):
-                raise ValueError(f"a spreadsheet has rounded the subject to {subject}; format its column as text")
+            refuse_rounded_number(cells["subject"], "subject")
             fields = customers[line] = dict(zip(columns, [normalize_user(name), *subjects], strict=True))
             for column in ("name", "subject"):
                 if (first := first_lines.setdefault((column, fields[column]), line)) != line:

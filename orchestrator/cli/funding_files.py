@@ -10,7 +10,7 @@ import click
 from interbank.money import format_money
 from interbank.names import payment_id_from_key
 from nodes.core.models import Kind, Reason
-from orchestrator.cli.options import by_option, folder_option, output_option
+from orchestrator.cli.options import by_option, folder_option, ignore_column_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import Progress, print_result
 from orchestrator.output.errors import DECLINED, OK
@@ -21,11 +21,12 @@ if TYPE_CHECKING:
 _PROGRESS_ROWS = 100
 _HELP = """{summary}
 
-FILE has the columns `account` and `amount`, and optionally `reason`. {amounts} The command shows the totals, and
-asks before it moves any money. If FILE has errors, no money is moved.
+FILE has the columns `account` and `amount`, and optionally `id`, `reason` and `currency`. {amounts} The command
+shows the totals, and asks before it moves any money. If FILE has errors or an unknown column, no money is moved.
 
 If you repeat the command with the same `--id`, it skips the completed rows, even if you have corrected or
-reordered the file. With a new `--id`, every row counts again.
+reordered the file. With a new `--id`, every row counts again, unless FILE has the column `id`. That column
+identifies a row in all batches, so files can overlap.
 
 The exit code is 0 if every row is completed, and 3 if a row is declined.
 
@@ -65,13 +66,14 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
         metavar="NAME",
         help="The character encoding of FILE, such as windows-1252. The default is UTF-8.",
     )
+    @ignore_column_option
     @click.option("--dry-run", is_flag=True, help="Check the file and show its totals, but move no money.")
     @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
     @by_option
     @output_option
     @folder_option
     def command(
-        *, file: Path, dry_run: bool, yes: bool, output: str, folder: ClusterFolder, **options: str
+        *, file: Path, dry_run: bool, yes: bool, output: str, folder: ClusterFolder, **options: Any
     ) -> None:
         from orchestrator.admin.client import connect_gateway
         from orchestrator.admin.funding_file import FundingFile
@@ -82,10 +84,11 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
             batch = FundingFile(config, gateway, kind, options["key"])
             with Progress() as progress:
                 progress.update("checking the file")
-                plan = batch.read(file, options["encoding"], options["reason"])
+                plan = batch.read(file, options["encoding"], options["reason"], options["ignored_columns"])
             click.echo("\n".join(_preview(verb, plan, config.currency)), err=True)
             if dry_run or not plan.rows:
-                advice = "" if plan.rows or not plan.earlier_minor else f"; to {verb} again, use a new --id"
+                how = "give the rows new ids" if plan.has_row_ids else "use a new --id"
+                advice = "" if plan.rows or not plan.earlier_minor else f"; to {verb} again, {how}"
                 print_result(output, f"no money was moved{advice}", **_to_json(plan, [], {}))
                 return
             if not yes:

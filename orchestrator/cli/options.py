@@ -365,3 +365,13 @@ display_name_option = click.option(
     help="The person's name, given name first, as in `Anna Schmidt`. Payers see a shortened form before they pay."
     " The name is erased when the user is disabled or removed.",
 )
+
+
+ignore_column_option = click.option(
+    "--ignore-column",
+    "ignored_columns",
+    multiple=True,
+    metavar="NAME",
+    help="Accept this column of the CSV file, but do not act on it. Any other column that the command does not"
+    " know is an error. Repeat this option for each column.",
+)

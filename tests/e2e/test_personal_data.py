@@ -25,7 +25,9 @@ def test_personal_data_is_only_where_the_reference_says_and_a_display_name_can_b
     members.write_text("name,bank,display_name,email\nm48213,HDFC,Anna Quillfeather,anna@campus.example\n")
     with RunningCluster(folder, is_web=True, has_sbi=False) as cluster:
         cluster.run("up")
-        cluster.run("user", "import", str(members), "--links", str(tmp_path / "links.csv"))
+        cluster.run(
+            "user", "import", str(members), "--links", str(tmp_path / "links.csv"), "--ignore-column=email"
+        )
         accounts = "--account", "HDFC", "--account", "ICICI"
         cluster.run("user", "add", "m2", "--invite", "--display-name", "Ben Quillfeather", *accounts)
         operator = Visitor(cluster.console_url)

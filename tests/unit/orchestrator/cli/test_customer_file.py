@@ -38,6 +38,12 @@ def test_the_habits_of_spreadsheets_are_accepted(enrol, content):
     assert enrol(content) == [{"name": "carol", "subject": "auth0|17"}]
 
 
+def test_an_unknown_column_is_refused_until_it_is_named(enrol):
+    content = b"name,subject,status\ncarol,17,left\n"
+    assert "'status'" in enrol(content)
+    assert enrol(content, "--ignore-column", "Status") == [{"name": "carol", "subject": "17"}]
+
+
 def test_another_encoding_must_be_stated(enrol):
     content = b"name,subject\ncarol\xa0,17\n"
     assert "line 2: the file cannot be read as UTF-8" in enrol(content)
@@ -48,7 +54,7 @@ def test_another_encoding_must_be_stated(enrol):
     ("row", "problem"),
     [
         (b"carol", "a name and a subject"),
-        (b"carol,1,7", "a name and a subject"),
+        (b"carol,1,7", "one value for each column"),
         (b"carol,2.48289E+11", "rounded"),
     ],
 )

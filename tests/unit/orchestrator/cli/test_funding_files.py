@@ -33,7 +33,7 @@ class Operator:
         self.folder, self.call = folder, lambda function: thread.submit(function).result()
         self.cluster = self.call(lambda: InProcessCluster(folder))
         self.found, self.unavailable, self.loses_responses = {}, "", False
-        self.statuses = {"SBI": BankStatus(own_ledger={})}
+        self.statuses = {"HDFC": BankStatus(), "SBI": BankStatus(own_ledger={})}
 
     def change_account(self, request):
         answer = self.call(lambda: self.cluster.submit(parse_change(request), unavailable=self.unavailable))
@@ -168,3 +168,91 @@ def test_a_file_with_any_error_moves_no_money(operator):
     operator.invoke("freeze", "bob@HDFC")
     assert "line 3" in error("alice@HDFC;1", "bob@HDFC;1")
     assert operator.gains() == [0, 0]
+
+
+WITH_IDS = {"header": "ID;Account;Amount"}
+
+
+@pytest.mark.parametrize("verb", ["deposit", "withdraw"])
+@pytest.mark.parametrize("column", ["Debit/credit", "Type", "Soll/Haben", "-"])
+def test_an_unknown_column_moves_no_money_until_the_operator_names_it(operator, verb, column):
+    file = {"header": f"account;amount;{column}", "verb": verb}
+    for options in ([], ["--ignore-column", "other"]):
+        error = str(operator.run("alice@HDFC;2;Debit", **file, options=options).exception)
+        assert (column in error, "--ignore-column" in error, operator.gains()) == (True, True, [0, 0])
+    assert column in operator.run("alice@HDFC;2;x", **file, options=["--ignore-column", column.upper()]).stderr
+    assert operator.gains() == [200 if verb == "deposit" else -200, 0]
+
+
+@pytest.mark.parametrize(
+    ("header", "row", "named"),
+    [
+        ("account;amount;Amount", "bob@HDFC;1;2", "'Amount'"),
+        ("account;amount;", "bob@HDFC;1;Debit", "column 3"),
+        ("account;sum", "bob@HDFC;1", "amount"),
+        ("account;amount", "bob@HDFC;1-", "separate files"),
+        ("account;amount;id", "bob@HDFC;1;", "the id"),
+        ("account;amount;id", "bob@HDFC;1;1,23457E+11", "the id"),
+        ("account;amount;id", "bob@HDFC;1;R\u200b1", "the id"),
+        ("account;amount;id", "bob@HDFC;1;R1\nbob@HDFC;1;r1", "the id"),
+    ],
+)
+def test_the_error_names_the_column_whose_meaning_is_in_doubt(operator, header, row, named):
+    assert named in str(operator.run(row, header=header).exception)
+    assert operator.gains() == [0, 0]
+
+
+@pytest.mark.parametrize("key", ["monday", "tuesday"])
+def test_a_row_with_an_id_is_credited_once_in_all_batches(operator, key):
+    operator.run("R1;alice@HDFC;1", "007;bob@HDFC;2", **WITH_IDS, key="monday")
+    for _ in range(2):
+        result = operator.run("7;bob@HDFC;2", "R3;alice@HDFC;1", **WITH_IDS, key=key, options=["--yes"])
+        assert (json.loads(result.stdout)["warnings"], operator.gains()) == ([], [200, 200])
+
+
+@pytest.mark.parametrize(
+    ("row", "verb"),
+    [("R1;alice@HDFC;2", "deposit"), ("R1;bob@HDFC;1", "deposit"), ("R1;alice@HDFC;1", "withdraw")],
+)
+def test_an_id_cannot_be_used_for_another_transaction_even_by_a_run_that_missed_it(operator, row, verb):
+    operator.run("R1;alice@HDFC;1", **WITH_IDS)
+    assert "line 3" in str(operator.run("R2;bob@HDFC;5", row, **WITH_IDS, verb=verb, key="june").exception)
+    search = operator.search_payments
+    operator.search_payments = lambda kind=None, **fields: [] if kind else search(**fields)
+    assert operator.run(row, **WITH_IDS, verb=verb, key="june").exit_code == 1
+    assert operator.gains() == [100, 0]
+
+
+def test_a_declined_row_keeps_its_id_free_for_a_correction(operator):
+    operator.unavailable = "HDFC"
+    assert operator.run("R1;alice@HDFC;1", **WITH_IDS).exit_code == 3
+    operator.unavailable = ""
+    for key in ("june", "july"):
+        assert (operator.run("R1;bob@HDFC;2", **WITH_IDS, key=key).exit_code, operator.gains()) == (0, [0, 200])
+
+
+def test_a_batch_that_began_without_ids_resumes_with_them(operator):
+    begun = file_payment_id("alice@HDFC", f"DEPOSIT {payment_id_from_key('may')}", 0)
+    assert operator.invoke("deposit", "alice@HDFC", "1", "--id", begun).exit_code == 0
+    for _ in range(2):
+        result = operator.run("R1;alice@HDFC;1", "R2;alice@HDFC;1", "R3;bob@HDFC;3", **WITH_IDS, answer="n\n")
+        assert "₹1.00 on line 2 is skipped" in result.stderr
+        operator.run("R1;alice@HDFC;1", "R2;alice@HDFC;1", "R3;bob@HDFC;3", **WITH_IDS)
+        assert operator.gains() == [200, 300]
+
+
+def test_a_file_that_has_lost_its_ids_is_not_credited_again(operator):
+    operator.run("R1;alice@HDFC;1", **WITH_IDS)
+    assert (operator.run("alice@HDFC;1").exit_code, operator.gains()) == (1, [100, 0])
+
+
+def test_a_whole_balance_with_an_id_is_paid_out_once(operator):
+    for key in ("may", "june"):
+        assert operator.run("P1;alice@HDFC;all", **WITH_IDS, verb="withdraw", key=key).exit_code == 0
+        operator.run("alice@HDFC;1", key=key)
+    assert operator.gains() == [200 - OPENING_MINOR, 0]
+
+
+def test_the_plan_says_that_a_ceiling_cannot_be_checked(operator):
+    del operator.statuses["HDFC"]
+    assert "ceiling of HDFC" in operator.run("alice@HDFC;1", answer="n\n").stderr

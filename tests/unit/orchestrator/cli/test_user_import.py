@@ -63,6 +63,7 @@ class Operator:
         (self.folder / "members.csv").write_bytes(text.encode())
         arguments = ["import", self.folder / "members.csv", "--links", self.links, "-o", "json", "--by", "priya"]
         arguments += ["-f", self.folder / "cluster.yaml", *options]
+        arguments += [f"--ignore-column={name}" for name in ("@note", "email", "phone", "address", "room")]
         return await asyncio.to_thread(CliRunner().invoke, user, [*map(str, arguments)])
 
     async def invoke(self, line):
@@ -131,6 +132,19 @@ async def test_a_file_with_errors_adds_nobody_and_each_error_has_its_line_number
     for text, line in ("", 1), ("name\nx", 1), ("name,bank,role", 1), ("name,bank,Name", 1), (MEMBERS + '"x', 4):
         assert f"line {line}:" in str((await operator.run(text)).exception)
     assert ([*await operator.gateway.users()], operator.links.exists()) == (["alice"], False)
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "named"),
+    [
+        ("name,bank,Guthaben\nfrank,HDFC,5", [], "'Guthaben'"),
+        ("name,bank,Link\nfrank,HDFC,x", ["--ignore-column", "link"], "'Link'"),
+        ("name,bank,opening_balance,display_name\nfrank,HDFC,12,50", [], "opening_balance"),
+    ],
+)
+async def test_a_column_whose_meaning_is_in_doubt_is_named_and_adds_nobody(operator, text, options, named):
+    assert named in str((await operator.run(text, *options)).exception)
+    assert [*await operator.gateway.users()] == ["alice"]
 
 
 async def test_a_file_from_excel_gives_a_private_links_file_without_formulas(operator):
