@@ -76,8 +76,8 @@ def refuse_merchant_names(names: Mapping[str, str], merchants: MerchantNames) ->
 
 
 def has_left(user: User, retired_banks: Collection[str]) -> bool:
-    """Return whether a user's display name must be erased. A locked or secured user is expected to return."""
-    status_at_us = max(user.set_at_us.get(field, 0) for field in ("is_disabled", "locked_at_us"))
-    is_suspended = user.locked_at_us or user.set_at_us.get("secured_at_us", -1) >= status_at_us
-    is_retired = bool(user.accounts) and all(account.bank in retired_banks for account in user.accounts)
-    return user.is_removed or user.is_unenrolled or is_retired or (user.is_disabled and not is_suspended)
+    """Return whether all of a user's banks are retired, in which case the display name must be erased.
+
+    A user who is only disabled or removed may still own money, and the name shows whose money it is.
+    """
+    return bool(user.accounts) and all(account.bank in retired_banks for account in user.accounts)

@@ -89,18 +89,9 @@ def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dic
             added = confirm(partial(gateway.add_user, request))
             user, link, notes = added.user, describe_link(config, added), []
         else:
-            had_name = request.is_disabled and any(
-                each.display_name
-                for each in confirm(partial(gateway.list_users, prefix=request.name, page_size=1)).users
-            )
             changed = confirm(partial(gateway.change_user, request))
             user, notes = changed.user, [describe_revoked(mandate) for mandate in changed.revoked_mandates]
             link = describe_link(config, changed)
-            if had_name and not user.display_name:
-                notes.append(
-                    f"the display name was erased; if you enable {user.name} again, also run"
-                    f" `cluster user set {user.name} --display-name NAME`"
-                )
         if link:
             until = format_with_offset(datetime.fromisoformat(link["expires_at"]))
             notes.append(f"give this link only to {user.name}; it works once, until {until}")

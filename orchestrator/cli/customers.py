@@ -214,7 +214,7 @@ def customer_remove(*, name: str, reason: str, output: str, **options: Any) -> N
     """Remove a customer, so that they can no longer log in.
 
     NAME is the customer's user name. The command also logs the customer out everywhere, and revokes their API
-    keys. The customer's account can still receive money, but the display name is erased. To reinstate the
+    keys. The customer's account can still receive money, and the display name is kept. To reinstate the
     customer, run `cluster customer enrol` again.
 
     \b

@@ -363,7 +363,7 @@ display_name_option = click.option(
     type=_parse_display_name,
     metavar="TEXT",
     help="The person's name, given name first, as in `Anna Schmidt`. Payers see a shortened form before they pay."
-    " The name is erased when the user is disabled or removed.",
+    " The name is erased when the user's last account is closed.",
 )
 
 

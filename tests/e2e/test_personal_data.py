@@ -43,9 +43,9 @@ def test_personal_data_is_only_where_the_reference_says_and_a_display_name_can_b
         for name in ("Anna Q", "Quillfeather", "Stayswell"):
             assert places_of(name) == {"gateway", "commit-log", "backups"}
 
-        [note] = cluster.report("user", "disable", "m48213")["notes"]
-        assert "--display-name" in note
-        assert not cluster.report("user", "disable", "shop")["notes"]
+        cluster.run("user", "disable", "m48213")
+        assert "Anna Quillfeather" in read_names()
+        cluster.run("user", "set", "m48213", "--no-display-name")
         cluster.run("account", "close", "m2@ICICI", "--reason", "has left")
         assert places_of("Quillfeather") == {"commit-log", "backups"}
         cluster.run("backup")

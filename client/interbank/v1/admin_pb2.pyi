@@ -937,8 +937,8 @@ class ChangeUserRequest(google.protobuf.message.Message):
     with `password_hash`.
     """
     display_name: builtins.str
-    """The user's new display name (see `AddUserRequest`). An empty string erases the name, and so does disabling the
-    user. If the field is not set, the name is unchanged.
+    """The user's new display name (see `AddUserRequest`). An empty string erases the name. If the field is not set,
+    the name is unchanged.
     """
     @property
     def limits(self) -> Global___UserLimits:

@@ -114,7 +114,7 @@ class EnrolCustomersRequest(google.protobuf.message.Message):
         """
         display_name: builtins.str
         """The customer's display name (see `AddUserRequest`). If it is empty, or if an operator has disabled the
-        customer, the stored name is unchanged. Removing the customer erases the name.
+        customer, the stored name is unchanged.
         """
         def __init__(
             self,

@@ -136,7 +136,7 @@ class LiveRegistry:
         users = [stamp(old, new, why[0], now_us) for old, new in changed]
         departed = {user.name: "" for user in users if has_left(user, self.retired)}
         if refused := next(filter(display_names.get, departed), None):
-            raise RegistryError(f"{refused} is disabled or has left, and therefore cannot have a display name")
+            raise RegistryError(f"{refused} has accounts only at retired banks, and cannot have a display name")
         rows = await changed_display_names(state.store, {**display_names, **departed}, now_us)
         await check_names(state, changed_merchants(changed), {row.user: row.text for row in rows if row.text})
         notes = {row.user: "display name set" if row.text else "display name erased" for row in rows}

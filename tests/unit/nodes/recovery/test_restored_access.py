@@ -277,24 +277,21 @@ def test_display_names_survive_and_erased_ones_stay_erased(folder, monkeypatch, 
     old = {"display_name": "Old Quillfeather"}
     asyncio.run(change(alice={"display_name": "Alice Kept"}, bob=old, carol=old, dave=old))
     backup = save(folder)[0]
-    asyncio.run(change(bob={"is_disabled": True}, carol={"display_name": ""}, dave={"display_name": "Dave New"}))
+    asyncio.run(change(bob={"display_name": ""}, carol={"display_name": ""}, dave={"display_name": "Dave New"}))
     bring_back(folder, backup, command, disk)
     assert b"Quillfeather" not in folder.database("gateway").read_bytes()
     assert asyncio.run(change()) == {"alice": "Alice Kept", "dave": "Dave New"}
 
 
-def test_a_history_that_has_a_departure_without_its_erasure_revives_no_display_name(folder, backup):
+def test_a_recovery_keeps_the_display_name_of_a_disabled_user(folder, backup):
     async def review():
         async with running(folder) as gateway:
-            for name in ("alice", "bob"):
-                await gateway.change(name, display_name="Old Quillfeather")
-            with patch("nodes.gateway.registry.live.changed_display_names", return_value=[]):
-                await gateway.change("bob", is_disabled=True)
+            await gateway.change("bob", display_name="Old Quillfeather", is_disabled=True)
         async with await database_at(folder.database("gateway")).open_gateway() as store:
             await end_sessions(store, "priya")
-            return await store.registry.load_display_names(["alice", "bob"])
+            return await store.registry.load_display_names(["bob"])
 
-    assert list(asyncio.run(review())) == ["alice"]
+    assert list(asyncio.run(review())) == ["bob"]
 
 
 def test_a_user_whom_the_file_added_later_does_not_get_her_first_password_back(folder, backup):

@@ -1,4 +1,4 @@
-"""Display names are validated, and are erased from the database's files when their users leave."""
+"""Display names are validated, and are erased from the database's files only on purpose."""
 
 from random import Random
 
@@ -46,7 +46,7 @@ async def test_only_a_merchant_can_have_its_name_as_a_display_name(enrolling):
 
 
 @pytest.mark.parametrize("way", ["disabled", "removed from the file"])
-async def test_leaving_erases_the_name(enrolling, way):
+async def test_a_disabled_user_keeps_the_name_until_an_operator_changes_or_erases_it(enrolling, way):
     gateway = enrolling.administered
     await gateway.change("alice", display_name=NAME)
     await gateway.add("bob", display_name="Bob Stays")
@@ -54,12 +54,13 @@ async def test_leaving_erases_the_name(enrolling, way):
         await gateway.change("alice", is_disabled=True)
     else:
         await gateway.apply(USERS[1:])
-    with pytest.raises(FailedPrecondition):
-        await gateway.change("alice", display_name=NAME)
+    assert await names_in(gateway) == {"alice": NAME, "bob": "Bob Stays"}
+    await gateway.change("alice", display_name="Anna Berg")
+    await gateway.change("alice", display_name="")
     assert await names_in(gateway) == {"bob": "Bob Stays"}
 
 
-async def test_an_enrolled_customer_keeps_the_name_until_the_bank_removes_the_customer(enrolling):
+async def test_an_enrolled_customer_keeps_the_name_even_if_the_bank_removes_the_customer(enrolling):
     gateway, carol = enrolling.administered, {"name": "carol", "subject": "c", "display_name": NAME}
     await enrolling.enrol("HDFC", carol="c")
     await enrolling.as_bank("HDFC", "EnrolCustomers", customers=[carol], reason="why")
@@ -67,7 +68,7 @@ async def test_an_enrolled_customer_keeps_the_name_until_the_bank_removes_the_cu
     await gateway.call("SecureUser", SecureUserRequest(name="carol", actor="root", reason="why"))
     assert await names_in(gateway) == {"carol": NAME}
     await enrolling.remove("HDFC", "carol")
-    assert await names_in(gateway) == {}
+    assert await names_in(gateway) == {"carol": NAME}
 
 
 async def test_an_erasure_is_newer_than_its_name_even_if_the_clock_was_set_back(store):

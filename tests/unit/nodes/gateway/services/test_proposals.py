@@ -471,7 +471,7 @@ async def test_a_display_name_needs_approval_is_not_logged_and_survives_a_lock(d
     assert await name_of_bob() == "Bob Quillfeather"
     assert "Quillfeather" not in str(desk.gateway.audit.mock_calls)
     await desk.gateway.change("bob", is_disabled=True)
-    assert await name_of_bob() == ""
+    assert await name_of_bob() == "Bob Quillfeather"
 
 
 async def test_a_merchant_name_is_checked_when_it_is_proposed_and_again_when_it_is_accepted(desk):
