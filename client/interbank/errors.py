@@ -69,6 +69,8 @@ class ClientError(Exception):
     """
 
     def __init__(self, message: str, retry_after_s: float | None = None) -> None:
+        if self.may_have_moved:  # The message may quote the refusal of an attempt that was not the only one.
+            message = message.replace(RETRY_ADVICE, "")
         super().__init__(message)
         self.message = message
         """The description of the failure. ``str(error)`` adds the payment ID and whether money may have moved."""

@@ -2,10 +2,10 @@
 
 import math
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from tenacity import RetryCallState, retry_if_exception, stop_before_delay, wait_random_exponential
+from tenacity import RetryCallState, Retrying, retry_if_exception, stop_before_delay, wait_random_exponential
 
 from interbank.connection import BATCH_MAX, REQUEST_BYTES_MAX
 from interbank.deadlines import deadlines
@@ -14,6 +14,7 @@ from interbank.errors import (
     DataLoss,
     Internal,
     InvalidArgument,
+    NotStarted,
     OutcomeUnknown,
     ResourceExhausted,
     Unavailable,
@@ -24,6 +25,7 @@ from interbank.resolver import resolve
 Answer = PaymentResult | ClientError
 Request = TypeVar("Request", bound=PaymentOrder | TransactionRequest)
 Result = TypeVar("Result", bound=PaymentResult | TransactionResult)
+Response = TypeVar("Response")
 
 _BACKOFF = wait_random_exponential(multiplier=0.1, max=1.0)
 _LAST_START = 0.9
@@ -67,6 +69,33 @@ def policy(timeout: float, only: type[ClientError] = ClientError) -> dict[str, A
     }
 
 
+def call_with_retries(call: Callable[[], Response], timeout: float) -> Response:
+    """Repeat an idempotent call after transient errors, for ``timeout`` seconds.
+
+    Raises the last `ClientError`. If that error is transient, its ``may_have_moved`` covers all the attempts.
+    """
+    is_unknown = False
+
+    def attempt() -> Response:
+        nonlocal is_unknown
+        try:
+            return call()
+        except ClientError as error:
+            is_unknown |= error.may_have_moved
+            raise
+
+    try:
+        return Retrying(**policy(timeout))(attempt)
+    except NotStarted as error:
+        if is_unknown:
+            raise _after_lost_attempt(error) from error
+        raise
+
+
+def _after_lost_attempt(error: ClientError) -> OutcomeUnknown:
+    return OutcomeUnknown(f"an earlier attempt got no response, and the last attempt failed: {error.message}")
+
+
 class Attempts(Generic[Request, Result]):
     """Tracks the attempts to make a group of payments with distinct IDs.
 
@@ -107,9 +136,7 @@ class Attempts(Generic[Request, Result]):
         if error.may_have_moved:
             self._unknown.add(request.payment_id)
         elif request.payment_id in self._unknown:
-            error = OutcomeUnknown(
-                f"an earlier attempt got no response, and the last attempt failed: {error.message}"
-            )
+            error = _after_lost_attempt(error)
         return error.for_payment(request.payment_id)
 
 

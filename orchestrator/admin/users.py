@@ -8,8 +8,6 @@ from functools import partial
 from typing import TypeVar
 from uuid import uuid4
 
-from tenacity import Retrying
-
 from interbank import OutcomeUnknown, Unavailable, retry
 from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2, checkout_pb2
@@ -155,9 +153,13 @@ def has_served(config: ClusterConfig) -> bool:
 def confirm(call: Callable[[], _Response]) -> _Response:
     """Retry an idempotent call until the gateway responds. Raises `interbank.ClientError`."""
     try:
-        return Retrying(**retry.policy(_RETRY_FOR_S))(call)
+        return retry.call_with_retries(call, _RETRY_FOR_S)
     except (Unavailable, OutcomeUnknown) as error:
-        error.add_note("the change may not have taken effect: repeat the command when the gateway responds")
+        error.add_note(
+            "the change may not have taken effect: repeat the command when the gateway responds"
+            if error.may_have_moved
+            else "the command has not finished: repeat it later"
+        )
         raise
 
 

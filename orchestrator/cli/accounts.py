@@ -275,22 +275,21 @@ def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **
 
 def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
     """Repeat a request, under one id, until the gateway has decided it. Report the outcome and exit."""
-    from tenacity import Retrying
-
     from interbank import ClientError, IdempotencyConflict, retry
     from interbank.models import new_payment_id
 
     request.payment_id = request.payment_id or new_payment_id()
     transaction_id = transaction_id_from_key(request.payment_id, BY_OPERATOR)
     try:
-        response = Retrying(**retry.policy(_RETRY_FOR_S))(call, request)
+        response = retry.call_with_retries(lambda: call(request), _RETRY_FOR_S)
     except IdempotencyConflict as error:
         raise CommandError(
             f"this --id was used for a different request: `cluster payment show {transaction_id}` shows it"
         ) from error
     except ClientError as error:
         if retry.is_transient(error):
-            error.add_note(f"the outcome is unknown: repeat the command with --id {request.payment_id}")
+            outcome = "the outcome is unknown" if error.may_have_moved else "nothing was changed"
+            error.add_note(f"{outcome}: repeat the command with --id {request.payment_id}")
         raise
     decided = response.payment
     kind, reason = Kind(decided.kind).name.lower(), Reason(decided.reason).name.lower() if decided.reason else ""

@@ -207,7 +207,7 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
         except (ClientError, KeyboardInterrupt) as error:
             if not isinstance(error, ClientError) or retry.is_transient(error):
                 repeat = f"`cluster settlement close {number}`, which cannot close the next window"
-                click.echo(f"The outcome is unknown. Repeat the command as {repeat}.", err=True)
+                click.echo(f"The gateway has not confirmed the closing. Repeat the command as {repeat}.", err=True)
             raise
         try:
             balances = list(gateway.get_window_with_balances(number).balances)

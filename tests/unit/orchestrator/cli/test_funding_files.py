@@ -7,9 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
+from tenacity import stop_after_attempt
 
-from interbank import IdempotencyConflict
+from interbank import IdempotencyConflict, NotStarted, OutcomeUnknown, retry
 from interbank.blocking import run_without_loop
+from interbank.errors import RETRY_ADVICE
 from interbank.names import payment_id_from_key
 from interbank.payment_files import file_payment_id
 from interbank.v1 import account_pb2 as pb
@@ -256,3 +258,23 @@ def test_a_whole_balance_with_an_id_is_paid_out_once(operator):
 def test_the_plan_says_that_a_ceiling_cannot_be_checked(operator):
     del operator.statuses["HDFC"]
     assert "ceiling of HDFC" in operator.run("alice@HDFC;1", answer="n\n").stderr
+
+
+@pytest.mark.parametrize("is_first_lost", [False, True])
+@pytest.mark.parametrize("command", ["reversal", "deposit", "file"])
+def test_a_failure_says_either_not_started_or_unknown(operator, monkeypatch, command, is_first_lost):
+    def fail(_):
+        raise lost.pop() if lost else NotStarted(f"HDFC is unavailable{RETRY_ADVICE}")
+
+    lost = [OutcomeUnknown("no response")] * is_first_lost
+    operator.change_account = operator.reverse_payment = fail
+    monkeypatch.setattr(retry, "stop_before_delay", lambda _: stop_after_attempt(2))
+    if command == "reversal":
+        options = ["--reason", "why", "-f", str(operator.folder / "cluster.yaml")]
+        result = CliRunner().invoke(payment_refund, [payment_id_from_key("sale"), *options])
+    elif command == "deposit":
+        result = operator.invoke("deposit", "bob@HDFC", "1", "--id", "slip")
+    else:
+        result = operator.run("bob@HDFC;1")
+    text = " ".join([str(result.exception), *result.exception.__notes__])
+    assert ("not started" in text, "unknown" in text or "may not" in text) == (not is_first_lost, is_first_lost)
