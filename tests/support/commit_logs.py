@@ -31,7 +31,7 @@ from tests.support.recovery import log_location, logging_commits, open_store, re
 from tests.support.statuses import codes_from
 
 KEY = ApiKey("ab" * 32, "till", (Scope.PAY,), "", 1)
-_CHANGED_BY_RECOVERY = {"recovery", "registry_note", "session"}
+_CHANGED_BY_RECOVERY = {"recovery", "registry_note", "session", "truncation"}
 COMPARED = sorted(
     {*CHAINED, *UNCHAINED, "decision", "counters", "open_authorization", "history"} - _CHANGED_BY_RECOVERY
 )

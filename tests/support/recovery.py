@@ -16,6 +16,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.records import Recovery, encode_checkpoints
 from nodes.core.registry import Bank
 from nodes.core.replay import RecoveryError
+from nodes.core.webhooks import Truncation
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.gateway import GatewayRecoveryResult
 from nodes.recovery.replay import Heads
@@ -38,6 +39,12 @@ def open_store(path: Path) -> Iterator[Any]:
         yield store
     finally:
         run_without_loop(store.close())
+
+
+def read_truncations(gateway: Path) -> list[Truncation]:
+    """Return the recoveries that a gateway's file reports to webhook endpoints."""
+    with open_store(gateway) as store:
+        return list(run_without_loop(store.tables.truncations()))
 
 
 def commit_resolution(store: GatewayStore, chain: HashChain, resolution: Resolution) -> None:

@@ -22,7 +22,7 @@ from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import close, payment, settle
 from tests.support.fsyncs import recording_fsyncs
 from tests.support.gateway.administered import entry
-from tests.support.recovery import logging_commits, open_store
+from tests.support.recovery import logging_commits, open_store, read_truncations
 from tests.support.statuses import warning_codes
 from tests.support.timing import wait_until
 
@@ -347,8 +347,10 @@ def test_the_replica_whose_log_reaches_furthest_is_replayed_and_one_log_is_enoug
     with used.running(with_log=False) as nodes, logging_commits(nodes.gateway.store, other):
         used.withdraw_everything()
     used.assert_exact_recovery(other)
+    assert not read_truncations(used.database)
     shutil.rmtree(used.location.folder), shutil.rmtree(used.location.logs)
     used.assert_exact_recovery(other)
+    assert read_truncations(used.database), "the lost log may have been the longer one"
     assert used.what_still_works() == [False] * 3
 
 

@@ -16,7 +16,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity, revoke_all
 from orchestrator.supervisor.planner import node_command
-from tests.support.recovery import log_location, logging_commits, open_store
+from tests.support.recovery import log_location, logging_commits, open_store, read_truncations
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site
 
@@ -56,6 +56,7 @@ def test_the_job_recovers_every_record_and_a_repetition_replaces_nothing(lost, a
     assert not run_job(lost)
     assert not run_job(lost)
     assert lost.contents() == lost.before
+    assert not read_truncations(lost.paths["gateway"])
     assert not list(lost.folder.state.glob("gateway.db.before-*"))
 
 
@@ -67,6 +68,7 @@ def test_a_backup_alone_is_a_loss_that_must_be_accepted(lost):
     lost.lose("logs", "commit-log")
     assert "--accept-loss" in run_job(lost)
     assert not run_job(lost, "--accept-loss")
+    assert len(read_truncations(lost.paths["gateway"])) == 1
 
 
 def test_an_old_export_is_refused_with_the_revocations_that_it_lacks(lost):

@@ -8,7 +8,7 @@ import pytest
 from interbank.blocking import run_without_loop
 from nodes.core.models import Transaction
 from nodes.gateway.queries.events import read_events
-from tests.support.recovery import open_store
+from tests.support.recovery import open_store, read_truncations
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site
 
@@ -18,8 +18,7 @@ HOUR_US = 3600 * 1_000_000
 
 
 def reported_ends(site):
-    with open_store(site.paths["gateway"]) as store:
-        return [truncation.ends_at_us for truncation in run_without_loop(store.tables.truncations())]
+    return [truncation.ends_at_us for truncation in read_truncations(site.paths["gateway"])]
 
 
 def event_ids(site):
