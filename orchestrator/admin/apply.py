@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from interbank import OutcomeUnknown, Unavailable
 from interbank.deadlines import deadlines
-from interbank.money import parse_amount
+from interbank.money import format_money, parse_amount
 from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.errors import CommandError
@@ -25,8 +25,9 @@ from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, fetch_
 from nodes.core.providers import STAFF
 from nodes.core.registry import NO_LIMITS, DeclaredUser
 from orchestrator.admin import demo_passwords
-from orchestrator.admin.client import AdminClient, connect_gateway, connect_member
+from orchestrator.admin.client import AdminClient, connect_gateway, connect_member, query_banks
 from orchestrator.admin.providers import declare_provider
+from orchestrator.admin.users import list_users
 from orchestrator.config.safeguards import require_choices
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import find_demo_passwords, parse_declared
@@ -49,8 +50,8 @@ class Applied(NamedTuple):
     """A line that reports the edits of users.json that adding alone does not apply, if there are any."""
 
 
-Confirm = Callable[[Sequence[pb.AppliedChange]], None]
-"""A function that receives the planned changes, and raises an exception unless they may be made."""
+Confirm = Callable[[Applied], None]
+"""A function that receives the plan, and raises an exception unless its changes may be made."""
 
 
 def apply_declarations(
@@ -98,8 +99,13 @@ def apply_declarations(
             notes.append(
                 "a second approver is still required until you set `second_approver: false` in cluster.yaml"
             )
+
+        def confirm_all(plan: Applied) -> None:
+            assert confirm
+            confirm(Applied([*plan.changes, *response.changes], [*notes, *response.notes, *plan.notes]))
+
         if has_users:
-            users = _apply_users(config, gateway, actor, response, confirm, dry_run=dry_run)
+            users = _apply_users(config, gateway, actor, response, confirm and confirm_all, dry_run=dry_run)
         if start_id:
             _refuse_demo_passwords_in_force(config)
         if not dry_run:
@@ -107,7 +113,7 @@ def apply_declarations(
             response = gateway.apply_banks(banks)
             banks.dry_run = True
         notes += response.notes if dry_run else _wait_for_accounts(gateway, banks)
-    return Applied([*users.changes, *response.changes], notes, users.unapplied)
+    return Applied([*users.changes, *response.changes], notes + users.notes, users.unapplied)
 
 
 def _refuse_demo_passwords_in_force(config: ClusterConfig) -> None:
@@ -188,7 +194,7 @@ def _apply_users(
         request.digest = digest[::-1]  # Any other digest makes the next start compare the users again.
     if not dry_run:
         if confirm and any(each.overwrites for each in plan.changes):
-            confirm([*plan.changes, *banks.changes])
+            confirm(Applied(list(plan.changes), _preview_openings(config, users, plan)))
             if _send_pages(gateway, request, users) != plan:
                 raise CommandError(
                     "nothing was applied, because a user has just changed: run `cluster apply` again"
@@ -196,7 +202,42 @@ def _apply_users(
         link_new_accounts(config, text, {*plan.unapplied} - {each.name for each in plan.changes})
         request.dry_run = False
         plan = _send_pages(gateway, request, users, plan.changes if confirm else ())
-    return Applied(list(plan.changes), [], unapplied)
+    notes = _preview_openings(config, users, plan) if dry_run and confirm else []
+    return Applied(list(plan.changes), notes, unapplied)
+
+
+def _preview_openings(
+    config: ClusterConfig, users: Sequence[DeclaredUser], plan: pb.ApplyUsersResponse
+) -> list[str]:
+    """Return the total of the planned opening balances at each bank, and whether the bank can accept it."""
+    changed = {each.name for each in plan.changes}
+    openings = {
+        (user.name, bank): minor
+        for user in users
+        if user.name in changed
+        for bank, minor in user.accounts.items()
+        if minor and bank in config.banks
+    }
+    for listed in list_users(config) if openings else ():
+        for account in listed.accounts:
+            if not account.is_pending:
+                openings.pop((listed.name, account.bank), None)
+    if not (banks := sorted({bank for _, bank in openings})):
+        return []
+    statuses, _ = query_banks(config, lambda node: node.status().bank, banks)
+    notes = []
+    for bank in banks:
+        total_minor = sum(minor for (_, name), minor in openings.items() if name == bank)
+        note = f"the new opening balances at {bank} add up to {format_money(total_minor, config.currency)}"
+        if (status := statuses.get(bank)) is None:
+            note = (
+                f"WARNING: {note}, but {bank} does not respond, so it may open the accounts later or refuse them"
+            )
+        elif status.HasField("ceiling_room_minor") and total_minor > status.ceiling_room_minor:
+            room = format_money(status.ceiling_room_minor, config.currency)
+            note = f"WARNING: {note}, but its ceiling leaves room for only {room}, so it will refuse some accounts"
+        notes.append(note)
+    return notes
 
 
 def _send_pages(

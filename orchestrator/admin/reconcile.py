@@ -107,6 +107,21 @@ def describe_differences(found: ReconcileResponse, currency: str) -> Iterator[st
     yield from (escape_unprintable(f"finding: {each}") for each in found.findings)
 
 
+def describe_plan(found: ReconcileResponse, currency: str) -> Iterator[str]:
+    """Yield the differences, and what a correction may leave for the institution to do."""
+    yield from describe_differences(found, currency)
+    yield from describe_unapplied(_unapplied(found), currency)
+    if amounts := [minor for name, minor in _differences(found).items() if name not in OWN_ACCOUNTS]:
+        credit = format_money(sum(minor for minor in amounts if minor > 0), currency)
+        debit = format_money(-sum(minor for minor in amounts if minor < 0), currency)
+        yield (
+            f"WARNING: the customers shown are credited {credit} and debited {debit}. If an account refuses its"
+            f" correction, {UNAPPLIED} takes its place, and the institution must settle with that customer."
+        )
+    if found.findings:
+        yield "WARNING: a finding that remains after the correction can be repaired only by the institution."
+
+
 def describe_reconciliation(name: str, found: ReconcileResponse, currency: str) -> Iterator[str]:
     """Yield the differences, the balances of the internal accounts, and a summary as the last line."""
     yield from describe_differences(found, currency)

@@ -14,6 +14,7 @@ from orchestrator.output.errors import OUTCOME_UNKNOWN
 
 if TYPE_CHECKING:
     from interbank.v1.admin_pb2 import AppliedChange
+    from orchestrator.admin.apply import Applied
 
 _CHANGES_SHOWN = 50
 _START_TIMEOUT_S = 30.0
@@ -119,9 +120,11 @@ def apply(
     )
 
 
-def _ask(changes: Sequence["AppliedChange"]) -> None:
-    click.echo("\n".join(describe_changes(changes)), err=True)
-    question = "Apply these changes despite the warnings?" if _list_warnings(changes) else "Apply these changes?"
+def _ask(plan: "Applied") -> None:
+    lines = [*describe_changes(plan.changes), *plan.notes]
+    click.echo("\n".join(lines), err=True)
+    has_warnings = any(line.startswith("WARNING") for line in lines)
+    question = "Apply these changes despite the warnings?" if has_warnings else "Apply these changes?"
     try:
         if click.confirm(question, err=True):
             return

@@ -71,7 +71,7 @@ def reconcile(
     currency = config.currency
 
     def confirm(found: "ReconcileResponse") -> None:
-        for line in ops.describe_differences(found, currency):
+        for line in ops.describe_plan(found, currency):
             click.echo(line, err=True)
         if not yes:
             change = f"Change {pluralize(found.difference_count, 'account')} in the ledger of {bank} as shown"

@@ -71,6 +71,13 @@ def retire(
         lines = [f"{bank} is already listed under `retired_banks`. Nothing was changed: this is a dry run."]
     elif dry_run:
         lines = [f"{bank} can be retired, which would end {ended}. Nothing was changed: this is a dry run."]
+        lines.append("The display names of the users who have no other bank would be erased.")
+        if leave_balances:
+            request.leave_balances = False
+            lines += [
+                f"WARNING: --leave-balances overrides this: {each.text}"
+                for each in retire_bank(config, request).obstacles
+            ]
     else:
         lines = [f"{bank} is retired, and its certificate is revoked. This ended {ended}."]
         if config.deployment:

@@ -3,7 +3,7 @@
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from itertools import filterfalse
 from operator import not_
@@ -68,21 +68,16 @@ def stop_cluster(folder: ClusterFolder, *, watch: Callable[[Nodes], None] = lamb
     return True
 
 
-def wipe_cluster(folder: ClusterFolder, commit_logs: Iterable[Path] = ()) -> list[Path]:
+def wipe_cluster(folder: ClusterFolder, commit_logs: Collection[Path] = ()) -> list[Path]:
     """Delete the certificates, logs and state of a stopped cluster. The caller must hold the cluster lock.
 
     Any of these directories may be a mount point or a link to a disk that has other contents, such as the backups.
     Only the names that a cluster creates are therefore deleted. Returns the other paths, apart from the READMEs.
     """
-    # A copy of the cluster may share the target of a symbolic link, so delete only the ``commit_logs`` there.
-    log_root = folder.root / COMMIT_LOG
-    found = () if log_root.is_symlink() else filterfalse(Path.is_symlink, log_root.glob("*"))
-    default_logs = [path for path in found if re.fullmatch(rf"{GATEWAY}(-\d+)?", path.name)]
-    logs = dict.fromkeys((*commit_logs, *default_logs), _COMMIT_LOG)
-    directories, locks = {folder.certs: _CERTS, folder.logs: _LOGS, **logs, folder.state: _STATE}, []
+    directories, locks = _own_names(folder, commit_logs), []
     for directory, names in directories.items():
         for path in list(directory.glob("*")):
-            if not re.fullmatch(rf"\.?({names})((\.\d+)?\.part)?", path.name):  # also as a temporary file
+            if not names.fullmatch(path.name):
                 continue
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -94,14 +89,36 @@ def wipe_cluster(folder: ClusterFolder, commit_logs: Iterable[Path] = ()) -> lis
             directory.rmdir()
         failpoint("down.half-wiped")
     with suppress(OSError):
-        log_root.rmdir()
-    kept = [path for directory in directories for path in directory.glob("*") if path not in locks]
+        (folder.root / COMMIT_LOG).rmdir()
+    kept = list_foreign_files(folder, commit_logs)
     # The cluster lock, up.lock, goes last: a waiting `up` starts a new cluster as soon as it is gone.
     for lock in sorted(locks, key=lambda path: path.name == "up.lock"):
         lock.unlink()
     with suppress(OSError):
         folder.state.rmdir()
-    return sorted(path for path in kept if path.name != README)
+    return kept
+
+
+def list_foreign_files(folder: ClusterFolder, commit_logs: Collection[Path] = ()) -> list[Path]:
+    """Return the paths that `wipe_cluster` would keep, apart from the READMEs."""
+    directories = _own_names(folder, commit_logs)
+    return sorted(
+        path
+        for directory, names in directories.items()
+        for path in directory.glob("*")
+        if path.name != README and path not in directories and not names.fullmatch(path.name)
+    )
+
+
+def _own_names(folder: ClusterFolder, commit_logs: Collection[Path]) -> dict[Path, re.Pattern[str]]:
+    """Map each of the cluster's directories to the names that it creates there, also as temporary files."""
+    # A copy of the cluster may share the target of a symbolic link, so delete only the ``commit_logs`` there.
+    log_root = folder.root / COMMIT_LOG
+    found = () if log_root.is_symlink() else filterfalse(Path.is_symlink, log_root.glob("*"))
+    default_logs = [path for path in found if re.fullmatch(rf"{GATEWAY}(-\d+)?", path.name)]
+    logs = dict.fromkeys((*commit_logs, *default_logs), _COMMIT_LOG)
+    directories = {folder.certs: _CERTS, folder.logs: _LOGS, **logs, folder.state: _STATE}
+    return {path: re.compile(rf"\.?({names})((\.\d+)?\.part)?") for path, names in directories.items()}
 
 
 def _request_stop(folder: ClusterFolder, watch: Callable[[Nodes], None]) -> bool:

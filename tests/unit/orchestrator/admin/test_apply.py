@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from interbank.v1 import admin_pb2
+from interbank.v1.operator_pb2 import BankStatus
 from nodes.common.errors import CommandError
 from nodes.rpc.errors import FailedPrecondition
 from nodes.security.demo_passwords import DEMO_HASHES
@@ -181,9 +182,29 @@ async def test_a_long_plan_ends_with_a_warning_for_each_reversal(apply, administ
     fields = {"password_hash": cached_hash("her own"), "limits": {"per_day_minor": 5}}
     await administered.change("user11", is_disabled=True, **fields)
     shown = []
-    await apply(["a", "b", *NAMES], fields={"disabled": False, "limits": {}}, confirm=shown.extend)
+    await apply(
+        ["a", "b", *NAMES],
+        fields={"disabled": False, "limits": {}},
+        confirm=lambda plan: shown.extend(plan.changes),
+    )
     assert shown == apply.result.changes
     assert [line.startswith("WARNING: user11") for line in describe_changes(shown)] == [False] * 3 + [True] * 2
+
+
+@pytest.mark.parametrize(("room_minor", "is_warned"), [(1400, False), (1399, True), (None, True)])
+async def test_the_plan_has_the_notes_and_says_whether_the_new_money_fits_under_the_ceiling(
+    apply, administered, monkeypatch, room_minor, is_warned
+):
+    opened = admin_pb2.User(name="user00", accounts=[{"bank": "HDFC"}])
+    statuses = {"HDFC": BankStatus(ceiling_room_minor=room_minor)} if room_minor else {}
+    monkeypatch.setattr(module, "list_users", lambda _: [opened])
+    monkeypatch.setattr(module, "query_banks", lambda *_: (statuses, {}))
+    plans = []
+    await apply(["a", "b", "user00"], fields={"accounts": {"HDFC": 7}}, confirm=plans.append)
+    assert ("₹14.00" in plans[0].notes[-1], "WARNING" in plans[0].notes[-1]) == (True, is_warned)
+    monkeypatch.setattr(module, "_running_banks", lambda _: [])
+    await apply(["a"], confirm=plans.append)
+    assert apply.result.notes[0] in plans[1].notes
 
 
 async def test_a_lock_that_is_set_while_the_operator_reads_the_plan_stops_the_whole_apply(apply, administered):

@@ -221,6 +221,7 @@ def test_a_correction_is_shown_and_confirmed_and_reports_only_what_is_newly_unap
     monkeypatch.setattr("sys.stdin", io.StringIO(reply))
     code, stdout, stderr = run("reconcile", "SBI", "--correct", "--reason", "restored", "-o", "json")
     assert "bob -₹9.00 eve +₹0.05" in " ".join(stderr.split())
+    assert all(part in stderr for part in ("₹0.03 in place of dan", "debited ₹9.00", "must settle"))
     assert (code, bank.reconcile.call_count) == ((0, 3) if reply == "y\n" else (1, 1))
     if not code:
         report = json.loads(stdout)

@@ -43,3 +43,10 @@ def test_a_dry_run_or_a_ledger_that_lacks_transfers_retires_nothing(node, run, t
     assert run("retire", "SBI", option).code == code
     assert node.retire_bank.call_args.args[0].dry_run
     assert retired_and_revoked(tmp_path) == ((), set())
+
+
+def test_a_dry_run_shows_the_balances_that_would_be_left(node, run, tmp_path):
+    balances = [{"code": "balances", "text": "alice@SBI (₹5.00)"}]
+    node.retire_bank = lambda request: RetireBankResponse(obstacles=[] if request.leave_balances else balances)
+    code, _, stderr = run("retire", "SBI", "--dry-run", "--leave-balances")
+    assert (code, "₹5.00" in stderr, retired_and_revoked(tmp_path)) == (0, True, ((), set()))

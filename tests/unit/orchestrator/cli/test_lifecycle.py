@@ -133,6 +133,16 @@ def test_wipe_does_nothing_without_confirmation(run, tmp_path, monkeypatch, conf
     assert (code, message in stderr, (tmp_path / "state").exists()) == (1, True, True)
 
 
+def test_wipe_says_what_it_will_leave_before_it_asks(run, tmp_path, monkeypatch):
+    bank = "HDFC: {address: localhost:1001, database: 'postgresql://db.example/hdfc'}"
+    (tmp_path / "cluster.yaml").write_text(f"banks: {{{bank}}}")
+    (tmp_path / "state").mkdir()
+    (tmp_path / "state" / "notes.txt").touch()
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    plan = run("down", "--wipe").stderr.partition("[y/N]")[0]
+    assert ("notes.txt" in plan, "db.example" in plan) == (True, True)
+
+
 def test_wipe_with_yes_removes_only_the_cluster_of_this_folder(run, tmp_path):
     (tmp_path / "cluster.yaml").write_text("banks: {}")
     (tmp_path / "state").mkdir()
