@@ -376,6 +376,9 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     outcome. The returned request is never open. Check its status, because the request may have been paid or may
     have expired before it could be cancelled.
 
+    A till can cancel only the requests that it has created, and must pass the `request_id` that it sent to
+    `CreatePaymentRequest`. The response to a till omits `payer_account`.
+
     Errors:
 
     - `NOT_FOUND`: the caller has no such payment request.
@@ -568,6 +571,9 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         """Cancels an open payment request. If an attempt to pay the request is in flight, the call first waits for its
         outcome. The returned request is never open. Check its status, because the request may have been paid or may
         have expired before it could be cancelled.
+
+        A till can cancel only the requests that it has created, and must pass the `request_id` that it sent to
+        `CreatePaymentRequest`. The response to a till omits `payer_account`.
 
         Errors:
 

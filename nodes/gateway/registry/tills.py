@@ -40,11 +40,16 @@ def sale_id(till_id: str, request_id: bytes) -> bytes:
     return UUID(bytes=sha256(till_id.encode() + request_id).digest()[:PAYMENT_ID_BYTES], version=4).bytes
 
 
+def is_till(principal: Principal) -> bool:
+    """Return whether the caller is a till."""
+    return Scope.TILL in (principal.scopes or ())
+
+
 def restrict_request(
     principal: Principal, message: CreatePaymentRequestRequest, request: Transaction
 ) -> Transaction:
     """Return the payment request to store. Raises `PermissionDenied` if a till asks for more than a plain sale."""
-    if Scope.TILL not in (principal.scopes or ()):
+    if not is_till(principal):
         return request
     if others := sorted({field.name for field, _ in message.ListFields()} - _SALE_FIELDS):
         raise PermissionDenied(f"a till can only ask for an amount: omit {', '.join(others)}")

@@ -42,6 +42,7 @@ ORIGIN = "https://pay.example"
 TERMS = {"per_charge_minor": 5, "per_period_minor": 50, "period": checkout_pb2.PERIOD_DAY}
 CHALLENGED = "a challenge"
 PAIR, WATCH, ASK = "ApiKeyService/PairTill", "FeedService/WatchTill", "CheckoutService/CreatePaymentRequest"
+CANCEL = "CheckoutService/CancelPaymentRequest"
 NEW_CODE = {"name": "Lena", "scopes": ["SCOPE_PAIRING"], "expires_in": {"seconds": 600}}
 
 
@@ -293,7 +294,7 @@ def new_code(gateway, cafe):
 
 def test_a_till_and_its_code_are_denied_every_other_method(gateway, cafe):
     till = gateway.ask(new_code(gateway, cafe), PAIR).secret
-    for key, allowed in (new_code(gateway, cafe), {PAIR}), (till, {WATCH, ASK}):
+    for key, allowed in (new_code(gateway, cafe), {PAIR}), (till, {WATCH, ASK, CANCEL}):
         for rpc in sorted(gateway.rules.keys() - WITHOUT_SESSION - allowed):
             assert (rpc, gateway.call(key, rpc).code) == (rpc, CODE.PERMISSION_DENIED)
 
@@ -362,6 +363,26 @@ def test_a_till_asks_only_for_an_amount_and_cannot_reach_the_requests_of_its_own
     assert not gateway.ask(till, WATCH, request_id=sale["request_id"]).HasField("sale")
     [url] = {gateway.ask(till, ASK, **sale).payment_request.url for _ in range(2)}
     assert gateway.ask(till, WATCH, request_id=sale["request_id"]).sale.url == url != owners.url
+
+
+def test_a_till_cancels_only_its_own_requests_and_does_not_learn_who_paid_one(gateway, cafe):
+    till, other = (gateway.ask(new_code(gateway, cafe), PAIR).secret for _ in range(2))
+    sale, paid = payment_request("cafe"), payment_request("cafe")
+    foreign = [gateway.ask(key, ASK, **sale).payment_request for key in (cafe, other)]
+    for name in (name for request in foreign for name in (request.request_id, request.transaction_id)):
+        assert gateway.call(till, CANCEL, {"request_id": name}).code is CODE.NOT_FOUND
+    gateway.ask(till, ASK, **sale)
+    ended = gateway.ask(till, CANCEL, request_id=sale["request_id"]).payment_request
+    assert ended.status == checkout_pb2.PAYMENT_REQUEST_STATUS_CANCELLED
+    for request in foreign:
+        found = gateway.ask(cafe, "CheckoutService/GetPaymentRequest", request_id=request.request_id)
+        assert found.payment_request.status == checkout_pb2.PAYMENT_REQUEST_STATUS_OPEN
+
+    link = gateway.ask(till, ASK, **paid).payment_request.url
+    gateway.ask(gateway.log_in("bob").token, "CheckoutService/Approve", **approval("bob", link))
+    ended = gateway.ask(till, CANCEL, request_id=paid["request_id"]).payment_request
+    assert (ended.status, ended.payer_account) == (checkout_pb2.PAYMENT_REQUEST_STATUS_PAID, "")
+    assert ended == gateway.ask(till, WATCH, request_id=paid["request_id"]).sale
 
 
 def test_a_till_sees_only_what_its_stall_has_received_since_the_pairing(gateway, cafe):
