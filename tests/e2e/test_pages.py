@@ -500,6 +500,72 @@ def pairing_code(name, stall):
     )
 
 
+@pytest.fixture(params=["/account/receive", "/till"])
+def counter(request, cluster, trader):
+    """Return a new stall's client, and the Receive screen of its owner or of its till."""
+    name, client, phone = trader
+    if request.param == "/till":
+        code, phone = pairing_code(name, phone), Visitor(cluster.url)
+        phone.post("/till/pair", token=code, is_confirmed="true")
+    return client, phone.get(request.param)
+
+
+def sell(screen, amount):
+    return screen.form(amount=amount).submit().follow()
+
+
+def open_codes(client):
+    return {request.amount_minor: request.url for request in client.payment_requests() if request.status == "open"}
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_new_code_cancels_the_previous_one_of_the_same_phone_from_whichever_page(counter):
+    client, start = counter
+    other_phone = start.visitor.copy()
+    sell(other_phone.get(str(start.response.url)), "99")
+    first = sell(start, "35")
+    form = first.form(amount="3.50")
+    assert [form.submit(amount=text).status for text in ("much", "0", "", "9" * 17)] == [400] * 4
+    assert open_codes(client).keys() == {9900, 3500}
+    assert form.submit().location == form.submit().location
+    assert open_codes(client).keys() == {9900, 350}
+    for amount, earlier_page in enumerate([first, start], 1):
+        latest = sell(reload(earlier_page), amount)
+        assert open_codes(client).keys() == {9900, 100 * amount}
+    latest.visitor.cookies.delete(next(name for name in latest.visitor.cookies if name.startswith("sale-")))
+    sell(latest, "3")
+    assert open_codes(client).keys() == {9900, 300}
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_payment_that_the_screen_has_not_shown_is_reported_instead_of_a_new_code(cluster, counter):
+    client, start = counter
+    form = sell(start, "35").form(amount="3.50")
+    cluster.alice.approve(open_codes(client)[3500], "alice@ICICI")
+    for _ in range(2):
+        screen = form.submit().follow()
+        assert ("35.00" in screen.texts("#already-paid")[0], open_codes(client)) == (True, {})
+    assert "alice" not in screen.texts("#already-paid")[0]
+    assert not sell(screen, "1").select("#already-paid")
+    cluster.alice.approve(open_codes(client)[100], "alice@ICICI")
+    assert sell(reload(start), "2").select("#sale .qr-code")
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_no_new_code_exists_until_the_previous_one_is_known_to_be_cancelled(cluster, counter):
+    client, start = counter
+    form, method = sell(start, "35").form(amount="3.50"), "checkout.CancelPaymentRequest"
+    with cluster.gateway.intercepting(method, error=NotStarted("the gateway is unavailable")):
+        assert (form.submit().status, list(open_codes(client))) == (503, [3500])
+    with cluster.gateway.losing_responses(method):
+        assert (form.submit().status, list(open_codes(client))) == (503, [])
+    assert form.submit().follow().select("#sale .qr-code")
+    assert list(open_codes(client)) == [350]
+
+
 @pytest.mark.slow
 @pytest.mark.ci
 def test_a_pairing_link_needs_a_confirmation_and_replaces_neither_a_login_nor_a_till(cluster, trader):

@@ -139,6 +139,26 @@ def test_a_one_time_code_gives_way_to_its_payment_and_to_the_next_sale(cluster, 
         check_step(stall, "11-stall-paid")
 
 
+@pytest.mark.parametrize("has_scripts", [True, False])
+def test_a_correction_cancels_the_code_or_reports_that_it_was_paid_meanwhile(cluster, open_page, has_scripts):
+    stall = open_page(cluster, "shop", "/account/receive", java_script_enabled=has_scripts, **PHONE)
+    with cluster.client("shop") as shop, cluster.client("alice") as alice:
+        for amount in ("35,00", "3,50"):
+            stall.locator("[name=amount]").fill(amount)
+            button(stall, "Code zeigen").click()
+            expect(stall.locator("#sale")).to_contain_text(amount)
+        corrected, mistyped, *_ = shop.payment_requests()
+        assert (corrected.status, mistyped.status) == ("open", "cancelled")
+        stall.locator("[name=amount]").fill("3")
+        alice.approve(corrected.url, "alice@HDFC")
+    expect(stall.locator("#sale")).to_have_count(0 if has_scripts else 1)
+    button(stall, "Code zeigen").click()
+    expect(notice := stall.locator("#already-paid")).to_contain_text("3,50 €")
+    expect(notice).to_be_in_viewport(ratio=1)
+    expect(stall.locator("#sale")).to_have_count(0)
+    check_step(stall, "11-stall-already-paid")
+
+
 def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall):
     stall.goto("/account/requests")
     stall.locator("[name=amount]").fill("7")

@@ -140,8 +140,8 @@ def redirect(path: str) -> Response:
 
 
 def load_page(path: str) -> Response:
-    """Respond to an htmx request by making the browser load a whole page."""
-    return Response(headers={"HX-Redirect": path})
+    """Respond to a form by making the browser load a whole page, with htmx or without JavaScript."""
+    return HTMLResponse(headers={"HX-Redirect": path, "Refresh": f"0; url={path}"})
 
 
 def toast(request: Request, text: str, command: str = "", status: int = 200) -> Response:

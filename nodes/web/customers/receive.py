@@ -6,18 +6,19 @@ after the user's event feed has reported a change.
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Form, Request, Response
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from interbank import ClientError, NotFound
+from interbank import NotFound
 from interbank.models import Balances, Page, new_payment_id
 from interbank.v1 import checkout_pb2, feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
-from nodes.web.customers.checkout import NewRequest, answer_with_error
-from nodes.web.customers.pages import live, load_page, page, render
+from nodes.web.customers.pages import live, page, render
+from nodes.web.customers.sale import NewSale, newest_sale_id
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.customers.state import Console, CurrentConsole
 
@@ -81,14 +82,20 @@ CurrentWatch = Annotated[_Watch, Depends(_open_watch)]
 
 @router.get("/receive")
 async def receive(
-    request: Request, console: CurrentConsole, session: CurrentSession, request_id: str = ""
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    request_id: str = "",
+    is_already_paid: bool = False,
 ) -> Response:
-    """Show the newest incoming payments, below the one-time code of the payment request ``request_id``, if any."""
-    banks = await _read_banks(console, session)
+    """Show the newest incoming payments, below the code of the sale ``request_id`` or of the newest sale."""
+    banks, request_id = await _read_banks(console, session), request_id or newest_sale_id(request, session)
     return page(
         request,
         "account_receive.html.j2",
         payment_id=new_payment_id(),
+        request_id=request_id,
+        is_already_paid=is_already_paid,
         banks=banks,
         url=console.config.account_link(session.user, banks[0]) if banks else "",
         session_end=Timestamp(seconds=int(session.expires_at)),
@@ -112,14 +119,10 @@ async def receive_live(
 
 @router.post("/receive")
 async def start_sale(
-    request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewRequest, Form()]
+    request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewSale, Form()]
 ) -> Response:
     """Create a payment request, and load the screen with its one-time code and a form for the next sale."""
-    try:
-        created = await form.create(console, session)
-    except ClientError as error:
-        return answer_with_error(request, error, form.payment_id)
-    return load_page(f"/account/receive?request_id={created.request_id}")
+    return await form.start(request, console, session)
 
 
 @router.get("/receive/poster")
@@ -161,7 +164,9 @@ async def _read_request(console: Console, session: Session, request_id: str) -> 
 
 
 async def _read_received(console: Console, session: Session, request_id: str) -> dict[str, Any]:
-    sale = await _read_request(console, session, request_id) if request_id else None
+    sale = None
+    with suppress(NotFound):  # A cookie may name a request that a recovery has lost.
+        sale = await _read_request(console, session, request_id) if request_id else None
     query = pb.ListPaymentsRequest(filter=_SALES, include_merchant_names=True, include_person_names=True)
     newest = await session.call(console, lambda gateway: gateway.payments.ListPayments, query)
     received = [payment for payment in Page.from_proto(newest).payments if payment.direction == "incoming"]

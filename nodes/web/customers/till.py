@@ -12,7 +12,6 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from hashlib import sha256
 from typing import Annotated, Any, NamedTuple
-from urllib.parse import quote
 
 from fastapi import APIRouter, Depends, Form, Request, Response
 
@@ -24,11 +23,11 @@ from interbank.v1.api_key_pb2 import PairTillRequest, RevokeApiKeyRequest
 from interbank.v1.feed_pb2 import WatchTillRequest, WatchTillResponse
 from nodes.common.clock import clock
 from nodes.web.customers import cookie_jar, pages
-from nodes.web.customers.checkout import NewRequest, answer_with_error
 from nodes.web.customers.cookies import till_cookie_name
 from nodes.web.customers.pages import load_page, page, redirect, render
 from nodes.web.customers.problems import localize
 from nodes.web.customers.receive import CurrentWatch
+from nodes.web.customers.sale import NewSale, newest_sale_id
 from nodes.web.customers.sessions import Session, require_csrf_token, source_address
 from nodes.web.customers.state import Console, CurrentConsole
 
@@ -135,11 +134,19 @@ async def pair(
 
 
 @router.get("")
-async def show(request: Request, console: CurrentConsole, till: _CurrentTill, request_id: str = "") -> Response:
-    """Show the Receive screen of a till, with the one-time code of the sale ``request_id``, if any."""
+async def show(
+    request: Request,
+    console: CurrentConsole,
+    till: _CurrentTill,
+    request_id: str = "",
+    is_already_paid: bool = False,
+) -> Response:
+    """Show the Receive screen of a till, with the code of the sale ``request_id`` or of the newest sale."""
+    request_id = request_id or newest_sale_id(request, till.caller)
     view = await till.read(console, request_id)
     context: dict[str, Any] = _describe(view) | {"banks": view.banks, "csrf_token": till.caller.csrf_token}
-    response = page(request, "till.html.j2", payment_id=new_payment_id(), request_id=request_id, **context)
+    context |= {"request_id": request_id, "is_already_paid": is_already_paid}
+    response = page(request, "till.html.j2", payment_id=new_payment_id(), **context)
     return till.save(request, console, response)
 
 
@@ -163,15 +170,11 @@ async def show_live(
 
 @router.post("")
 async def start_sale(
-    request: Request, console: CurrentConsole, till: _CurrentTill, form: Annotated[NewRequest, Form()]
+    request: Request, console: CurrentConsole, till: _CurrentTill, form: Annotated[NewSale, Form()]
 ) -> Response:
     """Create a payment request, and load the screen with its one-time code."""
     await till.read(console)  # The console must not become an API for keys that are not tills.
-    try:
-        await form.create(console, till.caller)
-    except ClientError as error:
-        return answer_with_error(request, error, form.payment_id)
-    return load_page(f"{router.prefix}?request_id={quote(form.payment_id)}")
+    return await form.start(request, console, till.caller)
 
 
 @router.post("/shift")
