@@ -101,6 +101,25 @@ def test_a_members_code_opens_from_another_site_without_a_second_login_or_an_amo
     expect(cashier.locator("[name=user]")).to_be_visible()
 
 
+def test_a_link_from_another_site_opens_a_members_screens_but_none_for_staff(cluster, open_page):
+    def follow(page, path):
+        page.goto(f"data:text/html,<a href='{cluster.console_url}{path}'>link</a>")
+        page.get_by_role("link").click()
+
+    member, operator = open_page(cluster, "alice", **PHONE), open_page(cluster, "dave")
+    for path, selector in (
+        ("/", ".purse"),
+        ("/account", ".purse"),
+        ("/account/receive/poster?bank=ICICI", ".poster"),
+    ):
+        follow(member, path)
+        expect(member.locator(selector)).to_contain_text("ICICI")
+    member.context.clear_cookies(name=re.compile("session-"))
+    for page, path in (member, "/account"), (operator, "/users"):
+        follow(page, path)
+        expect(page.locator("[name=password]")).to_be_visible()
+
+
 def test_staff_can_neither_pay_nor_receive(cluster, open_page):
     operator = open_page(cluster, "dave")
     for path in ("/send", "/account/receive", "/account/receive/poster"):

@@ -31,10 +31,11 @@ from nodes.web.customers import (
 from nodes.web.customers.cookies import APPROVAL_PATH
 from nodes.web.customers.i18n import with_negotiated_locale
 from nodes.web.customers.links import SEND_PATH
-from nodes.web.customers.pages import load_templates, respond_with_error
+from nodes.web.customers.pages import load_templates, page, respond_with_error
 from nodes.web.customers.problems import localize
 from nodes.web.customers.state import Console
 from nodes.web.customers.static_files import read_static_files, with_static_files
+from nodes.web.customers.targets import allowed_target
 from nodes.web.customers.trimming import with_trimmed_fields
 from nodes.web.options import ConsoleOptions
 
@@ -112,6 +113,10 @@ async def _respond_with_error(request: Request, error: Exception) -> Response:
         return await approval.respond_with_error(request, error)
     if request.method == "POST" and request.url.path.startswith(activation.router.prefix):
         return activation.respond_with_error(request, error)
+    if problem.status == 401 and await sessions.is_cookie_withheld(request, request.app.state.console):
+        target = allowed_target(f"{request.url.path}?{request.url.query}")
+        if target.partition("?")[0] == request.url.path:
+            return page(request, "logged_in.html.j2", target=target)
     if request.url.path == "/" or request.url.path.startswith(till.router.prefix):
         return await till.respond_with_error(request, error)
     return await respond_with_error(request, error)

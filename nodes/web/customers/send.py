@@ -4,14 +4,14 @@ from contextlib import suppress
 
 from fastapi import APIRouter, Request, Response
 
-from interbank import ClientError, NotFound, Unauthenticated
+from interbank import ClientError, NotFound
 from interbank.models import new_payment_id
 from interbank.names import split_account
 from nodes.web.customers.approval import read_checkout
-from nodes.web.customers.cookies import APPROVAL_PATH, read_cookie
+from nodes.web.customers.cookies import APPROVAL_PATH
 from nodes.web.customers.links import SEND_PATH, Link
 from nodes.web.customers.pages import page, redirect
-from nodes.web.customers.sessions import requires_role_for
+from nodes.web.customers.sessions import is_cookie_withheld, requires_role_for
 from nodes.web.customers.state import CurrentConsole
 
 router = APIRouter()
@@ -34,11 +34,8 @@ async def open_permanent_link(request: Request, console: CurrentConsole, account
         if link.payee in console.merchants or (await read_checkout(request, console, link)).merchant_name:
             console.merchants.setdefault(link.payee, True)
             return redirect(link._replace(prefix=APPROVAL_PATH).url)
-    if request.headers.get("sec-fetch-site") == "cross-site":
-        # The browser has withheld the main cookie, but sends it if a page of this site opens the link.
-        with suppress(Unauthenticated):
-            read_cookie(request, console.server.tls, APPROVAL_PATH)
-            return page(request, "logged_in.html.j2", target=link.url)
+    if await is_cookie_withheld(request, console):
+        return page(request, "logged_in.html.j2", target=link.url)
     return redirect(link.url)
 
 

@@ -238,6 +238,21 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
     return session
 
 
+async def is_cookie_withheld(request: Request, console: Console) -> bool:
+    """Return whether a logged-in customer has followed a link from another site, and so lacks the main cookie.
+
+    The browser sends that cookie if a page of this site opens the link again, as logged_in.html.j2 does. Staff are
+    excluded, so that no other site can read in their name or open their forms.
+    """
+    if request.method == "GET" and request.headers.get("sec-fetch-site") == "cross-site":
+        with suppress(ClientError):
+            session = _find_session(cookies.read_cookie(request, console.server.tls, cookies.APPROVAL_PATH))
+            session.host = source_address(request)
+            await session.confirm(console)
+            return session.role == "customer"
+    return False
+
+
 def enter_new_session(
     request: Request, console: Console, started: pb.LoginResponse, response: Response
 ) -> Session:
