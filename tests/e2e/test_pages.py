@@ -1720,6 +1720,23 @@ def test_a_link_survives_previews_and_mistakes_and_every_bad_link_gets_the_same_
     assert (status, user in text) == (404, False)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_every_link_opens_with_the_punctuation_that_followed_it_in_a_mail(cluster, visit, trader):
+    name, _, stall = trader
+    visitor, code, (request, path) = Visitor(cluster.url), pairing_code(name, stall), ask(cluster)
+    invitation = invite(visit("dave"), add_user(cluster, "ROLE_CUSTOMER"))
+    for end in (".", ")", ").", ",", "!", "%3E", "%22.", "%E2%80%9C", "%5D;"):
+        assert open_link(invitation + end).status == 200, end
+        assert visitor.post("/till/pair", token=code + end).status == 200, end
+        for link in (path, "/to/shop@HDFC", f"/send/bob@HDFC~{uuid4()}", "/account"):
+            assert visitor.get(link + end).location == link
+    assert cluster.alice.checkout(f"{request.url}).").amount_minor == 250
+    assert activate(f"{invitation}).", NEW_PASSWORD).status == 200
+    for other in (f"{path[:-1]}.", f"{cluster.url}//evil.example/.x.", "/payments/order-1."):
+        assert visitor.get(other).location is None, other
+
+
 def test_a_console_for_customers_accepts_only_the_links_of_customers(cluster, visit):
     for role, statuses in (("ROLE_CUSTOMER", [200, 404]), ("ROLE_AUDITOR", [403, 200])):
         url = invite(visit("dave"), add_user(cluster, role))

@@ -33,7 +33,8 @@ from nodes.gateway.codecs.payments import (
 from nodes.rpc.errors import NotFound, PermissionDenied, invalid_fields
 from nodes.wire.codec import mandate_terms_from_proto, mandate_terms_to_proto
 
-_LINK = re.compile(r"(?:[!-~]{0,2000}/)?([A-Za-z0-9_-]{43})(?:[?#][!-~]{0,2000})?")
+_LINK = re.compile(r"(?:[!-~]{0,2000}/)?([A-Za-z0-9_-]{43})(?:[?#][!-~]{0,2000}|[^\w/]{1,8})?")
+"""A link that was copied from a sentence may end with its punctuation."""
 _RETURN_URL = re.compile(r"https?://[A-Za-z0-9._~:/?#\[\]@!$&'()*+,;=%-]{1,2000}")
 """The characters of RFC 3986. A browser reads a backslash as a slash, and drops tabs and line breaks."""
 _STATUS_AFTER = {

@@ -24,6 +24,7 @@ from nodes.web.customers.pages import load_page, page
 from nodes.web.customers.problems import TRANSLATED, FormError, localize
 from nodes.web.customers.sessions import adopt_session, call_as_visitor, source_address
 from nodes.web.customers.state import Console, CurrentConsole
+from nodes.web.customers.trimming import LinkToken
 
 _Header = Annotated[str, Header()]
 
@@ -31,7 +32,7 @@ router = APIRouter(prefix="/activate")
 
 
 class _Fields(BaseModel):
-    token: str = Field("", repr=False)
+    token: LinkToken = Field("", repr=False)
     code: str = Field("", repr=False)
     new_password: str = Field("", repr=False)
     repeated: str = Field("", repr=False)

@@ -36,7 +36,7 @@ from nodes.web.customers.problems import localize
 from nodes.web.customers.state import Console
 from nodes.web.customers.static_files import read_static_files, with_static_files
 from nodes.web.customers.targets import allowed_target
-from nodes.web.customers.trimming import with_trimmed_fields
+from nodes.web.customers.trimming import with_trimmed_fields, with_trimmed_links
 from nodes.web.options import ConsoleOptions
 
 
@@ -92,6 +92,7 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
     app = FastAPI(openapi_url=None, telemetry={"tracing": False})
     app.state.console, app.state.stop, app.state.templates = console, stop, load_templates(*packages)
     app.add_middleware(with_trimmed_fields)
+    app.add_middleware(with_trimmed_links)
     app.add_middleware(with_negotiated_locale)
     app.add_middleware(with_static_files, read_static_files(packages))
     for group in groups:

@@ -30,6 +30,7 @@ from nodes.web.customers.receive import CurrentWatch
 from nodes.web.customers.sale import NewSale, newest_sale_id
 from nodes.web.customers.sessions import Session, require_csrf_token, source_address
 from nodes.web.customers.state import Console, CurrentConsole
+from nodes.web.customers.trimming import LinkToken
 
 _COOKIE_LIFETIME_S = 400 * 24 * 3600
 """The longest lifetime that browsers allow. It begins again whenever the screen is loaded."""
@@ -114,7 +115,7 @@ async def pairing_page(request: Request) -> Response:
 async def pair(
     request: Request,
     console: CurrentConsole,
-    token: Annotated[str, Form()] = "",
+    token: Annotated[LinkToken, Form()] = "",
     is_confirmed: Annotated[bool, Form()] = False,
 ) -> Response:
     """Say which stall a code belongs to or, once the person has confirmed that, use the code.
