@@ -10,7 +10,18 @@ from nodes.core.name_search import NameSearch
     [
         ("Anna Müller", ["MÜLLER", "mueller, anna", "mull", "Mu\u0308ller", "ller nn", "Anna M."], ["Anna Meier"]),
         ("Anna Mueller", ["Müller", "Muller"], ["%", "_", ".", "'", " "]),
-        ("Jean-Luc O\u2019Brien", ["o'brien", "obrien", "luc jean", "jeanluc", "Jean-Luc"], ["luco"]),
+        ("Jean-Luc O\u2019Brien", ["o'brien", "obrien", "luc jean", "jeanluc", "Jean-Luc"], ["lucb"]),
+        (
+            "Pat O'Connor",
+            [f"O{mark}Connor" for mark in "\u00b4`\u2019\u02bb\u2032\uff07\u200b\u00ad "],
+            ["O'Neil"],
+        ),
+        ("Pat Connor", ["connor"], ["O'Connor", "O\u00b4Connor"]),
+        ("Els van Kirk", ["vankirk", "van-kirk", "Kirk,Els", "«van\u00a0Kirk»"], ["vonkirk"]),
+        ("Ka\u02bbiulani DeVries", ["ka'iulani", "kaiulani", "de vries"], []),
+        ("Tom & Jerry\u00b4s", ["tom&jerrys"], []),
+        ("مُحَمَّد", ["محمد"], []),
+        ("किरण", ["किरण"], ["करण"]),
         ("Łukasz Søren Weiß", ["lukasz weiss", "soeren", "soren"], []),
         ("İpek Y\u0131lmaz Nguyễn", ["ipek YILMAZ", "nguyen"], []),
         ("김민준", ["민준 김"], ["기"]),
@@ -18,3 +29,7 @@ from nodes.core.name_search import NameSearch
 )
 def test_any_part_of_a_name_matches_in_any_usual_spelling(name, found, missed):
     assert [text for text in found + missed if NameSearch(text).matches(name)] == found
+
+
+def test_a_word_does_not_run_from_one_of_a_persons_names_into_the_next():
+    assert not NameSearch("annbell").matches("ann", "Bell")
