@@ -120,6 +120,18 @@ def test_a_link_from_another_site_opens_a_members_screens_but_none_for_staff(clu
         expect(page.locator("[name=password]")).to_be_visible()
 
 
+@pytest.mark.parametrize(
+    ("user", "path"), [("alice", "/account/statement"), ("alice", "/to/shop@HDFC"), ("dave", "/users")]
+)
+def test_a_page_that_the_back_button_restores_after_a_logout_asks_for_a_login(cluster, open_page, user, path):
+    page = open_page(cluster, user, path)
+    page.context.clear_cookies()
+    # Chromium does not keep these pages in memory, but WebKit does.
+    restore = "dispatchEvent(new PageTransitionEvent('pageshow', {persisted: true})) && document.body.hidden"
+    assert page.evaluate(restore)
+    expect(page.locator("[name=user]")).to_be_visible()
+
+
 def test_staff_can_neither_pay_nor_receive(cluster, open_page):
     operator = open_page(cluster, "dave")
     for path in ("/send", "/account/receive", "/account/receive/poster"):

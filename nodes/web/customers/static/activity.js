@@ -1,5 +1,5 @@
-// Extends the session while a person uses the page, and leaves the page when the session has been idle too long.
-// The server enforces the timeout. No other request extends a session.
+// Extends the session while a person uses the page, and leaves the page when the session may have ended.
+// The server enforces the idle timeout. No other request extends a session.
 (() => {
   const REPORT_INTERVAL_MS = 5000;
   const CHECK_INTERVAL_MS = 1000;
@@ -34,5 +34,11 @@
   for (const type of ["pointerdown", "click", "keydown", "wheel"]) {
     addEventListener(type, reportActivity, { capture: true, passive: true });
   }
+  // Despite no-store, the Back button may restore a page from memory, even after a logout.
+  addEventListener("pageshow", ({ persisted }) => {
+    if (!persisted) return;
+    document.body.hidden = true;
+    location.reload();
+  });
   watch();
 })();

@@ -106,7 +106,6 @@ function poll(lastAt = performance.now()) {
 addEventListener("blur", disarm);
 addEventListener("focus", arm);
 addEventListener("pointerdown", arm); // some embedded browsers never report the focus
-addEventListener("pageshow", (event) => event.persisted && location.reload());
 document.addEventListener("visibilitychange", () => (document.hidden ? disarm() : document.hasFocus() && arm()));
 // A browser opens only six connections to a server, so hidden tabs must not occupy them.
 document.addEventListener("visibilitychange", () => document.hidden && longPoll?.abort());
