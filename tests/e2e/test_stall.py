@@ -65,6 +65,9 @@ def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(c
     stall.get_by_role("link", name="Code drucken").click()
     assert_shows_code(stall, link := stall.locator(".poster code").inner_text())
     check_step(stall, "02-stall-poster")
+    stall.emulate_media(media="print")
+    assert stall.locator("body").inner_text().split() == stall.locator(".poster").inner_text().split()
+    stall.emulate_media(media="screen")
     stall.get_by_role("link", name="Zahlungseingänge").click()
 
     member = open_page(cluster, "", link, **PHONE)
