@@ -19,6 +19,7 @@ from tests.support.timing import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 PHONE = {"viewport": {"width": 390, "height": 700}, "locale": "de-DE"}
+ZOOMED = {"width": 195, "height": 350}
 
 
 @pytest.fixture(scope="module")
@@ -38,11 +39,13 @@ def stall(cluster, open_page):
 
 
 def check_step(page, name):
-    """Require that a page is German and fits the phone's width."""
+    """Require that a page is German and fits the phone's width, also at 200 % zoom."""
     if folder := os.environ.get("SCREENSHOTS"):
         page.screenshot(path=Path(folder, f"{name}.png"))
     expect(page.locator("html")).to_have_attribute("lang", "de")
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
+    for viewport in (ZOOMED, PHONE["viewport"]):
+        page.set_viewport_size(viewport)
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), (name, viewport)
 
 
 def assert_shows_code(page, link):
@@ -133,6 +136,14 @@ def test_a_page_that_the_back_button_restores_after_a_logout_asks_for_a_login(cl
     restore = "dispatchEvent(new PageTransitionEvent('pageshow', {persisted: true})) && document.body.hidden"
     assert page.evaluate(restore)
     expect(page.locator("[name=user]")).to_be_visible()
+
+
+def test_a_wallet_at_200_percent_zoom_shows_the_name_and_the_balance_without_scrolling(cluster, open_page):
+    member = open_page(cluster, "alice", **PHONE)
+    check_step(member, "00-member-wallet")
+    member.set_viewport_size(ZOOMED)
+    for selector in (".funds h1", ".funds strong"):
+        expect(member.locator(selector).first).to_be_in_viewport(ratio=1)
 
 
 def test_staff_can_neither_pay_nor_receive(cluster, open_page):
