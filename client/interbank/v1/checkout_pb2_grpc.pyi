@@ -344,6 +344,7 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
 
     A till may set only `request_id`, `payee_account`, `amount_minor`, `currency` and an `expires_in` of at most
     the default. Its request is stored under an ID that is derived from `request_id` and the till's own ID.
+    A retry does not tell a till who has paid.
 
     Errors:
 
@@ -525,6 +526,7 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
 
         A till may set only `request_id`, `payee_account`, `amount_minor`, `currency` and an `expires_in` of at most
         the default. Its request is stored under an ID that is derived from `request_id` and the till's own ID.
+        A retry does not tell a till who has paid.
 
         Errors:
 

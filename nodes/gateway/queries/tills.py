@@ -21,7 +21,7 @@ from nodes.gateway.queries.views import (
     find_merchant_names,
     find_person_names,
 )
-from nodes.gateway.registry.tills import require_own_key, require_stall_name, sale_id
+from nodes.gateway.registry.tills import conceal_payer, require_own_key, require_stall_name, sale_id
 from nodes.rpc.context import Principal, current_caller
 from nodes.storage.interface import GatewayStore
 from nodes.storage.search import terms
@@ -40,8 +40,7 @@ async def read_till(
     engine: PaymentEngine, sales: DailySales, base_url: str, till: Principal, request: pb.WatchTillRequest
 ) -> pb.WatchTillResponse:
     """Return a till's view, as described in feed.proto, without ``unavailable_banks``. Raises `RpcError`."""
-    view, owner = pb.WatchTillResponse(), till.user
-    is_console = current_caller().identity.is_console
+    view, owner, caller = pb.WatchTillResponse(), till.user, current_caller()
 
     async def add_stall(state: GatewayState) -> int:
         user = (await state.store.registry.load_users([owner]))[owner]
@@ -52,8 +51,8 @@ async def read_till(
             sale = sale_id(key.id, payment_id_from_request(request.request_id, "request_id")), owner
             created = (await state.store.load_decisions([sale])).get(sale)
             if created and created.transaction.kind is Kind.REQUEST:
-                view.sale.CopyFrom((await describe_requests(state.store, [created], base_url))[0])
-                view.sale.ClearField("payer_account")
+                [described] = await describe_requests(state.store, [created], base_url)
+                view.sale.CopyFrom(conceal_payer(caller, described))
         return key.created_at_us
 
     async def choose(_: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
@@ -61,7 +60,7 @@ async def read_till(
 
     async def add_payments(store: GatewayStore, found: Sequence[Decision]) -> None:
         names = await find_merchant_names(store, found, owner) | await find_person_names(store, found, owner)
-        if is_console:
+        if caller.identity.is_console:
             view.payer_names.update(names)
         for decision, payment in zip(found, await describe_payments(store, found, owner), strict=True):
             _VISIBLE.MergeMessage(payment, shown := view.payments.add())

@@ -5,13 +5,13 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from interbank.v1.checkout_pb2 import CreatePaymentRequestRequest
+from interbank.v1.checkout_pb2 import CreatePaymentRequestRequest, PaymentRequest
 from nodes.core.api_keys import ApiKey
 from nodes.core.models import PAYMENT_ID_BYTES, Transaction
 from nodes.core.payment_requests import REQUEST_DEFAULT_S
 from nodes.core.registry import User
 from nodes.core.roles import Scope
-from nodes.rpc.context import Principal
+from nodes.rpc.context import Caller, Principal
 from nodes.rpc.errors import PermissionDenied
 
 _SALE_FIELDS = frozenset({"request_id", "payee_account", "amount_minor", "currency", "expires_in"})
@@ -43,6 +43,18 @@ def sale_id(till_id: str, request_id: bytes) -> bytes:
 def is_till(principal: Principal) -> bool:
     """Return whether the caller is a till."""
     return Scope.TILL in (principal.scopes or ())
+
+
+def conceal_payer(caller: Caller, request: PaymentRequest) -> PaymentRequest:
+    """Return a payment request, without the fields that identify its payer if the caller is a till.
+
+    A transaction ID encodes the payer's user name. The console keeps the ID, to show only its short reference.
+    """
+    if caller.principal and is_till(caller.principal):
+        request.payer_account = request.payment_id = ""
+        if not caller.identity.is_console:
+            request.payment_transaction_id = ""
+    return request
 
 
 def restrict_request(

@@ -385,6 +385,15 @@ def test_a_till_cancels_only_its_own_requests_and_does_not_learn_who_paid_one(ga
     assert ended == gateway.ask(till, WATCH, request_id=paid["request_id"]).sale
 
 
+def test_a_till_that_repeats_a_paid_sale_learns_no_more_than_by_watching_it(gateway, cafe):
+    till, sale = gateway.ask(new_code(gateway, cafe), PAIR).secret, payment_request("cafe")
+    link = gateway.ask(till, ASK, **sale).payment_request.url
+    gateway.ask(gateway.log_in("bob").token, "CheckoutService/Approve", **approval("bob", link))
+    repeated = gateway.ask(till, ASK, **sale).payment_request
+    assert repeated == gateway.ask(till, WATCH, request_id=sale["request_id"]).sale
+    assert (repeated.captured_minor, repeated.payer_account) == (repeated.amount_minor, "")
+
+
 def test_a_till_sees_only_what_its_stall_has_received_since_the_pairing(gateway, cafe):
     bob = gateway.log_in("bob").token
     gateway.ask(bob, "PaymentService/Pay", **payment("bob", "cafe"))
