@@ -11,7 +11,6 @@ import re
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from functools import lru_cache
 
 import jwt
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -23,7 +22,7 @@ from nodes.http_server.request_notes import RequestNotes, current_notes
 from nodes.telemetry.logs import EventLog, truncate
 
 _HEADER = b"request-id"
-_AUTHORIZATION_BYTES_MAX = 2048
+_AUTHORIZATION_MAX = 2048
 _LINK_SECRET = re.compile(r"(?i)(?<=/pay/)/*[^/]+")
 """The part of a payment link that lets its holder see and pay the request."""
 
@@ -88,17 +87,17 @@ def _new_id() -> str:
 
 def _describe(scope: Scope, notes: RequestNotes) -> dict[str, str]:
     authorization = next((value for name, value in scope["headers"] if name == b"authorization"), b"")
-    claimed, key_id = _read_claim(authorization[:_AUTHORIZATION_BYTES_MAX])
+    claimed, key_id = read_claim(authorization.decode("latin-1"))
     user = claimed if notes.is_bearer_accepted else notes.user
     fields = {"code": notes.code, "user": user, "claimed_user": "" if user else claimed, "api_key": key_id}
     return {name: value for name, value in fields.items() if value}
 
 
-@lru_cache(maxsize=4096)
-def _read_claim(authorization: bytes) -> tuple[str, str]:
-    """Return the unverified user and the public ID of the API key in a header. Either may be empty."""
+def read_claim(authorization: str) -> tuple[str, str]:
+    """Return the unverified user and the API key's public ID from an Authorization header. Either may be empty."""
+    if not (token := authorization[:_AUTHORIZATION_MAX].partition(" ")[2]):
+        return "", ""
     with suppress(ValueError, RecursionError, jwt.PyJWTError):
-        token = authorization.decode("ascii").partition(" ")[2]
         if token.startswith(API_KEY_PREFIX):
             return user_of_api_key(token), api_key_id(token)
         user = jwt.decode(token, options={"verify_signature": False}).get("sub")

@@ -27,6 +27,7 @@ approval page needs.
 import math
 from collections.abc import Callable, Mapping
 from functools import lru_cache
+from hashlib import sha256
 from typing import NamedTuple
 
 import jwt
@@ -139,6 +140,11 @@ def _parse_scopes(claim: object) -> tuple[Scope, ...]:
     return tuple(_SCOPES[name] for name in claim.split() if name in _SCOPES)
 
 
+def digest_token(token: str) -> bytes:
+    """Return the key under which a cache stores what it knows about a token, so that no cache holds the token."""
+    return sha256(token.encode(errors="surrogatepass")).digest()
+
+
 class TokenIssuer:
     """Issues and verifies the gateway's tokens.
 
@@ -149,7 +155,7 @@ class TokenIssuer:
     def __init__(self, keys: TokenKeys, cluster: str, *, clock: Callable[[], float] = clock.now_s) -> None:
         self._cluster = cluster
         self._clock = clock
-        self._cache: LRUCache[str, AccessToken] = LRUCache(_CACHED_MAX)
+        self._cache: LRUCache[bytes, AccessToken] = LRUCache(_CACHED_MAX)
         self._bank_tokens = lru_cache(_CACHED_MAX)(self._sign)
         self._published: dict[str, float] = {}
         """The PEM of each key that banks may need, and when the key expires."""
@@ -247,7 +253,7 @@ class TokenIssuer:
 
         Raises `TokenError`. The caller must check that the session has not ended.
         """
-        cached = self._cache.get(token)
+        cached = self._cache.get(digest := digest_token(token))
         claims = cached or self._decode(token, now)
         if claims.not_before > now + LEEWAY_S:
             raise TokenError(_INVALID)  # banks would reject it too, and its payments would be declined
@@ -260,7 +266,7 @@ class TokenIssuer:
                 claims.user,
             )
         if cached is None:
-            self._cache[token] = claims
+            self._cache[digest] = claims
         return claims
 
     def _decode(self, token: str, now: float) -> AccessToken:

@@ -29,7 +29,7 @@ _CALLERS_TRACKED = 10_000
 
 
 class Actor(Protocol):
-    """The caller who performs an action. Implementations must be hashable."""
+    """The caller who performs an action."""
 
     @property
     def audit_fields(self) -> Mapping[str, str]:
@@ -123,10 +123,14 @@ class AuditLog:
         return format_time(round(self._clock() * 1_000_000))
 
 
-@lru_cache(maxsize=4096)
 def encode_actor(actor: Actor) -> str:
     """Return the JSON members that identify ``actor``, without braces, for lines that a subclass formats."""
-    return _encode(actor.audit_fields)[1:-2]
+    return _encode_members(*actor.audit_fields.items())
+
+
+@lru_cache(maxsize=4096)  # The key is not the actor, because a caller contains its token or API key.
+def _encode_members(*fields: tuple[str, str]) -> str:
+    return _encode(dict(fields))[1:-2]
 
 
 def _encode(line: Mapping[str, object]) -> str:

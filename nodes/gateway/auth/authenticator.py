@@ -9,7 +9,7 @@ from nodes.gateway.auth.api_keys import ApiKeyVerifier, untrusted_clock
 from nodes.gateway.auth.sessions import SessionStore
 from nodes.rpc.context import Caller, Principal
 from nodes.rpc.errors import Unauthenticated
-from nodes.security.tokens import TokenError, TokenIssuer
+from nodes.security.tokens import TokenError, TokenIssuer, digest_token
 
 
 class Authenticator:
@@ -42,7 +42,7 @@ class Authenticator:
             return self._api_keys.authenticate(token)
         sessions = self._sessions
         # The monotonic clock limits a session of this term. An older one can be judged only by a trusted clock.
-        can_judge = clock.verdict().is_trusted or token in sessions.early_tokens
+        can_judge = clock.verdict().is_trusted or digest_token(token) in sessions.early_tokens
         sessions.activate_loaded()
         try:
             claims = self._tokens.verify(token, binding, self._clock())

@@ -52,13 +52,16 @@ def _format_time(
     return formats.format_time(at.astimezone(ZoneInfo(context["config"].time_zone)), form)
 
 
-@lru_cache(maxsize=1024)  # An open wallet is rendered every second.
 def _to_qr_code(url: str) -> str:
     """Return a QR code as SVG, or nothing for a link that is only a path."""
     if not url.startswith("http"):
         return ""
     svg = segno.make_qr(url).svg_inline(omitsize=True, light="#fff", border=3)
     return Markup(svg)  # noqa: S704 - it has only the coordinates of the modules
+
+
+_to_public_qr_code = lru_cache(maxsize=1024)(_to_qr_code)
+"""For a link that is shown to payers, because an open wallet is rendered every second. Never for a credential."""
 
 
 def _enum_name(message: Message, field: str) -> str:
@@ -86,7 +89,8 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.install_gettext_callables(i18n._, i18n.ngettext, newstyle=True, pgettext=i18n.pgettext)  # type: ignore[attr-defined]
     templates.globals["language"] = lambda: i18n.language_tag(i18n.current_locale.get())
     templates.filters.update(time=_format_time, reason=describe_decline, sentence=to_sentence)
-    templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name, qr_code=_to_qr_code)
+    templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name)
+    templates.filters.update(qr_code=_to_qr_code, public_qr_code=_to_public_qr_code)
     templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)
     templates.filters.update(period=_period_name, describe_period=_per_request(formats.describe_period))
     templates.filters.update(money=_per_request(formats.format_money))

@@ -48,6 +48,7 @@ from nodes.http_server.request_notes import request_notes
 from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
 from nodes.rpc.fair_queue import Busy, FairQueue
 from nodes.rpc.interceptors.access_control import load_access_rules
+from nodes.security.tokens import digest_token
 from nodes.web.customers import cookies
 from nodes.web.customers.demo_users import working_demo_users
 from nodes.web.customers.i18n import ENGLISH, current_locale
@@ -64,20 +65,26 @@ _Response = TypeVar("_Response")
 
 _passkey_credential = ContextVar("passkey_credential", default="")
 """The passkey credential of the current request. It is not stored in `Session`, because all requests with the same
-cookie share that object."""
+cookie share its fields."""
 
 router = APIRouter()
 
 
 @dataclass(slots=True)
-class Session:
-    """The session of a logged-in user.
+class _Credentials:
+    """The secrets of a session. They are slots, which keeps them out of the ``__dict__`` that is cached."""
+
+    token: str
+    csrf_token: str
+
+
+@dataclass
+class Session(_Credentials):
+    """The session of a logged-in user. All requests with the same cookie share the fields that are declared here.
 
     ``role`` is customer, operator or auditor, and ``expires_at`` is a Unix time.
     """
 
-    token: str
-    csrf_token: str
     user: str = ""
     role: str = ""
     provider: str = ""
@@ -168,16 +175,17 @@ class Session:
         self.confirmed_s = time.monotonic()
 
 
-_sessions = LRUCache[str, Session](10_000)
+_sessions = LRUCache[bytes, dict[str, object]](10_000)
+"""The shared fields of each `Session`, by the digest of its token."""
 _logouts: set[asyncio.Task[None]] = set()
 _visitors = FairQueue(64, per_source=16)
 """The gateway counts all visitors at one address as one reader, and always lets a reader queue 16 reads."""
 
 
 def _find_session(cookie: cookies.Cookie) -> Session:
-    if cookie.token not in _sessions:
-        _sessions[cookie.token] = Session(cookie.token, cookie.csrf_token)
-    return _sessions[cookie.token]
+    session = Session(cookie.token, cookie.csrf_token)
+    session.__dict__ = _sessions.setdefault(digest_token(cookie.token), vars(session))
+    return session
 
 
 def source_address(request: Request) -> str:
@@ -257,10 +265,10 @@ def enter_new_session(
     request: Request, console: Console, started: pb.LoginResponse, response: Response
 ) -> Session:
     """Like `adopt_session`, but return the session, in which the rest of this request then runs."""
-    adopt_session(request, console, started, response, request.url.path)
-    session = request.state.session = _sessions[started.token]
+    cookie = request.state.cookie = cookies.Cookie(started.token, secrets.token_hex(32), _idle_deadline_s(console))
+    adopt_session(request, console, started, response, request.url.path, csrf_token=cookie.csrf_token)
+    session = request.state.session = _find_session(cookie)
     session.host = source_address(request)
-    request.state.cookie = cookies.Cookie(session.token, session.csrf_token, _idle_deadline_s(console))
     _forward_credential(request)
     return session
 
@@ -341,7 +349,7 @@ def adopt_session(
     if path.startswith(cookies.APPROVAL_PATH):
         del tokens["/"]
     for page_path, token in tokens.items():
-        in_form = csrf_token if page_path == "/" else ""
+        in_form = csrf_token if token == started.token else ""
         cookie = cookies.Cookie(token, in_form or secrets.token_hex(32), _idle_deadline_s(console))
         cookies.write_cookie(request, response, console.server.tls, cookie, page_path)
         session = _find_session(cookie)

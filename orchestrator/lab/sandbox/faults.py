@@ -16,20 +16,19 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4
 
-import jwt
 import msgspec
 from fastapi import APIRouter, Request, Response
 from starlette.types import Receive, Scope, Send
 
-from interbank.api_key_format import user_of_api_key
 from interbank.errors import ClientError
-from interbank.names import is_user_name, payment_id_from_key
+from interbank.names import payment_id_from_key
 from nodes.common.payment_triggers import ANYONE, Fault, Mark, PaymentTrigger, PaymentTriggers
 from nodes.core.process_names import GATEWAY
 from nodes.http_api.openapi import KEY_HEADER
 from nodes.http_api.payments import idempotency_key
 from nodes.http_api.schemas import JsonRoute, StrictModel
 from nodes.http_server.problems import Problem, invalid_request, to_problem
+from nodes.http_server.request_log import read_claim
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox
 
 router = APIRouter(prefix="/v1/test", route_class=JsonRoute)
@@ -190,20 +189,14 @@ def _find_order(sandbox: Sandbox, request: Request) -> _Order | None:
         return order
     if not name:
         return None
-    initiator = getattr(request.state, "initiator", None) or _claimed_user(request)
-    order = _new_order(sandbox, Fault(name), payment_id, initiator)
+    order = _new_order(sandbox, Fault(name), payment_id, _initiator_of(request))
     return orders.by_header.setdefault(order.trigger, order)
 
 
-def _claimed_user(request: Request) -> str:
-    """Return the user whom the API key or session token names, or else no valid name. The gateway verifies it."""
-    token = request.headers.get("authorization", "").partition(" ")[2]
-    with suppress(ValueError):
-        return user_of_api_key(token)
-    with suppress(jwt.PyJWTError):
-        if is_user_name(user := str(jwt.decode(token, options={"verify_signature": False}).get("sub"))):
-            return user
-    return "?"
+def _initiator_of(request: Request) -> str:
+    """Return the user for whom a request claims to act, or else no valid name. The gateway verifies the claim."""
+    claimed, _ = read_claim(request.headers.get("authorization", ""))
+    return getattr(request.state, "initiator", "") or claimed or "?"
 
 
 def _new_order(sandbox: Sandbox, fault: Fault, payment_id: bytes, initiator: str) -> _Order:

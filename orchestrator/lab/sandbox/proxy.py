@@ -15,6 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from interbank.api_key_format import API_KEY_PREFIX
 from nodes.http_server.problems import EXPECTED_ERRORS, Problem, to_problem
 from nodes.http_server.request_notes import request_notes
+from nodes.security.tokens import digest_token
 from orchestrator.lab.sandbox import clock, customers, faults
 from orchestrator.lab.sandbox.openapi import describe_test_routes
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox, not_ready
@@ -37,7 +38,7 @@ def create_app(sandbox: Sandbox, test_customers: customers.Customers, *, is_on_l
         redirect_slashes=False,
         telemetry={"tracing": False, "metrics": False, "logs": False},
     )
-    app.state.sandbox, app.state.accepted_keys = sandbox, {f"Bearer {sandbox.api_key}"}
+    app.state.sandbox, app.state.accepted_keys = sandbox, {digest_token(f"Bearer {sandbox.api_key}")}
     app.state.orders, app.state.customers = faults.Orders(), test_customers
     app.include_router(_public)
     routers: list[APIRouter] = [faults.router, customers.router, clock.router]
@@ -90,7 +91,7 @@ def _refuse_web_pages(headers: Headers, scheme: str, *, is_on_loopback: bool) ->
 async def _require_api_key(request: Request, sandbox: CurrentSandbox) -> None:
     """Check each key only once, so that a test can end a fault while the gateway is down."""
     authorization = request.headers.get("authorization", "")
-    if authorization in request.app.state.accepted_keys:
+    if digest_token(authorization) in request.app.state.accepted_keys:
         request_notes().is_bearer_accepted = True
         return
     async with sandbox.lock.shared():
@@ -101,7 +102,7 @@ async def _require_api_key(request: Request, sandbox: CurrentSandbox) -> None:
     if not response.is_success:
         detail = "send 'Authorization: Bearer KEY' with an API key of this sandbox"
         raise Problem(401, "unauthenticated", detail, headers={"WWW-Authenticate": "Bearer"})
-    request.app.state.accepted_keys.add(authorization)
+    request.app.state.accepted_keys.add(digest_token(authorization))
     request_notes().is_bearer_accepted = True
 
 

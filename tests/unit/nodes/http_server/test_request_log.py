@@ -9,6 +9,7 @@ import pytest
 from interbank.api_key_format import new_api_key
 from nodes.http_server.server import WebServer
 from tests.support.logs import read_lines
+from tests.support.retention import is_retained
 
 
 @pytest.fixture
@@ -58,6 +59,13 @@ async def test_unverified_credentials_are_logged_only_as_a_claim_and_without_the
         _, [line] = await send("GET /echo", f"Authorization: Bearer {token}")
         assert (line.get("claimed_user"), line.get("user")) == (user, None)
         assert token[-16:] not in str(line)
+
+
+async def test_a_server_keeps_no_api_key_after_its_request(send):
+    backwards = new_api_key("eve")[::-1]
+    await send("GET /echo", f"Authorization: Bearer {backwards[::-1]}")
+    await send("GET /echo")
+    assert not is_retained(backwards)
 
 
 async def test_an_order_for_a_fault_is_refused_on_every_path_even_if_it_is_empty(send):

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import closing
 
 import pytest
 
@@ -11,6 +12,7 @@ from nodes.core.api_keys import ACTIVE_KEYS_MAX
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
 from nodes.gateway.auth.api_keys import FAILURES_PER_SOURCE
+from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -19,8 +21,9 @@ from nodes.rpc.errors import (
     ResourceExhausted,
     Unauthenticated,
 )
-from tests.support.gateway.administered import entry, hash_cheaply
+from tests.support.gateway.administered import SHELL, caller, entry, hash_cheaply
 from tests.support.gateway.api_keys import Keys
+from tests.support.retention import is_retained
 
 
 @pytest.fixture
@@ -37,6 +40,22 @@ async def test_a_revoked_key_does_not_work_from_a_cache(keys):
     await keys.revoke(created)
     await keys.assert_refused_for_good(created.secret, "was revoked")
     assert await keys.use(other.secret)
+
+
+@pytest.mark.parametrize("is_key", [True, False], ids=["API key", "session"])
+async def test_the_gateway_keeps_no_credential_after_a_payment(keys, tmp_path, is_key):
+    async def use() -> str:
+        token = (await keys.create()).secret if is_key else await keys.gateway.log_in("alice")
+        principal = (
+            await keys.use(token) if is_key else keys.gateway.access.authenticator.authenticate(token, SHELL)
+        )
+        with closing(PaymentAuditLog(tmp_path / "audit.log")) as audit:
+            audit.record_payments(caller()._replace(principal=principal, token=token), [])
+        return token[::-1]
+
+    backwards = await use()
+    await keys.listed()  # The engine refers to its latest query.
+    assert not is_retained(backwards)
 
 
 @pytest.mark.parametrize(

@@ -30,12 +30,12 @@ async def test_visitors_at_one_address_wait_within_the_gateways_limit_until_the_
 
 async def test_a_new_session_knows_of_its_passkey_although_the_gateway_is_too_slow_to_confirm_it(monkeypatch):
     monkeypatch.setattr(cookies, "write_cookie", Mock())
-    monkeypatch.setattr(sessions, "_sessions", known := {})
+    monkeypatch.setattr(sessions, "_sessions", {})
     monkeypatch.setattr(sessions.Session, "call", AsyncMock(side_effect=Unavailable("timed out")))
     login = pb.LoginResponse(user="alice", has_passkey=True, expires_at={"seconds": int(time.time()) + 3600})
-    sessions.adopt_session(
-        Mock(), console := Mock(config=Mock(idle_timeout=900)), login, Response(), cookies.APPROVAL_PATH
+    request = Mock(url=Mock(path=cookies.APPROVAL_PATH), client=None, headers={})
+    session = sessions.enter_new_session(
+        request, console := Mock(config=Mock(idle_timeout=900)), login, Response()
     )
-    [session] = known.values()
     await session.confirm(console)
     assert session.has_passkey

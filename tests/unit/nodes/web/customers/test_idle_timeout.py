@@ -18,6 +18,8 @@ from nodes.web.customers.state import Console
 from tests.support.console_options import console_options
 from tests.support.credentials import Authority
 from tests.support.pages import LoginStub
+from tests.support.retention import is_retained
+from tests.support.timing import run_ready_tasks
 
 TIMEOUT_S = 900
 CONSOLE, APPROVAL = "/activity", f"/pay/{'a' * 43}/activity"
@@ -70,6 +72,19 @@ async def act(browser, path):
 
 async def is_valid(browser, path):
     return {200: True, 401: False}[(await browser.get(path)).status_code]
+
+
+async def test_the_console_keeps_no_token_between_requests(start_replica):
+    async def visit() -> str:
+        async with start_replica() as browser:
+            await browser.post("/login", data={"user": "alice", "password": "alice123"})
+            assert await is_valid(browser, CONSOLE)
+            [cookie] = (value for name, value in browser.cookies.items() if name.startswith("session"))
+        return cookie.split(".")[2][::-1]
+
+    backwards = await visit()
+    await run_ready_tasks()
+    assert not is_retained(backwards)
 
 
 @pytest.mark.parametrize("path", [CONSOLE, APPROVAL])
