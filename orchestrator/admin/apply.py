@@ -28,7 +28,7 @@ from orchestrator.admin import demo_passwords
 from orchestrator.admin.client import AdminClient, connect_gateway, connect_member, query_banks
 from orchestrator.admin.providers import declare_provider
 from orchestrator.admin.users import list_users
-from orchestrator.config.safeguards import require_choices
+from orchestrator.config.safeguards import refuse_test_settings, require_choices
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import find_demo_passwords, parse_declared
 from orchestrator.config.users_json import read_users_file
@@ -69,6 +69,7 @@ def apply_declarations(
     added. With it, existing users are overwritten once it has accepted the plan. Raises `CommandError`,
     `ConfigError` and `interbank.ClientError`.
     """
+    refuse_test_settings(config)
     require_choices(config)
     has_users = config.users.exists() or not (config.deployment and config.deployment.is_operator_copy)
     notes = (

@@ -12,7 +12,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.registry import DeclaredUser, digest_password
 from nodes.security.demo_passwords import DEMO_HASHES
 from nodes.storage import database_at
-from orchestrator.config.safeguards import require_choices
+from orchestrator.config.safeguards import describe_exposure, refuse_test_settings, require_choices
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import find_demo_passwords, read_users
 
@@ -90,7 +90,7 @@ def _ask_gateway(
 
 def are_forbidden(config: ClusterConfig, *, is_export: bool = False) -> bool:
     """Return whether other hosts could log in, and cluster.yaml does not allow demo passwords."""
-    return bool(is_export or config.deployment or config.exposures) and not config.allow_demo_passwords
+    return bool(describe_exposure(config, is_export=is_export)) and not config.allow_demo_passwords
 
 
 def refuse(config: ClusterConfig, names: Collection[str], *, are_in_file: bool = False) -> None:
@@ -108,7 +108,7 @@ def refuse(config: ClusterConfig, names: Collection[str], *, are_in_file: bool =
 
 
 def require_safeguards(config: ClusterConfig, *, is_export: bool = False, ships_users: bool = False) -> None:
-    """Raise one `CommandError` for all the demo passwords and missing choices of an exposed cluster.
+    """Raise one `CommandError` for all the demo passwords, test settings and missing choices of an exposed cluster.
 
     ``ships_users`` says that the export contains users.json, from which a new deployment creates its users. If
     the passwords cannot be read before a start, the gateway serves nobody until the start has checked them.
@@ -125,9 +125,10 @@ def require_safeguards(config: ClusterConfig, *, is_export: bool = False, ships_
                 refuse(config, find_demo_passwords(config), are_in_file=True)
     except CommandError as error:
         problems.append(str(error))
-    try:
-        require_choices(config, is_export=is_export)
-    except CommandError as error:
-        problems.append(str(error))
+    for check in refuse_test_settings, require_choices:
+        try:
+            check(config, is_export=is_export)
+        except CommandError as error:
+            problems.append(str(error))
     if problems:
         raise CommandError("\n".join(problems))

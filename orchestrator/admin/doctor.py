@@ -43,7 +43,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
-from orchestrator.config.safeguards import require_choices
+from orchestrator.config.safeguards import refuse_test_settings, require_choices
 from orchestrator.config.schema import OidcConfig
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
@@ -94,11 +94,14 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         yield CheckResult(
             "configuration", "warn", "`demo: true` allows users of the console to kill nodes", advice
         )
-    try:
-        require_choices(config)
-    except CommandError as error:
-        advice = "`cluster apply --dry-run` shows the lines to add to cluster.yaml"
-        yield CheckResult("safeguards", "fail", str(error).splitlines()[0], advice)
+    for safeguard, advice in (
+        (refuse_test_settings, "correct cluster.yaml"),
+        (require_choices, "`cluster apply --dry-run` shows the lines to add to cluster.yaml"),
+    ):
+        try:
+            safeguard(config)
+        except CommandError as error:
+            yield CheckResult("safeguards", "fail", str(error).splitlines()[0], advice)
     checks: dict[str, Callable[[ClusterConfig], Iterator[CheckResult]]] = {
         "commit log": _check_commit_log,
         "backups": _check_backups,

@@ -29,9 +29,9 @@ class _ExportGroup(Group):
 def export() -> None:
     """Generate the files that run the cluster, or one remote bank, without the supervisor.
 
-    An export fails if an enabled user has or would get a demo password, unless cluster.yaml contains
-    `allow_demo_passwords: true`. It also fails until cluster.yaml sets `second_approver`,
-    `require_staff_passkeys`, and each bank's `net_debit_cap` and `ceiling`.
+    An export fails if an enabled user has or would get a demo password, or with `profile: test` or `demo: true`,
+    unless cluster.yaml contains `allow_demo_passwords: true`. It also fails until cluster.yaml sets
+    `second_approver`, `require_staff_passkeys`, and each bank's `net_debit_cap` and `ceiling`.
 
     \b
     Examples:

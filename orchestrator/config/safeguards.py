@@ -1,4 +1,4 @@
-"""The check that an exposed cluster has every safeguard, unless its operator has explicitly declined it."""
+"""The checks that an exposed cluster has no test setting, and every safeguard that was not explicitly declined."""
 
 from typing import TYPE_CHECKING
 
@@ -14,12 +14,31 @@ _BANK_SUGGESTIONS = {
 }
 
 
+def describe_exposure(config: "ClusterConfig", *, is_export: bool = False) -> str:
+    """Return why a cluster counts as exposed, as a clause for an error message, or "" if it is not exposed."""
+    if config.exposures:
+        return f"other hosts can log in ({config.exposures[0]})"
+    return "it is exported" if is_export or config.deployment else ""
+
+
+def refuse_test_settings(config: "ClusterConfig", *, is_export: bool = False) -> None:
+    """Raise `CommandError` if an exposed cluster permits fault injection, unless it is declared to be a demo."""
+    settings = {"`profile: test`": config.is_test, "`demo: true`": config.demo}
+    found = " and ".join(setting for setting, is_set in settings.items() if is_set)
+    if found and not config.allow_demo_passwords and (reason := describe_exposure(config, is_export=is_export)):
+        raise CommandError(
+            f"this cluster must not permit fault injection, because {reason}: remove {found} from"
+            f" {config.folder.config}. If the cluster handles no real money, you can instead write"
+            " `allow_demo_passwords: true` there"
+        )
+
+
 def require_choices(config: "ClusterConfig", *, is_export: bool = False) -> None:
     """Raise `CommandError`, with the lines to add, if an exposed cluster leaves a safeguard off by omission.
 
     The first line of the message is complete by itself, because `status` and `doctor` show only that line.
     """
-    if not (is_export or config.deployment or config.exposures):
+    if not (reason := describe_exposure(config, is_export=is_export)):
         return
     suggestions = {
         "second_approver": "true  # or false, which lets a single operator create money",
@@ -39,7 +58,6 @@ def require_choices(config: "ClusterConfig", *, is_export: bool = False) -> None
     if bank_lines:
         lines += ["banks:  # add each line to the bank's existing entry", *bank_lines]
     if missing:
-        reason = f"other hosts can log in ({config.exposures[0]})" if config.exposures else "it is exported"
         raise CommandError(
             f"this cluster needs an explicit choice for {', '.join(missing)}, because {reason}\n"
             f"add these lines to {config.folder.config}, with the values that you choose:\n\n" + "\n".join(lines)

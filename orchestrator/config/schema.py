@@ -686,19 +686,22 @@ class ClusterSettings(Section):
     profile: Literal["standard", "test"] = "standard"
     """Whether this is a `standard` cluster or a `test` cluster. Only a test cluster allows failpoints (crashes at
     chosen places in the code), network faults between its nodes, and simulated clock errors. All nodes of a test
-    cluster must run on this host. Never use `test` with real money. The default is `standard`.
+    cluster must run on this host. Never use `test` with real money. A cluster that is exported or reachable from
+    other hosts refuses `test`, unless it sets `allow_demo_passwords`. The default is `standard`.
     """
     demo: bool = False
     """Whether the console offers its demo features. With `true`, operators can inject faults, such as killing a
     node, and generate a load of payments, and the login page offers the users who still have a demo password.
-    Never enable this key with real money. The default is `false`, but the cluster.yaml in a source checkout sets
+    Never enable this key with real money. A cluster that is exported or reachable from other hosts refuses `true`,
+    unless it sets `allow_demo_passwords`. The default is `false`, but the cluster.yaml in a source checkout sets
     it to `true`.
     """
     allow_demo_passwords: bool = False
     """Whether the cluster may be exposed while an enabled user has a publicly known demo password,
     such as `alice123`. With `false`, `cluster export` refuses to run while such a user exists. `cluster up`,
     `cluster apply` and `cluster user enable` also refuse if other hosts can reach the gateway, the HTTP API, the
-    console or Envoy. Never enable this key with real money. The default is `false`.
+    console or Envoy. An exposed cluster also needs this key in order to have `profile: test` or `demo: true`.
+    Never enable this key with real money. The default is `false`.
     """
     currency: Currency = DEFAULT_CURRENCY
     """The currency of all accounts, and of the amounts in cluster.yaml and users.json. Write a current ISO 4217

@@ -12,6 +12,7 @@ from nodes.common.errors import CommandError
 from nodes.common.lock import file_lock
 from nodes.control.client import Nodes, fetch_nodes, fetch_supervisor, require_nodes, send_command
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.safeguards import refuse_test_settings
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor.fingerprint import PROGRAM_CHANGED, has_program_changed
@@ -30,6 +31,7 @@ def bank_stopped(config: ClusterConfig, bank: str, *, kill: bool = False) -> Ite
     its former settings. Raises `CommandError` and `SupervisorNotRunning`.
     """
     folder, socket, section = config.folder, config.folder.control_socket, f"banks.{bank}"
+    refuse_test_settings(config)
     names = _require_stoppable(config, bank)
     settings, specs, may_start = fetch_supervisor(socket)["settings"], {}, True
     with sigterm_as_ctrl_c(), file_lock(folder.maintenance_lock(bank), timeout_s=1):

@@ -39,6 +39,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.passkey_hosts import record_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import BindError, bind_error, reserve_port
+from orchestrator.config.safeguards import refuse_test_settings
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.output.console import Progress
@@ -422,8 +423,9 @@ def _replan_console(folder: ClusterFolder, name: str, running: Mapping[str, Node
 
     Its options list the banks, which can be added and retired while the cluster runs.
     """
-    with suppress(ConfigError):
-        specs = {spec.name: spec for spec in make_plan(load_config(folder.config)).nodes if spec.name in running}
+    with suppress(ConfigError, CommandError):
+        refuse_test_settings(config := load_config(folder.config))
+        specs = {spec.name: spec for spec in make_plan(config).nodes if spec.name in running}
         place = attrgetter("address", "listen", "url")
         gateways = {node.name for node in running.values() if node.role == GATEWAY}
         if {name, *gateways} <= specs.keys() and all(place(specs[key]) == place(running[key]) for key in specs):

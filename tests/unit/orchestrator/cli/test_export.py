@@ -21,6 +21,7 @@ time_zone: Europe/Berlin
 retention: 400d
 settlement: {close_at: ['09:00', '17:00']}
 profile: test
+allow_demo_passwords: true
 second_approver: true
 require_staff_passkeys: true
 staff_oidc: {issuer: 'https://id.example', client_id: pay, client_secret_file: staff.secret}

@@ -39,6 +39,24 @@ def test_a_command_names_every_missing_choice_and_writes_nothing(run, config, co
     assert {path.name for path in config.parent.iterdir()} == {"cluster.yaml", "users.json"}
 
 
+@pytest.mark.parametrize("command", ["up", "apply", "export compose", "export envoy"])
+@pytest.mark.parametrize(("key", "value"), [("profile", "test"), ("demo", "true")])
+def test_an_exposed_cluster_refuses_a_test_setting_and_writes_nothing(run, config, command, key, value):
+    (config.parent / "users.json").write_text('{"users": []}')
+    add(config, {key: value} | ({} if "export" in command else {"gateway": PUBLIC["gateway"]}))
+    decline_safeguards(config)
+    code, _, stderr = run(*command.split())
+    assert (code, f"`{key}: {value}`" in stderr) == (1, True)
+    assert {path.name for path in config.parent.iterdir()} == {"cluster.yaml", "users.json"}
+
+
+@pytest.mark.parametrize("settings", [{}, PUBLIC], ids=["on loopback", "declared a demo"])
+def test_only_real_exposure_forbids_the_test_settings(run, config, settings):
+    add(config, settings | {"profile": "test", "demo": True})
+    decline_safeguards(config)
+    assert run("up", "--dry-run")[0] == 0
+
+
 def test_one_error_covers_the_demo_passwords_too(run, config):
     result = run("export", "compose")
     assert "allow_demo_passwords" in result[2]
