@@ -85,9 +85,18 @@ class Administered:
         self, users: Iterable[DeclaredUser], banks=BANKS, start_id: str = "", **fields
     ) -> dict[str, str]:
         """Apply a file of one page, and return the description of each change of a user."""
-        response = await self.call("ApplyUsers", users_request(users, **fields))
+        response = await self.apply_page(users, **fields)
         await self.call("ApplyBanks", banks_request(banks, start_id=start_id))
         return {each.name: each.description for each in response.changes}
+
+    async def apply_page(self, users: Iterable[DeclaredUser], **fields) -> pb.ApplyUsersResponse:
+        """Send one page as `cluster apply` does: plan the overwrite, and confirm every change of the plan."""
+        request = users_request(users, **{"mode": pb.APPLY_MODE_OVERWRITE} | fields)
+        if request.mode == pb.APPLY_MODE_OVERWRITE and not request.dry_run:
+            request.dry_run = True
+            request.confirmed.extend(change.id for change in (await self.call("ApplyUsers", request)).changes)
+            request.dry_run = False
+        return await self.call("ApplyUsers", request)
 
     async def add(self, name: str, **fields) -> pb.User:
         fields = {"role": Role.CUSTOMER, "password_hash": hash_cheaply(f"{name}123")} | fields

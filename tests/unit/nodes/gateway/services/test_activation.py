@@ -187,10 +187,10 @@ async def test_a_promotion_leaves_only_a_password_that_comes_with_it(links, has_
     if has_passkey:
         await links.add_first("nina")
     if is_by_file:
-        nina = replace(nina, role=Role.OPERATOR, **new)
+        nina = replace(nina, **new)
     else:
         await gateway.change("nina", role=Role.OPERATOR, **new)
-    await gateway.apply([nina])
+    await gateway.apply([replace(nina, role=Role.OPERATOR)])
     user = (await gateway.users())["nina"]
     assert (user.role, len(user.passkeys), user.needs_password) == (Role.OPERATOR, 0, not new)
     assert not new or await gateway.log_in("nina", "new")

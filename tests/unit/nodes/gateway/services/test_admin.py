@@ -1,10 +1,12 @@
 """The admin service: how a file is applied to the registry, what conflicts with it, and single changes."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from interbank.v1 import operator_pb2
+from interbank.v1.admin_pb2 import APPLY_MODE_OVERWRITE, APPLY_MODE_UNSPECIFIED
 from nodes.core.limits import UserLimits
 from nodes.core.registry import Bank, Merchant, StoredPassword, digest_password
 from nodes.core.roles import Role
@@ -78,12 +80,21 @@ async def test_a_changed_field_is_set_whatever_a_command_has_made_of_it(gateway)
 async def test_a_client_that_shows_no_plan_cannot_undo_what_a_command_has_set(gateway):
     fields = {"role": Role.AUDITOR, "password_hash": hash_cheaply(NEW), "limits": {"per_day_minor": 5}}
     await gateway.change("alice", is_disabled=True, **fields)
-    assert await gateway.apply([ALICE, BOB]) == {}
-    assert await gateway.apply([replace(ALICE, limits=UserLimits(20, 5)), BOB]) == {"alice": "limits changed"}
+    apply = partial(gateway.apply, mode=APPLY_MODE_UNSPECIFIED)
+    assert await apply([ALICE, BOB]) == {}
+    assert await apply([replace(ALICE, limits=UserLimits(20, 5)), BOB]) == {"alice": "limits changed"}
     alice = (await gateway.users())["alice"]
     assert (alice.is_disabled, alice.role) == (True, Role.AUDITOR)
     assert (alice.limits.per_payment_minor, alice.limits.per_day_minor) == (20, 5)
     await gateway.change("alice", is_disabled=False)
+    assert [await can_log_in(gateway, "alice", each) for each in ("alice123", NEW)] == [False, True]
+
+
+async def test_an_unchanged_file_overwrites_what_it_declares_after_a_warning_but_not_a_password(gateway):
+    await gateway.change("alice", is_disabled=True, role=Role.AUDITOR, password_hash=hash_cheaply(NEW))
+    [change] = (await gateway.apply_page([ALICE, BOB])).changes
+    assert (change.overwrites, len(change.warnings)) == (True, 2)
+    assert (await gateway.users())["alice"].role == Role.CUSTOMER
     assert [await can_log_in(gateway, "alice", each) for each in ("alice123", NEW)] == [False, True]
 
 
@@ -97,7 +108,7 @@ async def test_a_removed_user_is_disabled_keeps_the_accounts_and_returns_with_th
 
 async def test_a_disabled_user_is_not_enabled_by_leaving_the_file_and_returning(gateway):
     await gateway.change("alice", is_disabled=True)
-    for users in ([BOB], [ALICE, BOB]):
+    for users in ([BOB], [replace(ALICE, omitted=("is_disabled",)), BOB]):
         await gateway.apply(users)
     assert not await can_log_in(gateway, "alice")
 
@@ -130,14 +141,15 @@ async def test_a_conflict_changes_nothing(gateway, conflicting, message, dry_run
     await gateway.add("carol")
     await gateway.apply([ALICE])
     before = await contents(gateway)
+    request = users_request([entry("aaron"), conflicting], mode=APPLY_MODE_OVERWRITE, dry_run=dry_run)
     with pytest.raises(FailedPrecondition, match=message):
-        await gateway.call("ApplyUsers", users_request([entry("aaron"), conflicting], dry_run=dry_run))
+        await gateway.call("ApplyUsers", request)
     assert await contents(gateway) == before
 
 
 async def test_a_dry_run_describes_the_changes_and_makes_none(gateway):
     before = await contents(gateway)
-    users = await gateway.call("ApplyUsers", users_request([ALICE, entry("carol")], digest="2", dry_run=True))
+    users = await gateway.apply_page([ALICE, entry("carol")], digest="2", dry_run=True)
     banks = await gateway.call("ApplyBanks", banks_request({"SBI": Bank("SBI")}, dry_run=True))
     assert [each.name for each in (*users.changes, *banks.changes)] == ["bob", "carol", "HDFC", "ICICI", "SBI"]
     assert (await contents(gateway), gateway.registry.banks) == (before, BANKS)
@@ -147,7 +159,7 @@ async def test_of_two_files_that_are_applied_at_once_the_earlier_is_aborted_and_
     gateway,
 ):
     async def send(digest, users, **fields):
-        await gateway.call("ApplyUsers", users_request(users, digest=digest, **fields))
+        await gateway.apply_page(users, digest=digest, **fields)
         return (await gateway.call("ApplyBanks", banks_request(BANKS, dry_run=True))).users_digest
 
     assert [await send(digest, [ALICE], is_last=False) for digest in ("1", "2")] == ["", ""]
@@ -306,7 +318,7 @@ async def test_a_prefix_that_no_name_can_have_does_not_reach_the_database(gatewa
 SHOP = {"name": "Shop", "origins": ["https://shop.example"]}
 
 
-async def test_a_merchant_is_merged_like_any_field_and_ends_no_session(gateway):
+async def test_a_merchant_is_overwritten_like_any_field_and_ends_no_session(gateway):
     await gateway.log_in("bob")
     bob = replace(BOB, merchant=Merchant("Shop", ("https://shop.example",)))
     assert await gateway.apply([ALICE, bob]) == {"bob": "merchant changed"}
@@ -314,8 +326,8 @@ async def test_a_merchant_is_merged_like_any_field_and_ends_no_session(gateway):
     assert {"name": listed.name, "origins": list(listed.origins)} == SHOP
     assert not (await gateway.change("bob", remove_merchant=True)).HasField("merchant")
     assert (await gateway.change("alice", merchant=SHOP)).merchant.name == "Shop"
-    before = await contents(gateway)
-    assert (await gateway.apply([ALICE, bob]), await contents(gateway)) == ({}, before)
+    assert await gateway.apply([replace(ALICE, omitted=("merchant",)), BOB]) == {}
+    assert await gateway.apply([ALICE, bob]) == dict.fromkeys(["alice", "bob"], "merchant changed")
     assert await gateway.apply([ALICE, replace(BOB, merchant=Merchant("Books"))]) == {"bob": "merchant changed"}
     assert await gateway.apply([ALICE, BOB]) == {"bob": "merchant changed"}
     users = await gateway.users()
@@ -330,7 +342,7 @@ async def test_only_a_customer_is_a_merchant(gateway):
         lambda: gateway.add("frank", role=Role.AUDITOR, merchant=SHOP),
         lambda: gateway.change("shop", role=Role.OPERATOR),
         lambda: gateway.change("alice", role=Role.OPERATOR, merchant=SHOP),
-        lambda: gateway.apply([ALICE, replace(BOB, role=Role.OPERATOR)]),
+        lambda: gateway.apply([ALICE, replace(BOB, role=Role.OPERATOR, omitted=("merchant",))]),
         lambda: gateway.apply([ALICE, BOB, entry("frank", Role.AUDITOR, merchant=Merchant("Shop"))]),
     ):
         with pytest.raises(
@@ -381,9 +393,9 @@ async def test_merchants_can_have_and_swap_names_that_read_differently(gateway):
 
 async def test_a_dry_run_finds_a_merchant_name_that_is_on_two_pages(gateway):
     alice, bob = (replace(user, merchant=Merchant("Shop")) for user in (ALICE, BOB))
-    await gateway.call("ApplyUsers", users_request([alice], dry_run=True, is_last=False))
+    await gateway.apply_page([alice], dry_run=True, is_last=False)
     with pytest.raises(FailedPrecondition):
-        await gateway.call("ApplyUsers", users_request([bob], dry_run=True, after="alice"))
+        await gateway.apply_page([bob], dry_run=True, after="alice")
 
 
 async def test_merchants_who_already_share_a_name_can_still_be_managed(gateway, monkeypatch):
@@ -422,9 +434,9 @@ async def test_a_file_removes_more_users_than_one_page_examines(gateway, monkeyp
     zed = entry("zed")
     await gateway.apply([ALICE, BOB, entry("carol"), entry("dan"), zed])
     monkeypatch.setattr(admin, "USERS_PAGE", 1)
-    pages = [await gateway.call("ApplyUsers", users_request([zed]))]
+    pages = [await gateway.apply_page([zed])]
     while after := pages[-1].next_after:
-        pages.append(await gateway.call("ApplyUsers", users_request([zed], after=after)))
+        pages.append(await gateway.apply_page([zed], after=after))
     assert [change.name for page in pages for change in page.changes] == ["alice", "bob", "carol", "dan"]
 
 
