@@ -8,6 +8,7 @@ A process sees no triggers unless `nodes.common.failpoints.enable_failpoints` ha
 """
 
 import os
+import shutil
 import signal
 import time
 from dataclasses import dataclass
@@ -20,6 +21,9 @@ if TYPE_CHECKING:  # Every command imports this module, and most of them need no
 
 ANYONE = ""
 """As the initiator in a trigger's key, this matches every user."""
+NEXT_PAYMENT = b""
+"""As the payment ID in a trigger's key, this stands for the user's next payment. Such a trigger only pauses the
+payment, so that the sandbox can learn its ID and arm a trigger for it."""
 POLL_INTERVAL_S = 0.02
 
 
@@ -47,7 +51,7 @@ class Mark(StrEnum):
     KEEP_DOWN = "keep-down"
     """The gateway must not restart yet."""
     ARRIVED = "arrived"
-    """The paused payment is waiting at the gateway."""
+    """The paused payment, whose ID in hexadecimal is the suffix, is waiting at the gateway."""
     VOTING = "voting"
     """The payer's bank, whose name is the suffix, has received the prepare. A decision does not name that bank."""
     DECIDED = "decided"
@@ -81,7 +85,20 @@ class PaymentTrigger:
 
     def has(self, mark: Mark) -> bool:
         """Return whether a mark is set, with any suffix."""
-        return any(name.startswith(mark) for name in _list(self.path))
+        return bool(self.list_suffixes(mark))
+
+    def list_suffixes(self, mark: Mark) -> list[str]:
+        """Return the suffixes with which a mark is set."""
+        return [name.removeprefix(mark) for name in _list(self.path) if name.startswith(mark)]
+
+    def arm(self) -> None:
+        """Arm the trigger, and keep any marks."""
+        self.path.mkdir(parents=True, exist_ok=True)
+
+    def disarm(self) -> None:
+        """Disarm the trigger, and remove its marks."""
+        while self.path.exists():  # A node may add a mark during the removal.
+            shutil.rmtree(self.path, ignore_errors=True)
 
     def crash_once(self) -> None:
         """Kill this process, unless the trigger has already fired."""

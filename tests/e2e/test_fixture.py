@@ -66,6 +66,11 @@ def test_a_payment_fault_hits_an_http_request_with_the_callers_own_key(cluster):
     assert cluster.request("GET", "/v1/payment_requests/order-7")["status"] == "open"
 
 
+def test_a_payment_fault_for_a_user_hits_a_key_that_the_test_does_not_know(cluster):
+    with cluster.payment_fault("response-lost", user="shop"), pytest.raises(Unavailable):
+        cluster.request("POST", "/v1/payment_requests", {"amount_minor": "1"}, idempotency_key="not ordered")
+
+
 def test_a_payment_fault_that_is_unknown_or_does_not_fire_fails_the_test_but_hides_no_error(cluster):
     with pytest.raises(InvalidArgument, match="response-lost"), cluster.payment_fault("flood"):
         pass

@@ -239,10 +239,12 @@ def test_a_fault_has_its_documented_result_and_spares_a_bystander(sandbox, http,
         check_fault(payer, fault, tmp_path)
 
 
+@pytest.mark.parametrize("field", ["idempotency_key", "user"])
 @pytest.mark.parametrize("fault", ["response-lost", "gateway-crashes-after-decision"])
-def test_a_fault_that_is_ordered_in_advance_hits_a_grpc_client(sandbox, http, fault):
+def test_a_fault_that_is_ordered_in_advance_hits_a_grpc_client(sandbox, http, fault, field):
     payer, key = Payer(http), str(uuid4())
-    order = http.post("/v1/test/faults", json={"fault": fault, "idempotency_key": key}).json()
+    target = payer.account.partition("@")[0] if field == "user" else key
+    order = http.post("/v1/test/faults", json={"fault": fault, field: target}).json()
     with expecting_death(sandbox, FAULTS[fault][-1]), undisturbed_bystander(http):
         with cluster_of(sandbox).connect(retry=True) as client:
             client.use_api_key(payer.api_key)
@@ -259,6 +261,20 @@ def test_a_fault_that_is_ordered_in_advance_hits_an_http_request(http):
         http.post("/v1/payment_requests", **request)
     assert http.post("/v1/payment_requests", **request).json()["replayed"]
     assert http.delete(f"/v1/test/faults/{order['id']}").is_success
+
+
+def test_a_fault_that_is_ordered_for_a_user_hits_only_that_users_next_transaction(http):
+    payer, other = Payer(http), Payer(http)
+    order = {"fault": "response-lost", "user": payer.account.partition("@")[0]}
+    for wrong in {"idempotency_key": "order-1"}, {"user": payer.account}, {"user": ""}:
+        assert http.post("/v1/test/faults", json=order | wrong).status_code == 400
+    order_id = create(http, "test/faults", **order)["id"]
+    assert http.post("/v1/test/faults", json=order).status_code == 422
+    assert (other.pay(str(uuid4())).status_code, payer.pay(str(uuid4()), amount="x").status_code) == (201, 400)
+    with pytest.raises(httpx.RemoteProtocolError):
+        payer.pay(str(uuid4()))
+    assert payer.pay(str(uuid4())).status_code == 201
+    assert (http.delete(f"/v1/test/faults/{order_id}").status_code, payer.spent()) == (204, 2)
 
 
 def test_a_fault_hits_a_payment_in_a_session(sandbox):

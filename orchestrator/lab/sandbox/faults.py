@@ -9,11 +9,11 @@ The server never cancels a request whose client has left, so a fault that has be
 
 import asyncio
 import re
-import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from uuid import UUID, uuid4
 
 import msgspec
@@ -21,8 +21,9 @@ from fastapi import APIRouter, Request, Response
 from starlette.types import Receive, Scope, Send
 
 from interbank.errors import ClientError
-from interbank.names import payment_id_from_key
-from nodes.common.payment_triggers import ANYONE, Fault, Mark, PaymentTrigger, PaymentTriggers
+from interbank.names import USER_NAME_RULE, fold_user, is_user_name, payment_id_from_key
+from nodes.common.payment_triggers import ANYONE, NEXT_PAYMENT, Fault, Mark, PaymentTrigger, PaymentTriggers
+from nodes.core.models import IdempotencyKey
 from nodes.core.process_names import GATEWAY
 from nodes.http_api.openapi import KEY_HEADER
 from nodes.http_api.payments import idempotency_key
@@ -57,25 +58,27 @@ _SENDER_TIMEOUT_S = 60.0
 
 @dataclass
 class _Order:
-    """One fault for one payment. Take ``lock`` before the sandbox's lock."""
+    """One fault for one payment. Take ``lock`` before the sandbox's lock.
+
+    An order in advance has either `NEXT_PAYMENT` as its ``payment_id``, or `ANYONE` as its ``initiator``.
+    """
 
     trigger: PaymentTrigger
     payment_id: bytes
+    initiator: str
+    is_waiting: bool = True
+    """False once the fault has fired, or once the user's next payment has been decided without it."""
     has_fired: bool = False
-    why_not: str = "no payment with this idempotency key has arrived"
+    why_not: str = "no matching payment has arrived"
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     watcher: asyncio.Task[None] | None = None
     """Waits for the payment at the gateway, for as long as the fault is ordered in advance."""
 
-    def arm(self) -> None:
-        self.trigger.path.mkdir(parents=True, exist_ok=True)
-
     def reset(self) -> None:
         """Disarm the trigger. If the order is still waiting for its payment, make the gateway pause that."""
-        while self.trigger.path.exists():  # A node may add a mark during the removal.
-            shutil.rmtree(self.trigger.path, ignore_errors=True)
-        if self.watcher and not self.has_fired:
-            self.arm()
+        self.trigger.disarm()
+        if self.watcher and self.is_waiting:
+            self.trigger.arm()
             self.trigger.mark(Mark.PAUSED)
 
     def not_fired(self, response: Response | None = None) -> Problem:
@@ -93,29 +96,45 @@ class Orders:
     by_header: dict[PaymentTrigger, _Order] = field(default_factory=dict)
     in_advance: dict[str, _Order] = field(default_factory=dict)
 
-    def find_in_advance(self, payment_id: bytes) -> _Order | None:
-        """Return the order that was made in advance for a payment ID, if there is one."""
-        return next((each for each in self.in_advance.values() if each.payment_id == payment_id), None)
+    def find_in_advance(self, payment_id: bytes, initiator: str) -> _Order | None:
+        """Return the order that was made in advance with exactly these values, if there is one."""
+        wanted = payment_id, initiator
+        return next((it for it in self.in_advance.values() if (it.payment_id, it.initiator) == wanted), None)
+
+    def find_waiting(self, user: str) -> _Order | None:
+        """Return the order that is waiting for a user's next payment, if there is one."""
+        order = self.find_in_advance(NEXT_PAYMENT, user)
+        return order if order and order.is_waiting else None
 
 
 class NewFault(StrictModel):
-    """The name of a fault, and the idempotency key of the payment that it is to hit."""
+    """The name of a fault, and either the idempotency key of the payment that it is to hit, or the user whose next
+    transaction it is to hit.
+    """
 
     fault: str
-    idempotency_key: str
+    idempotency_key: str = ""
+    user: str = ""
 
 
 @router.post("/faults", status_code=201)
 async def order_fault(request: Request, sandbox: CurrentSandbox, body: NewFault) -> dict[str, str]:
-    """Order a fault in advance for the next payment with an idempotency key, and return the order's `id`."""
+    """Order a fault in advance for an idempotency key or for a user's next transaction, and return the order's `id`."""
     orders: Orders = request.app.state.orders
     if body.fault not in list(Fault):
         raise invalid_request(("fault", f"is unknown; {_NAMES}"))
-    payment_id = _to_payment_id(body.idempotency_key, "idempotency_key")
-    if orders.find_in_advance(payment_id):
+    if bool(body.idempotency_key) == bool(body.user):
+        raise invalid_request(("idempotency_key", "send either this field or user, but not both"))
+    if body.user and not is_user_name(fold_user(body.user)):
+        raise invalid_request(("user", f"must be a user name, without a bank: {USER_NAME_RULE}"))
+    if body.user:
+        key = NEXT_PAYMENT, fold_user(body.user)
+    else:
+        key = _to_payment_id(body.idempotency_key, "idempotency_key"), ANYONE
+    if orders.find_in_advance(*key):
         raise _already_ordered()
     order_id = f"flt_{uuid4().hex}"
-    order = orders.in_advance[order_id] = _new_order(sandbox, Fault(body.fault), payment_id, ANYONE)
+    order = orders.in_advance[order_id] = _Order(_trigger_for(sandbox, key, Fault(body.fault)), *key)
     order.watcher = asyncio.create_task(_watch_gateway(sandbox, order))
     order.reset()
     return {"id": order_id}
@@ -130,7 +149,7 @@ async def end_fault(request: Request, order_id: str) -> None:
     async with order.lock:
         assert order.watcher
         order.watcher.cancel()
-        order.watcher = None
+        order.watcher, order.is_waiting = None, False
         order.reset()
     if not order.has_fired:
         raise order.not_fired()
@@ -156,14 +175,24 @@ async def run_with_fault(sandbox: Sandbox, request: Request, send: Callable[[], 
     """
     if order := _find_order(sandbox, request):
         async with order.lock:
-            if not order.has_fired:
-                response = await _send_with_fault(sandbox, order, send)
+            if order.is_waiting:
+                response = await _send_with_fault(sandbox, order, _payment_id_of(request), send)
                 return _report(order, response, must_fire=_HEADER in request.headers)
+    elif _may_be_paused(request):
+        return await _respond(send)
     async with sandbox.lock.shared():
         response = await _respond(send)
-    if order:
+    if order and order.has_fired and order.payment_id != NEXT_PAYMENT:
         response.headers[_STATUS_HEADER] = "already-fired"
     return response
+
+
+def _may_be_paused(request: Request) -> bool:
+    """Return whether a request, such as a payment file, must leave the lock to `_watch_gateway`."""
+    orders: Orders = request.app.state.orders
+    return (
+        request.method == "POST" and not _faults_for(request) and bool(orders.find_waiting(_initiator_of(request)))
+    )
 
 
 def _faults_for(request: Request) -> list[Fault]:
@@ -177,20 +206,23 @@ def _find_order(sandbox: Sandbox, request: Request) -> _Order | None:
     orders: Orders = request.app.state.orders
     name = request.headers.get(_HEADER)
     try:
-        key = getattr(request.state, "idempotency_key", None) or idempotency_key(request)
-        payment_id = _to_payment_id(key, KEY_HEADER)
+        key = payment_id, initiator = _payment_id_of(request), _initiator_of(request)
     except Problem:
         if name:
             raise
         return None
-    if (order := orders.find_in_advance(payment_id)) and order.trigger.fault in _faults_for(request):
-        if name:
-            raise _already_ordered()
-        return order
+    ordered = orders.find_in_advance(payment_id, ANYONE), orders.find_waiting(initiator)
+    found = [order for order in ordered if order and order.trigger.fault in _faults_for(request)]
+    if len(found) + bool(name) > 1:
+        raise _already_ordered()
     if not name:
-        return None
-    order = _new_order(sandbox, Fault(name), payment_id, _initiator_of(request))
-    return orders.by_header.setdefault(order.trigger, order)
+        return found[0] if found else None
+    trigger = _trigger_for(sandbox, key, Fault(name))
+    return orders.by_header.setdefault(trigger, _Order(trigger, *key))
+
+
+def _payment_id_of(request: Request) -> bytes:
+    return _to_payment_id(getattr(request.state, "idempotency_key", None) or idempotency_key(request), KEY_HEADER)
 
 
 def _initiator_of(request: Request) -> str:
@@ -199,9 +231,8 @@ def _initiator_of(request: Request) -> str:
     return getattr(request.state, "initiator", "") or claimed or "?"
 
 
-def _new_order(sandbox: Sandbox, fault: Fault, payment_id: bytes, initiator: str) -> _Order:
-    triggers = PaymentTriggers(sandbox.folder.failpoint_file(GATEWAY))
-    return _Order(triggers.at((payment_id, initiator), fault), payment_id)
+def _trigger_for(sandbox: Sandbox, key: IdempotencyKey, fault: Fault) -> PaymentTrigger:
+    return PaymentTriggers(sandbox.folder.failpoint_file(GATEWAY)).at(key, fault)
 
 
 def _to_payment_id(key: str, name: str) -> bytes:
@@ -212,36 +243,41 @@ def _to_payment_id(key: str, name: str) -> bytes:
 
 
 def _already_ordered() -> Problem:
-    detail = "a fault is already ordered for this idempotency key: end it first, or use another key"
+    detail = "a fault is already ordered for this idempotency key or user: end it first, or use another one"
     return Problem(422, "failed_precondition", detail)
 
 
 @asynccontextmanager
-async def _armed(sandbox: Sandbox, order: _Order) -> AsyncIterator[None]:
-    """Arm the trigger for a block in which the payment is made. Then wait for the fault's end, and record it."""
-    trigger, is_crash = order.trigger, order.trigger.fault in _CRASHES
+async def _armed(sandbox: Sandbox, order: _Order, payment_id: bytes) -> AsyncIterator[PaymentTrigger]:
+    """Arm a trigger for a block in which the payment is made. Then wait for the fault's end, and record it."""
+    trigger = _trigger_for(sandbox, (payment_id, order.initiator), order.trigger.fault)
+    is_crash = trigger.fault in _CRASHES
     async with sandbox.lock.exclusive() if is_crash else sandbox.lock.shared():
         try:
-            order.arm()
-            trigger.clear(Mark.PAUSED)
-            yield
+            trigger.arm()
+            order.trigger.clear(Mark.PAUSED)
+            yield trigger
             await _wait_for(lambda: not trigger.has(Mark.UNREAD), _SENDER_TIMEOUT_S)
             # A bank may reach its failpoint after the client has the outcome.
             if is_crash or (trigger.fault is Fault.BANK_TIMES_OUT and not trigger.has(Mark.FIRED)):
                 await sandbox.wait_until_ready()
         finally:
-            order.has_fired = trigger.has(Mark.FIRED)
-            order.why_not = _WHY_NOT.get(trigger.fault, _NO_PAYMENT) if trigger.has(Mark.DECIDED) else _NO_PAYMENT
+            order.has_fired, is_decided = trigger.has(Mark.FIRED), trigger.has(Mark.DECIDED)
+            order.is_waiting = not (order.has_fired or (is_decided and order.payment_id == NEXT_PAYMENT))
+            order.why_not = _WHY_NOT.get(trigger.fault, _NO_PAYMENT) if is_decided else _NO_PAYMENT
+            trigger.disarm()
             order.reset()
 
 
-async def _send_with_fault(sandbox: Sandbox, order: _Order, send: Callable[[], Awaitable[Response]]) -> Response:
-    async with _armed(sandbox, order):
-        if order.trigger.fault in _GATEWAY_CRASHES:
+async def _send_with_fault(
+    sandbox: Sandbox, order: _Order, payment_id: bytes, send: Callable[[], Awaitable[Response]]
+) -> Response:
+    async with _armed(sandbox, order, payment_id) as trigger:
+        if trigger.fault in _GATEWAY_CRASHES:
             # The API repeats a payment whose stream broke. That attempt must not find a restarted gateway.
-            order.trigger.mark(Mark.KEEP_DOWN)
+            trigger.mark(Mark.KEEP_DOWN)
         response = await _respond(send)
-        order.trigger.clear(Mark.KEEP_DOWN)
+        trigger.clear(Mark.KEEP_DOWN)
         return response
 
 
@@ -263,16 +299,17 @@ def _report(order: _Order, response: Response, *, must_fire: bool) -> Response:
 
 async def _watch_gateway(sandbox: Sandbox, order: _Order) -> None:
     """Inject the fault when its payment reaches the gateway without having passed through the proxy."""
-    trigger = order.trigger
-    last_mark = Mark.FIRED if trigger.fault in (*_GATEWAY_CRASHES, Fault.RESPONSE_LOST) else Mark.DECIDED
-    while not order.has_fired:
+    last_mark = Mark.FIRED if order.trigger.fault in (*_GATEWAY_CRASHES, Fault.RESPONSE_LOST) else Mark.DECIDED
+    while order.is_waiting:
         await asyncio.sleep(_POLL_INTERVAL_S)
         async with order.lock:
-            if trigger.has(Mark.ARRIVED):
+            if arrived := order.trigger.list_suffixes(Mark.ARRIVED):
                 with suppress(Problem):  # The next request reports a cluster that has not recovered.
-                    async with _armed(sandbox, order):
+                    async with _armed(sandbox, order, bytes.fromhex(arrived[0])) as trigger:
                         # A payment that the gateway rejects or replays leaves no mark.
-                        await _wait_for(lambda: trigger.has(last_mark), 2 * sandbox.config.gateway.payment_timeout)
+                        await _wait_for(
+                            partial(trigger.has, last_mark), 2 * sandbox.config.gateway.payment_timeout
+                        )
 
 
 async def _wait_for(condition: Callable[[], bool], timeout_s: float) -> None:
