@@ -54,7 +54,7 @@ _ORIGIN_RULE = (
 )
 
 
-def parse_merchant(name: str, origins: Sequence[str]) -> Merchant:
+def parse_merchant(name: str, origins: Sequence[str], *, is_sandbox: bool = False) -> Merchant:
     """Validate a merchant's name and origins, and return the `Merchant`.
 
     Raises `ValueError` with a message that identifies the invalid part.
@@ -64,7 +64,7 @@ def parse_merchant(name: str, origins: Sequence[str]) -> Merchant:
         validate_merchant_name(name)
         for number, origin in enumerate(origins, 1):
             part = f"origin {number}"
-            validate_origin(origin)
+            validate_origin(origin, is_sandbox=is_sandbox)
     except ValueError as error:
         raise ValueError(f"{part} {error}") from None
     if len(origins) > ORIGINS_MAX or len(set(origins)) < len(origins):
@@ -171,11 +171,11 @@ def _script(character: str) -> str:
     return unicodedata.name(character, "").partition(" ")[0]
 
 
-def validate_origin(origin: str) -> str:
+def validate_origin(origin: str, *, is_sandbox: bool = False) -> str:
     """Return ``origin`` if it is valid, and otherwise raise `ValueError`.
 
     A valid origin is written exactly as a browser serializes it, and uses https unless its host is a loopback
-    host.
+    host. A sandbox accepts http for every host, because a shop under test often runs in another container.
     """
     if not (url := _URL.fullmatch(origin)):
         raise ValueError(_ORIGIN_RULE)
@@ -187,7 +187,7 @@ def validate_origin(origin: str) -> str:
         host, is_loopback = _parse_host(url["host"].lower())
     except ValueError:
         raise ValueError("must have a host like shop.example, 192.0.2.1 or [2001:db8::1]") from None
-    if scheme == "http" and not is_loopback:
+    if scheme == "http" and not (is_loopback or is_sandbox):
         raise ValueError("must start with https://, unless its host is localhost, 127.0.0.1 or [::1]")
     serialized = f"{scheme}://{host}" if port == _DEFAULT_PORTS[scheme] else f"{scheme}://{host}:{port}"
     if origin != serialized:

@@ -108,7 +108,7 @@ def refuse(config: ClusterConfig, names: Collection[str], *, are_in_file: bool =
 
 
 def require_safeguards(config: ClusterConfig, *, is_export: bool = False, ships_users: bool = False) -> None:
-    """Raise one `CommandError` for all the demo passwords, test settings and missing choices of an exposed cluster.
+    """Raise one `CommandError` for the demo passwords, test settings and missing choices of an exposed cluster.
 
     ``ships_users`` says that the export contains users.json, from which a new deployment creates its users. If
     the passwords cannot be read before a start, the gateway serves nobody until the start has checked them.

@@ -37,7 +37,7 @@ def _parse_origins(_: click.Context, __: click.Parameter, origins: tuple[str, ..
 
     for origin in origins:
         try:
-            validate_origin(origin)
+            validate_origin(origin, is_sandbox=True)
         except ValueError as error:
             raise click.BadParameter(f"{origin!r} {error}") from None
     return origins

@@ -20,7 +20,7 @@ from orchestrator.config.field_types import (
     SUPERVISED,
 )
 from orchestrator.config.links import Link, list_routes
-from orchestrator.config.paths import ClusterFolder, Deployment, ExampleLedger
+from orchestrator.config.paths import SANDBOX_MARKER, ClusterFolder, Deployment, ExampleLedger
 from orchestrator.config.schema import (
     ApiConfig,
     BankConfig,
@@ -97,6 +97,11 @@ class ClusterConfig(ClusterSettings):
     def is_test(self) -> bool:
         """Whether faults may be injected. Only cluster.yaml can permit that, never an environment variable."""
         return self.profile == "test"
+
+    @property
+    def is_sandbox(self) -> bool:
+        """Whether this is the directory of a running sandbox."""
+        return self.is_test and self.folder.has_marker(SANDBOX_MARKER)
 
     @property
     def nodes(self) -> dict[str, GatewayConfig | BankConfig]:

@@ -43,7 +43,9 @@ def read_users(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
 def parse_declared(config: ClusterConfig, text: str) -> tuple[DeclaredUser, ...]:
     """Do the same as `read_users`, but parse ``text`` instead of reading the file."""
     name = config.users.name
-    users = tuple(map(_name_demo_user, parse_users(text, config.currency, file=name)))
+    users = tuple(
+        map(_name_demo_user, parse_users(text, config.currency, file=name, is_sandbox=config.is_sandbox))
+    )
     if retired := config.retired_banks:
         users = tuple(
             replace(
@@ -81,7 +83,12 @@ def read_example_balances(config: ClusterConfig, bank: str, text: str = "") -> d
 
     ``text`` is the content of users.json, if the caller has already read it.
     """
-    users = parse_users(text or read_users_file(config.users), config.currency, file=config.users.name)
+    users = parse_users(
+        text or read_users_file(config.users),
+        config.currency,
+        is_sandbox=config.is_sandbox,
+        file=config.users.name,
+    )
     return {user.name: user.accounts[bank] for user in users if bank in user.accounts}
 
 

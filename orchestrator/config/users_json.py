@@ -17,7 +17,7 @@ import json
 import re
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal, NamedTuple, TypeVar, cast
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, PlainValidator, ValidationError, ValidationInfo
 from pydantic_core import ErrorDetails
@@ -67,7 +67,16 @@ def read_users_file(path: Path) -> str:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
 
 
-def parse_users(text: str, currency: str, *, file: object = "users.json") -> tuple[DeclaredUser, ...]:
+class _Context(NamedTuple):
+    """What the validators need to know about the cluster."""
+
+    currency: str
+    is_sandbox: bool
+
+
+def parse_users(
+    text: str, currency: str, *, file: object = "users.json", is_sandbox: bool = False
+) -> tuple[DeclaredUser, ...]:
     """Parse the text of a users file whose amounts are in ``currency``, and return its users.
 
     Raises `ConfigError` with every mistake in the text. ``file`` is the name that the messages show.
@@ -79,7 +88,7 @@ def parse_users(text: str, currency: str, *, file: object = "users.json") -> tup
     users: list[DeclaredUser] = []
     for index, row in enumerate(rows):
         try:
-            user = UserSchema.model_validate(row, context=currency).to_user()
+            user = UserSchema.model_validate(row, context=_Context(currency, is_sandbox)).to_user()
         except ValidationError as error:
             issues += [
                 _to_issue(each, UserSchema, "users", index, suffix=_name_user(row)) for each in error.errors()
@@ -134,17 +143,21 @@ def _validate_iban_banks(ibans: dict[str, str], info: ValidationInfo) -> dict[st
 
 
 def _validate_amount(amount: object, info: ValidationInfo) -> int:
-    """Return minor units of the currency that is the validation context."""
+    """Return minor units of the cluster's currency."""
     if type(amount) is int:
         amount = Decimal(amount)
     if not isinstance(amount, str | Decimal) or len(str(amount)) > _VALUE_SHOWN_MAX:
         raise ValueError('must be an amount, such as "5,000.00" or 5000')
-    return parse_amount(amount, str(info.context))
+    return parse_amount(amount, cast(_Context, info.context).currency)
 
 
 _Amount = Annotated[int, PlainValidator(_validate_amount)]
 _Limit = Annotated[int | None, PlainValidator(_validate_amount)]
 _Iban = Annotated[str, AfterValidator(_validate_iban)]
+
+
+def _validate_origin(origin: str, info: ValidationInfo) -> str:
+    return validate_origin(origin, is_sandbox=cast(_Context, info.context).is_sandbox)
 
 
 class _Schema(BaseModel):
@@ -205,7 +218,7 @@ class _MerchantSchema(_Schema):
     [IDNA rules](https://www.rfc-editor.org/rfc/rfc5892#appendix-A) allow it, and before a virama in Bengali,
     Kannada and Sinhala.
     """
-    origins: list[Annotated[str, AfterValidator(validate_origin)]] = []
+    origins: list[Annotated[str, AfterValidator(_validate_origin)]] = []
     """The websites to which the approval page may send a payer back, as a list of up to 16 origins, such as
     `["https://shop.example"]`. The default is `[]`.
 
@@ -214,14 +227,11 @@ class _MerchantSchema(_Schema):
     is accepted for `localhost`, its subdomains and loopback addresses.
     """
 
-    def to_merchant(self) -> Merchant:
-        return parse_merchant(self.name, self.origins)
-
 
 def _validate_merchant(merchant: _MerchantSchema, info: ValidationInfo) -> _MerchantSchema:
     if info.data.get("role", "customer") != "customer":
         raise ValueError("only a customer can be a merchant; remove this key, or change the role")
-    merchant.to_merchant()
+    parse_merchant(merchant.name, merchant.origins, is_sandbox=cast(_Context, info.context).is_sandbox)
     return merchant
 
 
@@ -292,7 +302,7 @@ class UserSchema(_Schema):
         limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
         fields = {"disabled": "is_disabled", "limits": "limits", "merchant": "merchant"}
         omitted = tuple(field for key, field in fields.items() if key not in self.model_fields_set)
-        merchant = self.merchant.to_merchant() if self.merchant else None
+        merchant = Merchant(self.merchant.name, tuple(self.merchant.origins)) if self.merchant else None
         return DeclaredUser(
             self.name,
             Role[self.role.upper()],

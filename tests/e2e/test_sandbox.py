@@ -39,7 +39,7 @@ def sandbox(tmp_path_factory):
     """Yield what `sandbox up` printed. The sandbox must vanish with its owner."""
     parent = tmp_path_factory.mktemp("sandbox")
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner:
-        options = f"--owner-pid={owner.pid}", "--origin=http://localhost:3000"
+        options = f"--owner-pid={owner.pid}", "--origin=http://shop:3000"
         started = call(parent, "sandbox", "up", *options, TMPDIR=str(parent))
         assert started.returncode == 0, started.stderr
         details = json.loads(started.stdout)
@@ -115,7 +115,7 @@ def test_the_documentation_and_event_streams_pass_through_the_proxy(sandbox, htt
 
 def test_a_sandbox_grants_mandates_and_reports_declines(sandbox, tmp_path):
     shop = Client(sandbox["api_url"], sandbox["api_key"], Path(sandbox["ca_file"]).read_text())
-    shop.check(scopes=["requests", "refunds", "charge", "webhooks"], return_url="http://localhost:3000/done")
+    shop.check(scopes=["requests", "refunds", "charge", "webhooks"], return_url="http://shop:3000/done")
 
     def approve(key, *options, **body):
         link = shop.post("payment_requests", body=body, idempotency_key=key)["url"]
@@ -199,6 +199,15 @@ def test_a_request_for_only_a_mandate_is_never_granted_by_a_decline(http):
     grant = http.post(f"{path}/approve", json={"account": broke["account"]}).json()
     assert grant["payer_account"].partition("@")[2] != grant["payee_account"].partition("@")[2]
     assert (transfer(http, rich, broke), charge(http, grant)) == (None, "insufficient_funds")
+
+
+def test_a_shop_may_return_to_any_http_address_but_only_to_a_registered_https_origin(http):
+    assert "http://shop:3000" in http.get("/v1/api_keys/current").json()["merchant"]["origins"]
+    shop = create(http, "test/customers", merchant={"origins": ["http://own-shop"]})
+    for url, status in ("http://shop:3000/done", 201), ("http://my_shop/", 201), ("https://shop.example/", 400):
+        headers = {"Authorization": f"Bearer {shop['api_key']}", "Idempotency-Key": str(uuid4())}
+        body = {"amount_minor": "1", "return_url": url}
+        assert http.post("/v1/payment_requests", json=body, headers=headers).status_code == status
 
 
 def test_an_approval_without_a_key_is_a_new_attempt_after_a_decline(http):

@@ -143,12 +143,14 @@ def changed_limits(request: pb.ChangeUserRequest) -> dict[str, int | None]:
     return dict.fromkeys(removed) | changed
 
 
-def merchant_from_proto(message: pb.DeclaredUser | pb.AddUserRequest | pb.ChangeUserRequest) -> Merchant | None:
+def merchant_from_proto(
+    message: pb.DeclaredUser | pb.AddUserRequest | pb.ChangeUserRequest, *, is_sandbox: bool
+) -> Merchant | None:
     """Decode the merchant registration in a message. Return None if the message contains none."""
     if not message.HasField("merchant"):
         return None
     try:
-        return parse_merchant(message.merchant.name, message.merchant.origins)
+        return parse_merchant(message.merchant.name, message.merchant.origins, is_sandbox=is_sandbox)
     except ValueError as error:
         raise invalid_fields(("merchant", str(error))) from None
 
@@ -167,7 +169,7 @@ def accounts_from_proto(messages: Iterable[pb.UserAccount]) -> list[UserAccount]
     return list(accounts.values())
 
 
-def declared_from_proto(message: pb.DeclaredUser, retired: Collection[str]) -> DeclaredUser:
+def declared_from_proto(message: pb.DeclaredUser, retired: Collection[str], *, is_sandbox: bool) -> DeclaredUser:
     """Decode a user who is declared in users.json, without the accounts at ``retired`` banks."""
     check_field("users", is_user_name(message.name), f"must each have a name of {USER_NAME_RULE}")
     check_field("omitted", {*message.omitted} <= {*OPTIONAL_FIELDS}, f"must be among {', '.join(OPTIONAL_FIELDS)}")
@@ -182,7 +184,7 @@ def declared_from_proto(message: pb.DeclaredUser, retired: Collection[str]) -> D
         display_name=parse_display_name(message.display_name),
         limits=limits_from_proto(message.limits),
         ibans={each.bank: each.iban for each in accounts},
-        merchant=merchant_from_proto(message),
+        merchant=merchant_from_proto(message, is_sandbox=is_sandbox),
     )
 
 

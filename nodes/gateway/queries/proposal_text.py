@@ -306,9 +306,9 @@ def _describe_common_fields(
             yield f"Limit per {period}", format_limit(getattr(requested, field)) + before
     if request.display_name or (isinstance(request, ChangeUserRequest) and request.HasField("display_name")):
         yield DISPLAY_NAME_LABEL, codec.parse_display_name(request.display_name) or "Erased: payers see no name."
-    if merchant := codec.merchant_from_proto(request):
-        yield "Merchant name", merchant.name
-        yield "Merchant sites", f"Payers can be sent back to {', '.join(merchant.origins) or 'no site'}"
+    if request.HasField("merchant"):  # The proposal's service has validated it.
+        yield "Merchant name", request.merchant.name
+        yield "Merchant sites", f"Payers can be sent back to {', '.join(request.merchant.origins) or 'no site'}"
     yield "Reason", codec.parse_reason(request.reason)
 
 

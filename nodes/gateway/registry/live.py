@@ -42,8 +42,15 @@ class LiveRegistry:
     """
 
     def __init__(
-        self, audit: PaymentAuditLog, start_id: str = "", *, refuses_demo_passwords: bool = False
+        self,
+        audit: PaymentAuditLog,
+        start_id: str = "",
+        *,
+        refuses_demo_passwords: bool = False,
+        is_sandbox: bool = False,
     ) -> None:
+        self.is_sandbox = is_sandbox
+        """Whether merchants may send payers back to any plain HTTP address."""
         self.refuses_demo_passwords = refuses_demo_passwords
         """Whether a password that is the user's name followed by 123 is rejected, even if it matches the hash."""
         self.banks: Mapping[str, Bank] = {}

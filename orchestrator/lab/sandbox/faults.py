@@ -108,9 +108,7 @@ class Orders:
 
 
 class NewFault(StrictModel):
-    """The name of a fault, and either the idempotency key of the payment that it is to hit, or the user whose next
-    transaction it is to hit.
-    """
+    """The name of a fault, and either a payment's idempotency key or the user whose next transaction it hits."""
 
     fault: str
     idempotency_key: str = ""
@@ -119,7 +117,7 @@ class NewFault(StrictModel):
 
 @router.post("/faults", status_code=201)
 async def order_fault(request: Request, sandbox: CurrentSandbox, body: NewFault) -> dict[str, str]:
-    """Order a fault in advance for an idempotency key or for a user's next transaction, and return the order's `id`."""
+    """Order a fault in advance for an idempotency key or a user's next transaction, and return its `id`."""
     orders: Orders = request.app.state.orders
     if body.fault not in list(Fault):
         raise invalid_request(("fault", f"is unknown; {_NAMES}"))

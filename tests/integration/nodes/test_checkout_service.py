@@ -282,6 +282,7 @@ def test_a_subscription_is_granted_charged_and_revoked(parties):
         "javascript://shop.example/%0Aalert(1)",
         "//shop.example/",
         "http://shop.example/",
+        "http://shop:3000/done",
         "https://shop.example.evil.example/",
         "https://shop.example@evil.example/",
         "https://shop.example:8443/",

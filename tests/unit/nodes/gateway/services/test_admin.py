@@ -353,7 +353,10 @@ async def test_only_a_customer_is_a_merchant(gateway):
     assert (await gateway.change("shop", role=Role.OPERATOR, remove_merchant=True)).role == Role.OPERATOR
 
 
-@pytest.mark.parametrize("merchant", [Merchant(""), Merchant("Shop", ("https://shop.example/",))])
+@pytest.mark.parametrize(
+    "merchant",
+    [Merchant(""), Merchant("Shop", ("https://shop.example/",)), Merchant("Shop", ("http://shop:3000",))],
+)
 async def test_the_gateway_validates_a_merchant_in_every_request(gateway, merchant):
     fields = {"name": merchant.name, "origins": merchant.origins}
     for refused in (
@@ -361,7 +364,7 @@ async def test_the_gateway_validates_a_merchant_in_every_request(gateway, mercha
         lambda: gateway.change("bob", merchant=fields),
         lambda: gateway.apply([ALICE, replace(BOB, merchant=merchant)]),
     ):
-        with pytest.raises(InvalidArgument, match=r"^merchant: .* must be"):
+        with pytest.raises(InvalidArgument, match=r"^merchant: .* must"):
             await refused()
 
 
