@@ -98,8 +98,9 @@ class PaymentForwarder:
             batcher.close()
         if time.monotonic() > self._reopen_at_s:
             self._reopen_at_s = time.monotonic() + _REOPEN_INTERVAL_S
-            self._tasks.add(task := asyncio.create_task(self._run_stream(), context=contextvars.Context()))
-            task.add_done_callback(self._tasks.discard)
+            empty = contextvars.Context()  # The stream outlives this request, whose context holds its credential.
+            self._tasks.add(task := asyncio.create_task(self._run_stream(), context=empty))
+            task.add_done_callback(self._tasks.discard, context=empty)
         return None
 
     async def _run_stream(self) -> None:
