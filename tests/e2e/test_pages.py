@@ -649,7 +649,10 @@ def test_a_till_opens_no_other_page_and_reads_nothing_from_the_http_api(cluster,
         "api_keys/current",
     ):
         assert api.get(f"/v1/{path}", headers=bearer).json()["code"] == "permission_denied", path
-    sale = {"json": {"amount_minor": "1"}, "headers": bearer | {"Idempotency-Key": str(uuid4())}}
+    sale = {
+        "json": {"amount_minor": "1", "payee_account": f"{name}@HDFC"},
+        "headers": bearer | {"Idempotency-Key": str(uuid4())},
+    }
     link = api.post("/v1/payment_requests", **sale).json()["url"]
     with cluster.client("alice") as alice:
         paid = alice.approve(link, "alice@ICICI")
