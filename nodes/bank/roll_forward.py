@@ -9,7 +9,9 @@ replaced by another recovery. The copy can therefore lack only:
     - the decisions after its newest checkpoint that is still part of the gateway's chain (`complete_until`).
 
 Those decisions pass through the bank's own rules again (`nodes.core.replay`), with their original
-times. Accounts without a committed OPEN receive the opening balances in the registry.
+times. An account without a committed OPEN receives its opening balance from the registry only if the bank has
+confirmed that the account exists, or has voted for one of its transactions. Any other account is left to the
+gateway, which asks the bank for a vote as usual.
 
 For a bank with its own ledger, only the node's net flows are rolled forward. No transfer is ordered, because that
 ledger has already applied most of them. The node suspends its transfers until a reconciliation has ordered exactly
@@ -23,7 +25,6 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from interbank.money import format_money
 from nodes.bank.batch import BankState, Received, commit, load_state, open_accounts, process_batch
 from nodes.bank_history.reader import BankHistory
 from nodes.common.failpoints import failpoint
@@ -53,7 +54,7 @@ class RolledLedger(Struct):
 
     ``committed``, ``declined`` and ``in_doubt`` count the transactions that were posted, were aborted, and remain
     in doubt. ``opened`` counts the accounts whose opening balance came from the registry instead of a decision,
-    and ``opened_minor`` is the sum of those balances.
+    and ``opened_minor`` is the sum of those balances. ``owed_minor`` is the total that counts towards a ceiling.
     """
 
     head: ChainHead
@@ -62,6 +63,7 @@ class RolledLedger(Struct):
     in_doubt: int
     opened: int
     opened_minor: int
+    owed_minor: int
     currency: str
     has_own_ledger: bool
     unlisted: Sequence[str] = ()
@@ -74,17 +76,11 @@ class RolledLedger(Struct):
                 f"{bank} has its own ledger, and declines payments until you run `cluster reconcile {bank}"
                 " --correct --reason WHY` once the bank is connected. That transfers only what the ledger lacks."
             ]
-        steps = [
+        return [
             f"Check the balance of {user}@{bank}. The registry does not list this account, so it was rebuilt from"
             " its transactions without an opening balance. `cluster doctor` says how to list it."
             for user in self.unlisted
         ]
-        if self.opened:
-            steps.append(
-                f"Check the opening balances that {bank} took from users.json, because no decision confirms them"
-                f" (accounts: {self.opened:,}, total: {format_money(self.opened_minor, self.currency)})."
-            )
-        return steps
 
 
 # -- what a ledger lacks --------------------------------------------------------
@@ -154,12 +150,15 @@ async def roll_forward(store: BankStore, history: BankHistory, has_own_ledger: b
         # An audit merges all records by time, so these entries must not be dated after the replayed decisions.
         at_us = await history.time_after(start) or now_us
         await process_batch(state, [Received([], [], aborts, None)], at_us, lambda _: None)
-        opened = OpeningAccounts(
-            await history.currency(), {} if has_own_ledger else await _missing_openings(state, history)
-        )
+        confirmed, unconfirmed = ({}, {}) if has_own_ledger else await _missing_openings(state, history)
+        opened = OpeningAccounts(await history.currency(), confirmed)
         await open_all_accounts(state, opened, at_us)
         ended, unlisted = Counter({Outcome.DECLINED: len(aborts)}), list[str]()
         async for page in history.decisions(start, state.participant.in_doubt()):
+            commits = [decision.transaction for decision in page if decision.is_committed] if unconfirmed else []
+            if used := sorted(state.participant.missing_accounts(commits) & unconfirmed.keys()):
+                confirmed |= (proven := {user: unconfirmed.pop(user) for user in used})
+                await open_all_accounts(state, OpeningAccounts(opened.currency, proven), at_us)
             uncached = state.participant.missing_accounts([decision.transaction for decision in page])
             ledger.cache(await store.load_accounts(uncached))
             await _replay(
@@ -177,8 +176,9 @@ async def roll_forward(store: BankStore, history: BankHistory, has_own_ledger: b
         committed=ended[Outcome.COMMITTED],
         declined=ended[Outcome.DECLINED],
         in_doubt=len(ledger.holds),
-        opened=sum(map(bool, opened.opening_minor.values())),
-        opened_minor=sum(opened.opening_minor.values()),
+        opened=sum(map(bool, confirmed.values())),
+        opened_minor=sum(confirmed.values()),
+        owed_minor=ledger.owed_minor,
         currency=opened.currency,
         has_own_ledger=has_own_ledger,
         unlisted=sorted(unlisted),
@@ -254,14 +254,18 @@ async def _open_before_use(
     return ordered
 
 
-async def _missing_openings(state: BankState, history: BankHistory) -> dict[str, int]:
-    """Return the declared opening balances of the accounts that neither the copy nor a committed OPEN provides."""
+async def _missing_openings(state: BankState, history: BankHistory) -> tuple[dict[str, int], dict[str, int]]:
+    """Return the declared opening balances of the accounts that neither the copy nor a committed OPEN provides.
+
+    The bank has confirmed the accounts in the first mapping, but not those in the second.
+    """
     if not await history.currency():
         raise RecoveryError(
             "the gateway's database does not list the accounts yet: start the gateway and apply users.json"
             " with `cluster apply`, then run the recovery again"
         )
-    declared, missing = await history.opening_balances(), {}
+    declared, pending = await history.opening_balances()
+    confirmed, unconfirmed = dict[str, int](), dict[str, int]()
     await _check_openings(state.store, history, declared)
     for users in pages(declared):
         existing = (account.name for account in await state.store.load_accounts(users))
@@ -278,11 +282,10 @@ async def _missing_openings(state: BankState, history: BankHistory) -> dict[str,
                     " in users.json: correct the opening balance in users.json, run `cluster apply`,"
                     " then run the recovery again"
                 )
-            # Opening the account here would create the money that the bank's ceiling has kept out.
-            is_refused = (Reason.BALANCE_LIMIT_EXCEEDED, declared[user]) in refusals
-            if not is_refused or (Reason.ACCOUNT_EXISTS, declared[user]) in refusals:
-                missing[user] = declared[user]
-    return missing
+            # A copy of the gateway's database marks every account as pending, but keeps the bank's answers.
+            is_confirmed = (Reason.ACCOUNT_EXISTS, declared[user]) in refusals or not (opens or user in pending)
+            (confirmed if is_confirmed else unconfirmed)[user] = declared[user]
+    return confirmed, unconfirmed
 
 
 async def _check_openings(store: BankStore, history: BankHistory, declared: Mapping[str, int]) -> None:

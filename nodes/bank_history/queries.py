@@ -43,6 +43,7 @@ class HistoryPage(Record, frozen=True):
     aborts: Sequence[DecisionMessage] = ()
     currency: str = ""
     opening_minor: Mapping[str, int] = {}
+    pending: Sequence[str] = ()
     last_user: str = ""
     missed_recovery: int = 0
 
@@ -151,11 +152,15 @@ class ReadAccounts(Record, frozen=True, tag=True):
     after: _User
 
     async def answer(self, store: GatewayStore, bank: str) -> HistoryPage:
-        """Return their declared ``opening_minor``, and the ``last_user``, which is empty at the end."""
+        """Return their declared ``opening_minor``, and the ``last_user``, which is empty at the end.
+
+        ``pending`` lists those whose account the gateway has yet to ask the bank for, or has asked for in vain.
+        """
         names = await store.registry.read_holders(bank, self.after, LOOKUPS_PAGE)
         users = await store.registry.load_users(names)
         opening = {name: found.opening_minor for name in sorted(users) if (found := users[name].account_at(bank))}
-        return HistoryPage(opening_minor=opening, last_user=names[-1] if names else "")
+        pending = [name for name, banks in (await store.registry.load_pending(names)).items() if bank in banks]
+        return HistoryPage(opening_minor=opening, pending=pending, last_user=names[-1] if names else "")
 
 
 class FindOpens(Record, frozen=True, tag=True):

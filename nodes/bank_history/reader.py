@@ -135,12 +135,13 @@ class BankHistory:
         """Return the currency of all accounts, or an empty string if users.json has never been applied."""
         return (await self._read_end()).currency
 
-    async def opening_balances(self) -> dict[str, int]:
-        """Return the declared opening balance of each user's account at the bank, in minor units."""
-        opening_minor, page = dict[str, int](), HistoryPage()
+    async def opening_balances(self) -> tuple[dict[str, int], set[str]]:
+        """Return each user's declared opening balance at the bank in minor units, and whose account is pending."""
+        opening_minor, pending, page = dict[str, int](), set[str](), HistoryPage()
         while (page := await self._ask(queries.ReadAccounts(page.last_user))).last_user:
             opening_minor |= page.opening_minor
-        return opening_minor
+            pending.update(page.pending)
+        return opening_minor, pending
 
     async def opens_of(self, users: Iterable[str]) -> defaultdict[str, list[Decision]]:
         """Return the decisions on opening each user's account at the bank, oldest first."""

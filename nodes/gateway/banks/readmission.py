@@ -113,7 +113,7 @@ async def _record(  # noqa: PLR0913
 async def sum_openings(bank: str, after: str, state: ReadState) -> tuple[int, int, str]:
     """Sum the opening balances at ``bank`` that have no decision, for a page of the users who follow ``after``.
 
-    A roll-forward opens pending accounts without a decision, and they then cease to be pending. Returns the
+    A ledger from before release 3.0.1 may have opened pending accounts without a decision. Returns the
     sums without and with the pending accounts, in minor units, and the page's last name (empty at the end).
     """
     users = await state.store.registry.read_users(after, _USERS_PAGE)
