@@ -160,6 +160,7 @@ class Grant(google.protobuf.message.Message):
     REVOCATIONS_DIGEST_FIELD_NUMBER: builtins.int
     API_KEYS_FIELD_NUMBER: builtins.int
     SECURED_AT_US_FIELD_NUMBER: builtins.int
+    GRANTED_AT_US_FIELD_NUMBER: builtins.int
     credential_digest: builtins.str
     """A digest of the user's credentials. It changes whenever the user's role, password or status changes, and never
     returns to an earlier value.
@@ -172,6 +173,10 @@ class Grant(google.protobuf.message.Message):
     """The last time before the endpoint's creation at which an operator secured the user with
     `AdminService.SecureUser`, as Unix time in microseconds. It is 0 if that had never happened. If the user is
     secured again, the endpoint can no longer be enabled: the attempt fails with `FAILED_PRECONDITION`.
+    """
+    granted_at_us: builtins.int
+    """When the endpoint was last created, enabled, or given another URL, secret or list of event types, as Unix time
+    in microseconds. Going back to an earlier time deletes the endpoint. It is 0 if that was before release 3.0.1.
     """
     @property
     def clients(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
@@ -192,8 +197,9 @@ class Grant(google.protobuf.message.Message):
         revocations_digest: builtins.str = ...,
         api_keys: collections.abc.Iterable[builtins.str] | None = ...,
         secured_at_us: builtins.int = ...,
+        granted_at_us: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys", "clients", b"clients", "credential_digest", b"credential_digest", "credential_version", b"credential_version", "revocations_digest", b"revocations_digest", "secured_at_us", b"secured_at_us"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys", "clients", b"clients", "credential_digest", b"credential_digest", "credential_version", b"credential_version", "granted_at_us", b"granted_at_us", "revocations_digest", b"revocations_digest", "secured_at_us", b"secured_at_us"]) -> None: ...
 
 Global___Grant: typing_extensions.TypeAlias = Grant
 
