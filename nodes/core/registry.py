@@ -25,6 +25,8 @@ from nodes.core.roles import Role
 NO_LIMITS = UserLimits()
 APPLY_REASON = "cluster apply"
 """The reason that is recorded for the changes that come from cluster.yaml and users.json."""
+ROLE_RANKS = Role.CUSTOMER, Role.AUDITOR, Role.OPERATOR
+"""The roles, from the least to the most trusted."""
 OPTIONAL_FIELDS = "is_disabled", "limits", "merchant"
 ACCESS_FIELDS = (
     "role",
@@ -398,8 +400,7 @@ def remove(user: User) -> User:
 
 
 def _is_promotion(old: Role, new: Role) -> bool:
-    ranks = Role.CUSTOMER, Role.AUDITOR, Role.OPERATOR
-    return ranks.index(new) > ranks.index(old)
+    return ROLE_RANKS.index(new) > ROLE_RANKS.index(old)
 
 
 def set_role(user: User, role: Role) -> User:
