@@ -1,4 +1,4 @@
-"""Finds out whether a commit log or a backup would survive the loss of the disk that contains the databases."""
+"""Remembers where the backups are, and finds out whether they would survive the loss of the databases' disk."""
 
 import json
 from contextlib import suppress
@@ -53,9 +53,20 @@ def read_backup_place(folder: ClusterFolder) -> BackupPlace | None:
     return None
 
 
+def list_backup_directories(folder: ClusterFolder) -> list[Path]:
+    """Return the directories into which the cluster has written backups. They may no longer exist."""
+    directories = []
+    with suppress(FileNotFoundError, ValueError, TypeError):
+        directories = [*map(Path, json.loads(folder.backup_directories.read_bytes()))]
+    last = read_backup_place(folder)  # Before release 3.0.1, this was the only record.
+    return [*dict.fromkeys([*directories, *([last.directory] if last else [])])]
+
+
 def record_backup_place(folder: ClusterFolder, directory: Path) -> None:
     """Remember the directory of a new backup. A disk that is missing stays on record until it returns."""
     with suppress(OSError):  # The backup is good even if the cluster's own disk is full.
+        directories = dict.fromkeys([*list_backup_directories(folder), directory])
+        atomic_write(folder.backup_directories, json.dumps([*map(str, directories)]).encode())
         mount_point = find_missing_mount(folder, directory) or _find_mount_point(directory)
         atomic_write(folder.backup_place, json.dumps([str(directory), str(mount_point)]).encode())
 

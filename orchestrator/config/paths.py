@@ -361,6 +361,11 @@ class ClusterFolder:
         return self.state / "backup-place.json"
 
     @property
+    def backup_directories(self) -> Path:
+        """The file that lists every directory of backups. A recovery needs it when ``state`` is lost."""
+        return self.logs / "backup-directories.json"
+
+    @property
     def shell_history(self) -> Path:
         """The shell's input history, without passwords."""
         return self.state / "shell_history"

@@ -33,7 +33,7 @@ _CERTS = "ca|gateway|bank|api|proxy|client|compose"
 _DROPPED = r"dropped-[-\dT]+Z\.csv"
 _LOGS = (
     rf"({_PROCESS}(\.audit)?\.log|audit\.log|transactions\.json|.+\.stderr)(\.(set-aside-)?\d+)?(\.zst)?"
-    rf"|{_DROPPED}|gateway-\d+|commit-log\.head|has-served|last-backup"
+    rf"|{_DROPPED}|gateway-\d+|commit-log\.head|has-served|last-backup|backup-directories\.json"
 )
 _COMMIT_LOG = r"\d+\.log(\.\d+)?(\.zst)?|head|owner|revocations|set-aside-\d+"
 _DATABASE = r"\.db(\.(before-recovery-\d+|recovering|migrated|damaged|lock|.+\.delivering))*(-wal|-shm|-journal)?"
